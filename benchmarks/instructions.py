@@ -102,8 +102,10 @@ def read_until(connection: socket.socket, marker: bytes) -> None:
 
 def prepare(stack: contextlib.ExitStack, name: str, entry: Server, entry_pid: int) -> Callable[[], None]:
     """Create the streams and connections of a workload, and return a function that runs all its rounds."""
-    workload, system = WORKLOADS[name], SystemUnderTest(name, entry)
-    encoded, readers = [], []
+    workload = WORKLOADS[name]
+    system = SystemUnderTest(name, entry)
+    encoded = []
+    readers = []
     for index in range(workload.connections):
         path = f"{name}/{index}"
         system.create(path, "text/plain")
@@ -188,12 +190,14 @@ def main() -> int:
     parser.add_argument("--record", action="store_true", help=f"store the counts as the budgets, in {BUDGETS.name}")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the profiles here, for callgrind_annotate")
     options = parser.parse_args()
-    budgets, counts = json.loads(BUDGETS.read_text()), {}
+    budgets = json.loads(BUDGETS.read_text())
+    counts = {}
     print("| Workload | Instructions per request | Budget | Change |\n|---|--:|--:|--:|")
     with tempfile.TemporaryDirectory(prefix="durable-streams-") as scratch:
         directory = Path(options.keep or scratch).resolve()
         for name, instructions in measure_all(options.only, options.checkout.resolve(), directory):
-            counts[name], budget = instructions, budgets["instructions"][name]
+            counts[name] = instructions
+            budget = budgets["instructions"][name]
             print(f"| {name} | {instructions:,} | {budget:,} | {instructions / budget - 1:+.1%} |", flush=True)
     if options.record:
         recorded = {"python": sys.version, "instructions": budgets["instructions"] | counts}

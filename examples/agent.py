@@ -36,13 +36,15 @@ async def handle_webhook(request: Request) -> Response:
 
 
 async def main(target: str) -> None:
-    server, listener = uvicorn.Server(uvicorn.Config(app, log_level="warning")), socket.create_server(("127.0.0.1", 0))
+    server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))
+    listener = socket.create_server(("127.0.0.1", 0))
     server_task = asyncio.create_task(server.serve([listener]))
     port = listener.getsockname()[1]
     async with Client(target) as client:
         subscription = client.subscription("examples-agent")
         await subscription.create("examples/chats/*/questions", webhook=f"http://127.0.0.1:{port}/hooks")
-        app.state.client, app.state.receiver = client, WebhookReceiver(client, subscription.id)
+        app.state.client = client
+        app.state.receiver = WebhookReceiver(client, subscription.id)
         streams = [
             client.stream(f"examples/chats/1/{name}", content_type="application/json")
             for name in ("answers", "questions")

@@ -14,7 +14,8 @@ from agents.testing import ModelCall, ModelStep, ScriptedModel, assistant_messag
 from durable_streams_client import Client
 from durable_streams_client.integrations.openai_agents import DurableStreamsSession
 
-SESSION_ID, PREFIX = "ada", "examples/agent-sessions"
+SESSION_ID = "ada"
+PREFIX = "examples/agent-sessions"
 
 
 def recall(call: ModelCall) -> list[TResponseOutputItem]:

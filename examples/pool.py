@@ -9,7 +9,9 @@ import sys
 
 from durable_streams_client import Client
 
-QUEUES, JOBS, WORKERS = 6, 20, 3
+QUEUES = 6
+JOBS = 20
+WORKERS = 3
 WAKE_STREAM = "examples/pool/wakes"
 
 

@@ -50,7 +50,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run each test that has a ``seed`` argument once per seed."""
     if "seed" in metafunc.fixturenames:
-        one, count = metafunc.config.getoption("--seed"), metafunc.config.getoption("--seeds")
+        one = metafunc.config.getoption("--seed")
+        count = metafunc.config.getoption("--seeds")
         seeds = range(count) if one is None else [one]
         metafunc.parametrize("seed", seeds, ids=[f"seed={number}" for number in seeds])
 

@@ -170,7 +170,8 @@ def is_asynchronous(annotation: Any) -> bool:
 
 def check_types(cls: type, method: Function) -> None:
     """Raise UnsupportedError if a method takes or returns an asyncio object that the generated code cannot convert."""
-    function, fix = getattr(cls, method.name), f"implement _{method.name} in _blocking.{cls.__name__}"
+    function = getattr(cls, method.name)
+    fix = f"implement _{method.name} in _blocking.{cls.__name__}"
     for name, annotation in get_type_hints(getattr(function, "fget", function)).items():
         is_converted = name == "return" and (get_origin(annotation) or annotation) in WRAPPED
         types = get_args(annotation) if name == "return" and inspect.isasyncgenfunction(function) else [annotation]
@@ -198,12 +199,14 @@ def render_type(annotation: ast.expr | None) -> str:
 
 def render_body(cls: type, method: Function) -> tuple[str, str]:
     """Return the return type and the body of a method that delegates to the asyncio object."""
-    returns, arguments = render_type(method.returns), render_arguments(method)
+    returns = render_type(method.returns)
+    arguments = render_arguments(method)
     if method.name == "__init__":
         loop, constructor = CONSTRUCTORS[cls.__name__]
         return returns, f"super().__init__({loop}, {constructor}({arguments}))"
     check_types(cls, method)
-    function, call = getattr(cls, method.name), f"self.inner.{method.name}({arguments})"
+    function = getattr(cls, method.name)
+    call = f"self.inner.{method.name}({arguments})"
     if inspect.isasyncgenfunction(function):
         return returns.replace("Async", "", 1), f"yield from self.loop.iterate({call})"
     if isinstance(function, property):
@@ -221,7 +224,8 @@ def render_body(cls: type, method: Function) -> tuple[str, str]:
 
 def render_methods(source: ClassSource, base: ClassSource) -> Iterator[str]:
     """Yield the blocking form of each public method and property."""
-    cls, hand_written = source.cls, {method.name: method for method in base.methods}
+    cls = source.cls
+    hand_written = {method.name: method for method in base.methods}
     for method in source.methods:
         name = BLOCKING_NAMES.get(method.name, method.name)
         is_private = re.match("_[^_]", name) or (name == "__init__" and cls.__name__ not in CONSTRUCTORS)
@@ -233,7 +237,8 @@ def render_methods(source: ClassSource, base: ClassSource) -> Iterator[str]:
         if method.name in ("__aiter__", "__anext__"):
             raise UnsupportedError(cls, name, f"implement it in _blocking.{cls.__name__}")
         if implementation := hand_written.get(f"_{name}"):
-            returns, call = render_type(implementation.returns), f"self._{name}({render_arguments(method)})"
+            returns = render_type(implementation.returns)
+            call = f"self._{name}({render_arguments(method)})"
             body = call if returns == "None" else f"return {call}"
         else:
             returns, body = render_body(cls, method)
@@ -265,7 +270,8 @@ def render_class(cls: type, base: type) -> str:
     """Return the blocking class that wraps ``cls``."""
     if any(parent.__module__.startswith("durable_streams_") for parent in cls.__mro__[1:]):
         raise SystemExit(f"cannot wrap {cls.__name__}: inherited members are not supported")
-    source, base_source = ClassSource(cls), ClassSource(base)
+    source = ClassSource(cls)
+    base_source = ClassSource(base)
     type_parameters = "[T]" if getattr(base, "__parameters__", ()) else ""
     header = f"class {cls.__name__}(_blocking.{base.__name__}{type_parameters}):"
     docstring = base_source.docstring(base_source.body[0])
@@ -293,7 +299,8 @@ def run_ruff(arguments: list[str], code: str) -> str:
 
 def render_module(module: ModuleType) -> str:
     """Return the ``sync`` module for a module of base classes."""
-    (preamble, other_exports), bases = TARGETS[module], find_bases(module)
+    (preamble, other_exports) = TARGETS[module]
+    bases = find_bases(module)
     exports = sorted([*other_exports, *(cls.__name__ for cls in bases)])
     code = "\n\n".join([f"__all__ = {exports}", *(render_class(cls, base) for cls, base in bases.items())])
     imports = render_imports(preamble + code, [module, *(sys.modules[cls.__module__] for cls in bases)])
@@ -308,7 +315,8 @@ def main() -> int:
     check = parser.parse_args().check
     is_stale = False
     for module in TARGETS:
-        path, code = Path(inspect.getfile(module)).with_name("sync.py"), render_module(module)
+        path = Path(inspect.getfile(module)).with_name("sync.py")
+        code = render_module(module)
         if not check:
             path.write_text(code, encoding="utf-8")
         elif path.read_text(encoding="utf-8") != code:

@@ -17,7 +17,8 @@ APPEND_BYTES = 256 * 1024
 STREAMS = 8
 CONTENT_TYPE = "application/octet-stream"
 POOL_BYTES = 16 * 1024 * 1024
-QUIET_S, SETTLE_TIMEOUT_S = 2.0, 120.0
+QUIET_S = 2.0
+SETTLE_TIMEOUT_S = 120.0
 
 
 def _random_blocks(size: int, count: int) -> Iterator[memoryview]:
@@ -42,7 +43,8 @@ def append_large(system: SystemUnderTest, megabytes: int) -> Measurement:
 
     for path in bodies:
         system.create(path, CONTENT_TYPE)
-    written_before, started = _written_bytes(system.pid), time.perf_counter()
+    written_before = _written_bytes(system.pid)
+    started = time.perf_counter()
     with ThreadPoolExecutor(STREAMS) as threads:
         list(threads.map(write, bodies))
     seconds = time.perf_counter() - started
@@ -63,10 +65,12 @@ def _written_bytes(pid: int) -> int:
 
 def _settled_written_bytes(pid: int) -> int:
     """Wait until flushes and compactions have stopped, and return the bytes written."""
-    deadline, written = time.monotonic() + SETTLE_TIMEOUT_S, _written_bytes(pid)
+    deadline = time.monotonic() + SETTLE_TIMEOUT_S
+    written = _written_bytes(pid)
     while time.monotonic() < deadline:
         time.sleep(QUIET_S)
-        previous, written = written, _written_bytes(pid)
+        previous = written
+        written = _written_bytes(pid)
         if written - previous < MEGABYTE:
             return written
     raise LoadError(f"the server is still writing {SETTLE_TIMEOUT_S:.0f} s after the last append")
@@ -76,7 +80,8 @@ def write_to_disk(directory: Path, megabytes: int) -> Measurement:
     """Measure the MB/s of sequential writes to one file, with an fdatasync after every ``STREAMS`` appends."""
     size = STREAMS * APPEND_BYTES
     blocks = _random_blocks(size, max(1, megabytes * MEGABYTE // size))
-    written, started = 0, time.perf_counter()
+    written = 0
+    started = time.perf_counter()
     with (directory / "sequential").open("wb", buffering=0) as file:
         for block in blocks:
             written += file.write(block)

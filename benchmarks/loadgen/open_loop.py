@@ -78,11 +78,13 @@ class OpenLoopLoad:
                 raise LoadError(f"append failed with HTTP {response.status}: {response.body[:200]!r}")
             now = time.monotonic()
             self.latencies_ms.append((now - due) * 1000)
-            self._max_gap_s, self.last_ack_time = max(self._max_gap_s, now - self.last_ack_time), now
+            self._max_gap_s = max(self._max_gap_s, now - self.last_ack_time)
+            self.last_ack_time = now
             self.acked += 1
 
     async def _schedule_loop(self) -> None:
-        started, sent = time.monotonic(), 0
+        started = time.monotonic()
+        sent = 0
         while True:
             await asyncio.sleep(0.005)
             for index in range(sent, int(min(self._total, (time.monotonic() - started) * self._rate))):

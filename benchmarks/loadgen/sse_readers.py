@@ -53,7 +53,10 @@ def main() -> int:
     # Reuse one buffer. ``recv`` would allocate 256 KiB per call, which kept this process 99 % busy at 50,000 deliveries
     # per second and made it the source of the measured latency.
     buffer = memoryview(bytearray(1 << 18))
-    delivered, expected, ended, is_ready = 0, count * options.messages, 0.0, False
+    delivered = 0
+    expected = count * options.messages
+    ended = 0.0
+    is_ready = False
     cpu_start_s = 0.0
     while delivered < expected and (remaining_s := deadline - time.monotonic()) > 0:
         for fd, _ in poll.poll(remaining_s):
@@ -78,7 +81,8 @@ def main() -> int:
                 latencies_s += [now - float(sent_at) for sent_at, terminator, _ in stamps if terminator]
         ended = time.monotonic()
         if not heads and not is_ready:
-            is_ready, cpu_start_s = True, time.process_time()
+            is_ready = True
+            cpu_start_s = time.process_time()
             print("ready", flush=True)
     result = {"delivered": delivered, "ended": ended, "cpu": time.process_time() - cpu_start_s}
     if latencies_s:

@@ -111,8 +111,10 @@ def find_capacity(is_sustained: Callable[[int], bool], guess: int, limit: int) -
     The search moves away from ``guess`` in growing steps until the outcome changes, and then bisects. A good guess
     therefore needs only two probes.
     """
-    passed, failed = 0, limit + 1
-    chats, step = max(1, min(guess, limit)), SEARCH_STEP
+    passed = 0
+    failed = limit + 1
+    chats = max(1, min(guess, limit))
+    step = SEARCH_STEP
     while True:
         if is_sustained(chats):
             passed = chats

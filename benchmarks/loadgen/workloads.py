@@ -33,7 +33,8 @@ def run_appends(
 
     The connections are divided among ``urls``, which default to the system's own.
     """
-    bytes_before, syncs_before = total_stream_bytes(system, prefix, streams), system.fsync_count()
+    bytes_before = total_stream_bytes(system, prefix, streams)
+    syncs_before = system.fsync_count()
     result = wrk(
         urls or [system.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds
     )
@@ -75,7 +76,8 @@ def catch_up(system: SystemUnderTest, path: str, megabytes: int, passes: int = 3
     started = time.perf_counter()
     try:
         for _ in range(passes):
-            offset, caught_up = "-1", False
+            offset = "-1"
+            caught_up = False
             while not caught_up:
                 connection.request("GET", f"/v1/stream/{path}?offset={offset}")
                 response = connection.getresponse()
@@ -83,7 +85,8 @@ def catch_up(system: SystemUnderTest, path: str, megabytes: int, passes: int = 3
                     raise LoadError(f"{system.name}: read failed with HTTP {response.status}")
                 while count := response.readinto(buffer):
                     total += count
-                offset, caught_up = response.headers["stream-next-offset"], "stream-up-to-date" in response.headers
+                offset = response.headers["stream-next-offset"]
+                caught_up = "stream-up-to-date" in response.headers
     finally:
         connection.close()
     seconds = time.perf_counter() - started

@@ -41,7 +41,8 @@ async def _sample_alternately(ports: tuple[int, int], appends: int) -> list[list
 def compare_append_latency(loaded: Server, empty: Server, appends: int = APPENDS) -> Measurement:
     """Return both nodes' append latencies in milliseconds, and the ratio of their medians as ``rate``."""
     loaded_ms, empty_ms = asyncio.run(_sample_alternately((loaded.ports["http"], empty.ports["http"]), appends))
-    loaded_median_ms, empty_median_ms = statistics.median(loaded_ms), statistics.median(empty_ms)
+    loaded_median_ms = statistics.median(loaded_ms)
+    empty_median_ms = statistics.median(empty_ms)
     return {
         "rate": loaded_median_ms / empty_median_ms,
         "p50_ms": loaded_median_ms,

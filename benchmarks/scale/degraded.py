@@ -12,9 +12,12 @@ from tests.robustness.power_loss.shim import CallKind, Rule, Shim
 from tests.support.raw_http import Connection
 from tests.support.server_process import ROOT
 
-LOSS_PERCENT, FSYNC_DELAY_MS = 5, 20.0
+LOSS_PERCENT = 5
+FSYNC_DELAY_MS = 20.0
 """Packet loss between nodes, and the extra latency of each fsync on the slow disk, typical of a spinning disk."""
-ROUNDS, SECONDS, CONNECTIONS = 5, 10.0, 128
+ROUNDS = 5
+SECONDS = 10.0
+CONNECTIONS = 128
 TARGET = "/v1/stream/degraded"
 
 
@@ -58,9 +61,11 @@ async def run_rounds(world: DegradedWorld, seconds: float) -> tuple[list[tuple[f
             raise LoadError(f"{result['failed']:.0f} appends failed")
         return result["rate"]
 
-    rates, term_changes = [], 0
+    rates = []
+    term_changes = 0
     for _ in range(ROUNDS):
-        healthy_rate, term_before = await measure_rate(), cluster.latest_term
+        healthy_rate = await measure_rate()
+        term_before = cluster.latest_term
         world.degrade(await cluster.follower(lambda nodes: nodes[0]))
         rates.append((await measure_rate(), healthy_rate))
         await cluster.leader()

@@ -16,7 +16,8 @@ from benchmarks.suite.cases import Measurement
 from tests.support.server_process import Server, cpu_s, running_server
 
 HEADERS = {"content-type": "text/plain"}
-STREAMS, READERS_PER_STREAM = 100, 100
+STREAMS = 100
+READERS_PER_STREAM = 100
 DURATION_S = 10.0
 """Duration of the append phase."""
 TIMEOUT_S = 300.0
@@ -41,7 +42,8 @@ async def append_until_delivered(
 def run_fanout(server: Server, streams: int, readers_per_stream: int, rate: int) -> Measurement:
     """Measure the delivery latency in milliseconds and the node's CPU time per delivery in microseconds."""
     assert server.process is not None
-    port, prefix = server.ports["http"], f"/v1/stream/rooms/{rate}/"
+    port = server.ports["http"]
+    prefix = f"/v1/stream/rooms/{rate}/"
     creates = [
         pipelined.encode_request("PUT", f"{prefix}{index}", HEADERS["content-type"], b"") for index in range(streams)
     ]
@@ -67,7 +69,8 @@ def run_fanout(server: Server, streams: int, readers_per_stream: int, rate: int)
         assert child.stdout is not None
         if child.stdout.readline() != "ready\n":
             raise LoadError("SSE readers failed to connect")
-        cpu_before_s, started = cpu_s(server.process.pid), time.monotonic()
+        cpu_before_s = cpu_s(server.process.pid)
+        started = time.monotonic()
         result = json.loads(
             asyncio.run(append_until_delivered(port, prefix, streams, rate, child)).removeprefix("result ")
         )

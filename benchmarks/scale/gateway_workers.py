@@ -11,7 +11,8 @@ from benchmarks.systems.base import SystemUnderTest
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, running, running_server
 
-READERS, MESSAGES = 1000, 100
+READERS = 1000
+MESSAGES = 100
 STREAM = "bench/workers"
 ROUNDS = 3
 CONNECTIONS = 128
@@ -20,7 +21,9 @@ SECONDS = 5.0
 
 def measure(data_dir: Path, _: Path, scale: float) -> RowResults:
     """Run each workload through both gateways alternately, and report the round with the median ratio."""
-    seconds, readers, stream_ids = max(1.0, SECONDS * scale), max(10, int(READERS * scale)), itertools.count()
+    seconds = max(1.0, SECONDS * scale)
+    readers = max(10, int(READERS * scale))
+    stream_ids = itertools.count()
 
     def reads(system: SystemUnderTest) -> Measurement:
         return wrk([system.server.url], "read.lua", [f"/v1/stream/{STREAM}0?offset=-1"], CONNECTIONS, seconds)

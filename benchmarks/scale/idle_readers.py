@@ -13,14 +13,16 @@ from benchmarks.scale.ab_latency import compare_append_latency
 from benchmarks.scale.results import RowResults, absolute_result
 from tests.support.server_process import running_server
 
-READERS, POLLS = 10_000, 1_000
+READERS = 10_000
+POLLS = 1_000
 DURATION_S = 75.0
 """Longer than the lifetime of an SSE response, so that every reader repeats its request at least once."""
 
 
 def measure(data_dir: Path, _: Path, scale: float) -> RowResults:
     """Measure the connection rate, the memory per reader, and the effect on append latency."""
-    readers, polls = int(READERS * scale), int(POLLS * scale)
+    readers = int(READERS * scale)
+    polls = int(POLLS * scale)
     max_connections = str(max(64, readers + polls + 100))
     with (
         running_server(folder=data_dir / "empty") as empty,

@@ -14,7 +14,8 @@ from tests.support.raw_http import Connection
 from tests.support.server_process import LOOPBACK, Server, running
 
 GIGABYTES = 20
-APPEND_BYTES, CONNECTIONS = 65_536, 16
+APPEND_BYTES = 65_536
+CONNECTIONS = 16
 READS = 1000
 TARGET = "/v1/stream/large"
 HEADERS = {"content-type": "application/octet-stream"}
@@ -22,7 +23,8 @@ HEADERS = {"content-type": "application/octet-stream"}
 
 async def fill(port: int, appends: int) -> list[str]:
     """Append incompressible data and return the offset after each append."""
-    remaining, offsets = iter(range(appends)), list[str]()
+    remaining = iter(range(appends))
+    offsets = list[str]()
 
     async def client(remaining: Iterator[int]) -> None:
         connection = Connection(LOOPBACK, port)
@@ -42,7 +44,9 @@ async def fill(port: int, appends: int) -> list[str]:
 
 async def measure_random_reads(port: int, offsets: list[str]) -> Measurement:
     """Measure the time to read a complete page at random offsets, in milliseconds."""
-    connection, latencies_ms, total_bytes = Connection(LOOPBACK, port), list[float](), 0
+    connection = Connection(LOOPBACK, port)
+    latencies_ms = list[float]()
+    total_bytes = 0
     for offset in random.Random(1).choices(offsets[:-1], k=READS):
         started = time.perf_counter()
         response = await connection.request("GET", f"{TARGET}?offset={offset}&paged=true")

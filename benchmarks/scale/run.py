@@ -51,11 +51,13 @@ def main() -> int:
     raise_file_limit()
     output_dir: Path = options.out or CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}-scale"
     output_dir.mkdir(parents=True, exist_ok=True)
-    rows, results = list[Row](), dict[str, dict[str, Measurement]]()
+    rows = list[Row]()
+    results = dict[str, dict[str, Measurement]]()
     started = time.monotonic()
     for number in options.rows:
         with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
-            fsync_ms, cpu_s = measure_fsync_ms(Path(scratch)), calibrate_cpu_s()
+            fsync_ms = measure_fsync_ms(Path(scratch))
+            cpu_s = calibrate_cpu_s()
             machine = f"{fsync_ms:.2f} ms per fsync, {cpu_s:.2f} s per million allocations and calls"
             print(f"row {number}: {machine}", file=sys.stderr, flush=True)
             for row, measurements in ROWS[number](Path(scratch), output_dir, options.share):

@@ -27,21 +27,30 @@ from tests.robustness.chaos.environments import Environment
 from tests.support import npm
 from tests.support.server_process import Server, running_server
 
-MINUTES, WARMUP_MINUTES = 60, 10
-STREAMS, RETAIN_KIB, CONNECTIONS = 1000, 64, 128
-WINDOW_S, MAX_PAUSE_S = 10.0, 2.0
+MINUTES = 60
+WARMUP_MINUTES = 10
+STREAMS = 1000
+RETAIN_KIB = 64
+CONNECTIONS = 128
+WINDOW_S = 10.0
+MAX_PAUSE_S = 2.0
 CONTROL_EVERY = 10
 """One in this many windows goes to the control node."""
 CONTROL_WARMUP_WINDOWS = 8
 """Number of windows that fill the control node's streams before the measurement."""
-PREFIX, POLICY = "/v1/stream/small/", f"small/ retain-bytes={RETAIN_KIB}KiB"
+PREFIX = "/v1/stream/small/"
+POLICY = f"small/ retain-bytes={RETAIN_KIB}KiB"
 CHECKED_METRICS = {"resident_mib": "memory", "disk_mib": "disk", "p99_ms": "p99 of appends"}
 MAX_GROWTH_PERCENT = 10.0
 """Maximum growth per hour of each checked metric."""
-LARGE_TOTAL_MB, LARGE_MB_PER_S = 10_000, 15
+LARGE_TOTAL_MB = 10_000
+LARGE_MB_PER_S = 15
 LARGE_POLICY = "ttl/ ttl=60s, size/ retain-bytes=256MiB"
-CLUSTER_APPENDS, CLUSTER_CONNECTIONS_PER_NODE = 10_000_000, 128
-MAX_RESTART_S, MAX_LOG_MIB, MAX_DISK_MIB = 5.0, 64.0, 2048.0
+CLUSTER_APPENDS = 10_000_000
+CLUSTER_CONNECTIONS_PER_NODE = 128
+MAX_RESTART_S = 5.0
+MAX_LOG_MIB = 64.0
+MAX_DISK_MIB = 2048.0
 """Limits per node in row 9: the restart time, the size of the Raft log (twice the retained size), and the disk use."""
 METRICS = {
     "resident_mib": ("memory", "MiB"),
@@ -60,7 +69,8 @@ class Series:
     """A time series that is printed and saved as it grows."""
 
     def __init__(self, name: str, output_dir: Path) -> None:
-        self._name, self._path = name, output_dir / f"{name}.json"
+        self._name = name
+        self._path = output_dir / f"{name}.json"
         self._started = time.monotonic()
         self.samples: list[Measurement] = []
 
@@ -108,13 +118,15 @@ def measure_window(server: Server) -> Measurement | None:
 
     A virtual machine can pause during a live migration, and wrk then counts all in-flight requests as failed.
     """
-    pause_s, last = 0.0, time.time()
+    pause_s = 0.0
+    last = time.time()
     with ThreadPoolExecutor(1) as pool:
         wrk_future = pool.submit(wrk, [server.url], "append.lua", [PREFIX, str(STREAMS)], CONNECTIONS, WINDOW_S)
         while not wrk_future.done():
             time.sleep(0.05)
             now = time.time()
-            pause_s, last = max(pause_s, now - last), now
+            pause_s = max(pause_s, now - last)
+            last = now
     result = wrk_future.result()
     if pause_s > MAX_PAUSE_S:
         print(f"machine paused for {pause_s:.0f} s; discarding this window", file=sys.stderr, flush=True)
@@ -186,7 +198,8 @@ def measure_hour(data_dir: Path, output_dir: Path, scale: float) -> RowResults:
     with prepared_node(data_dir / "node") as server, prepared_node(data_dir / "control") as control_server:
         for _ in range(CONTROL_WARMUP_WINDOWS):
             measure_window(control_server)
-        hour, control = Series("hour", output_dir), Series("control", output_dir)
+        hour = Series("hour", output_dir)
+        control = Series("control", output_dir)
         for index in itertools.count(1):
             if hour.minute >= MINUTES * scale:
                 break
@@ -279,14 +292,16 @@ async def load_and_restart(data_dir: Path, output_dir: Path, count: int) -> tupl
     nodes = Environment(data_dir, 3).nodes
     for node in nodes:
         node.extra_env = {"DURABLE_STREAMS_PREFIXES": POLICY}
-    cluster, progress = Cluster(nodes, time.monotonic), pipelined.Progress()
+    cluster = Cluster(nodes, time.monotonic)
+    progress = pipelined.Progress()
     appends = [
         pipelined.encode_request("POST", f"{PREFIX}{index}", "text/plain", b"x" * 100) for index in range(STREAMS)
     ]
     try:
         await cluster.start()
         await create_streams((await cluster.leader()).ports["http"])
-        series, clients = Series("cluster", output_dir), []
+        series = Series("cluster", output_dir)
+        clients = []
         for index, node in enumerate(nodes):
             share = itertools.islice(itertools.cycle(appends), (count + index) // len(nodes))
             clients.append(pipelined.send(node.ports["http"], share, CLUSTER_CONNECTIONS_PER_NODE, progress))

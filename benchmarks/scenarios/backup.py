@@ -22,9 +22,11 @@ from tests.support.server_process import Server, resident_mb, running_server
 
 BASELINE_S = 60.0
 """Duration of the baseline measurement."""
-IDLE_INTERVAL_S, IDLE_WRITE_MIB = 5.0, 1.0
+IDLE_INTERVAL_S = 5.0
+IDLE_WRITE_MIB = 1.0
 """A node that writes less than this many MiB in this interval has finished its flushes and compactions."""
-MAX_P99_RATIO, MAX_EXTRA_MIB = 2.0, 128.0
+MAX_P99_RATIO = 2.0
+MAX_EXTRA_MIB = 128.0
 """Limits relative to the baseline: the ratio of append p99, and the node's additional memory."""
 POLL_INTERVAL_S = 0.2
 
@@ -32,7 +34,9 @@ POLL_INTERVAL_S = 0.2
 async def run_backup_command(server: Server, load: OpenLoopLoad, *arguments: str) -> dict[str, float]:
     """Run a backup command and return its duration, the peak memory use and the append statistics."""
     load.reset_stats()
-    started, node_peak_mib, command_peak_mib = time.monotonic(), 0.0, 0.0
+    started = time.monotonic()
+    node_peak_mib = 0.0
+    command_peak_mib = 0.0
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "durable_streams_client.cli", "admin", "backup", *arguments, env=server.environment()
     )

@@ -67,7 +67,8 @@ def connect(server: Server) -> contextlib.closing[http.client.HTTPConnection]:
 
 
 def read_chats(server: Server, chats: int) -> ChatReads:
-    latencies_ms, checksum = [], 0
+    latencies_ms = []
+    checksum = 0
     with connect(server) as connection:
         for number in Random(0).sample(range(chats), min(chats, SAMPLED_CHATS)):
             started = time.perf_counter()
@@ -92,7 +93,8 @@ def measure_local_bytes(server: Server) -> int:
 def measure_packed(server: Server, chats: int) -> ChatReads:
     with running_copy(server, "1s") as copy:
         wait_for(lambda: read_metric(copy, "packed_blocks_total") >= chats, "packing")
-        local_bytes, reads = measure_local_bytes(copy), read_chats(copy, chats)
+        local_bytes = measure_local_bytes(copy)
+        reads = read_chats(copy, chats)
     report(f"packed: {local_bytes / chats:,.0f} local bytes per chat; reading a chat: {reads}")
     return reads
 
@@ -107,8 +109,10 @@ def measure_cold(server: Server, chats: int) -> tuple[ChatReads, float, int]:
             return 0 < before == count_uploaded_bytes([copy])
 
         wait_for(is_idle, "the uploads")
-        local_bytes, bucket_bytes = measure_local_bytes(copy), count_uploaded_bytes([copy])
-        gets, reads = count_requests(copy, "get"), read_chats(copy, chats)
+        local_bytes = measure_local_bytes(copy)
+        bucket_bytes = count_uploaded_bytes([copy])
+        gets = count_requests(copy, "get")
+        reads = read_chats(copy, chats)
         gets_per_chat = (count_requests(copy, "get") - gets) / len(reads.latencies_ms)
     report(f"cold: {local_bytes / chats:,.0f} local and {bucket_bytes / chats:,.0f} bucket bytes per chat")
     report(f"cold: reading a chat: {reads}, {gets_per_chat:.2f} GET requests")
@@ -122,7 +126,8 @@ def measure_throughput(server: Server, backlog_bytes: int, rounds: int, seconds:
         for pack_after in sorted(rates, reverse=number % 2 == 0):
             with running_copy(server, pack_after, bucket=create_prefix()) as copy:
                 result = run_chats(Endpoint(copy.ports["http"], [pid_of(copy)]), LIVE_CHATS, seconds, warm_up_s=2)
-                uploaded_bytes, work_s = count_uploaded_bytes([copy]), read_metric(copy, "packer_seconds_total")
+                uploaded_bytes = count_uploaded_bytes([copy])
+                work_s = read_metric(copy, "packer_seconds_total")
             if uploaded_bytes >= backlog_bytes:
                 raise LoadError("the backlog did not last for a whole round; raise its size or lower --seconds")
             rates[pack_after].append(result["appends_per_s"])
@@ -137,7 +142,8 @@ def measure_throughput(server: Server, backlog_bytes: int, rounds: int, seconds:
 
 def read_long_stream(server: Server) -> int:
     """Read the stream ``long`` to its end, and return its size."""
-    size, offset = 0, "-1"
+    size = 0
+    offset = "-1"
     with connect(server) as connection:
         while True:
             connection.request("GET", f"/v1/stream/long?offset={offset}")
@@ -170,8 +176,11 @@ def measure_long_read(loaded: Server, seaweedfs: SeaweedFs, mebibytes: int) -> N
     with running_copy(loaded, "1s", bucket=url) as server:
         wait_until_offloaded([server], mebibytes * MIB)
         wait_for_compactions(server)
-        store, paths = seaweedfs.open(url), list(seaweedfs.list_sizes(url))
-        plain_rates, cold_rates, gets = [], [], count_requests(server, "get")
+        store = seaweedfs.open(url)
+        paths = list(seaweedfs.list_sizes(url))
+        plain_rates = []
+        cold_rates = []
+        gets = count_requests(server, "get")
         for _ in range(LONG_READ_ROUNDS):
             started = time.perf_counter()
             size = sum(len(obstore.get(store, path).bytes()) for path in paths)
@@ -181,7 +190,8 @@ def measure_long_read(loaded: Server, seaweedfs: SeaweedFs, mebibytes: int) -> N
                 raise LoadError("the long read is incomplete")
             cold_rates.append(mebibytes / (time.perf_counter() - started))
         gets = (count_requests(server, "get") - gets) // LONG_READ_ROUNDS
-    cold, plain = statistics.median(cold_rates), statistics.median(plain_rates)
+    cold = statistics.median(cold_rates)
+    plain = statistics.median(plain_rates)
     report(f"long cold read: {cold:,.0f} MiB/s with {gets} GET requests, {cold / plain:.0%} of a plain download")
     report(f"plain download: {plain:,.0f} MiB/s with {len(paths)} GET requests")
 

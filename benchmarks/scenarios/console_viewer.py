@@ -58,7 +58,8 @@ def writing(http: httpx.Client, url: str, messages_per_s: int) -> Iterator[None]
     batch_size = max(messages_per_s // APPENDS_PER_S, 1)
 
     def write() -> float:
-        started, count = time.monotonic(), 0
+        started = time.monotonic()
+        count = 0
         while not stop.wait(max(started + count / messages_per_s - time.monotonic(), 0)):
             # After a stall, one larger append keeps the rate.
             due = max(int((time.monotonic() - started) * messages_per_s) - count, batch_size)
@@ -87,7 +88,8 @@ def open_stream(page: Page, url: str) -> None:
 def measure(page: Page, keys: list[str], seconds: float) -> None:
     """Press ``keys`` in turn in the focused element, and print how the page responded."""
     page.evaluate("samples = { longtask: [], event: [] }")
-    presses, deadline = 0, time.monotonic() + seconds
+    presses = 0
+    deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         page.keyboard.press(keys[presses % len(keys)])
         presses += 1

@@ -25,10 +25,12 @@ from tests.support.server_process import peak_resident_mb, resident_mb
 
 PREFIX = "/v1/stream/catch-up/"
 LARGE_BYTES = 1 << 20
-FILL_CONNECTIONS, STREAMS = 8, 64
+FILL_CONNECTIONS = 8
+STREAMS = 64
 WARMUP_MIB = 128
 BASELINE_S = 10.0
-MAX_STALL_S, MAX_EXTRA_MIB = 0.5, 256.0
+MAX_STALL_S = 0.5
+MAX_EXTRA_MIB = 256.0
 """Limits on the gap between acknowledgements, and on the follower's memory above its baseline."""
 MIN_RATE_FRACTION = 0.95
 """Fraction of the offered rate that must be acknowledged. A leader can fall behind without ever stalling."""
@@ -50,7 +52,8 @@ async def fill(port: int, mebibytes: int, name: str) -> None:
         connection = Connection("127.0.0.1", port)
         await connection.request("PUT", f"{PREFIX}{name}/{index}", HEADERS)
         for seed in remaining:
-            body, status = random.Random(seed).randbytes(LARGE_BYTES), 429
+            body = random.Random(seed).randbytes(LARGE_BYTES)
+            status = 429
             while status == 429:
                 response = await connection.request("POST", f"{PREFIX}{name}/{index}", HEADERS, body)
                 status = response.status
@@ -97,7 +100,8 @@ async def measure(data_dir: Path, mebibytes: int, rate: float) -> dict[str, floa
 async def catch_up(cluster: Cluster, leader: Node, follower: Node, load: OpenLoopLoad) -> dict[str, float]:
     """Restart the follower and wait until it has caught up."""
     await load.drain()
-    started, last_printed_s = time.monotonic(), 0.0
+    started = time.monotonic()
+    last_printed_s = 0.0
     process = follower.launch()
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)

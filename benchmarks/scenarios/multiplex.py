@@ -46,7 +46,8 @@ async def receive_tokens(reader: asyncio.StreamReader, count: int) -> None:
 async def measure(server: Server, options: argparse.Namespace, clients: int | None, *, is_spread: bool) -> float:
     """Return the server's CPU time per delivered append, in seconds."""
     assert server.process is not None
-    prefix, loop = uuid.uuid4().hex[:8], asyncio.get_running_loop()
+    prefix = uuid.uuid4().hex[:8]
+    loop = asyncio.get_running_loop()
     paths = [f"{prefix}/{chat}" for chat in range(options.chats)]
     appends: int = round(options.seconds / APPEND_INTERVAL_S)
     async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client, contextlib.AsyncExitStack() as stack:
@@ -67,7 +68,8 @@ async def measure(server: Server, options: argparse.Namespace, clients: int | No
                 await asyncio.sleep(start_s + index * APPEND_INTERVAL_S - loop.time())
                 await streams[chat].append(TOKEN)
 
-        cpu_before_s, start_s = cpu_s(server.process.pid), loop.time() + APPEND_INTERVAL_S
+        cpu_before_s = cpu_s(server.process.pid)
+        start_s = loop.time() + APPEND_INTERVAL_S
         async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(
                 *(write(chat, start_s) for chat in range(options.chats)),

@@ -37,7 +37,8 @@ from durable_streams_cluster.streams.commands import Append, Create, Stamp
 from durable_streams_cluster.streams.view import PutRecord, Record
 from tests.support.server_process import LOOPBACK, ROOT, Server, cpu_s, running
 
-RESPONSES, RESPONSE_TOKENS = 4, 500
+RESPONSES = 4
+RESPONSE_TOKENS = 500
 CHAT_APPENDS = RESPONSES * RESPONSE_TOKENS
 MEAN_INTERVAL_MS = 25
 HISTORY_AGE_MS = 86_400_000
@@ -46,7 +47,8 @@ JSON = "application/json"
 SAMPLED_CHATS = 500
 LIVE_CHATS = 500
 """Enough live chats to saturate a node, as in the ``throughput`` row of the benchmark suite."""
-PHASE_TIMEOUT_S, RECLAIM_TIMEOUT_S = 900, 75
+PHASE_TIMEOUT_S = 900
+RECLAIM_TIMEOUT_S = 75
 
 
 class Costs(NamedTuple):
@@ -72,13 +74,17 @@ def read_tokens() -> list[bytes]:
 
 def stage_chat(store: StreamStore, batch: WriteBatch, number: int, tokens: list[bytes]) -> None:
     """Stage one chat. For speed, the state machine applies it as one append, whose record is then split."""
-    rng, path, now_ms = Random(number), f"history/{number}", 100.0 * number
+    rng = Random(number)
+    path = f"history/{number}"
+    now_ms = 100.0 * number
     wall_offset_ms = FIRST_WALL_MS + rng.random()  # The two clocks do not tick at the same instant.
     create = Create(path, JSON, None, None, False, b"", None)
     store.stage(batch, state_machine.apply(store, create, Stamp(int(now_ms), int(now_ms + wall_offset_ms))).writes)
     ref = store.find(path)
     assert ref is not None
-    first, position, puts = number * CHAT_APPENDS % (len(tokens) - CHAT_APPENDS), 0, []
+    first = number * CHAT_APPENDS % (len(tokens) - CHAT_APPENDS)
+    position = 0
+    puts = []
     for start in range(first, first + CHAT_APPENDS, RESPONSE_TOKENS):
         template = b'{"type":"text-delta","id":"%b","delta":%%b}' % rng.randbytes(8).hex().encode()
         now_ms += rng.uniform(5_000, 60_000)
@@ -103,7 +109,9 @@ def initialize_store(server: Server) -> None:
 def load_history(server: Server, max_chats: int, max_seconds: float) -> int:
     """Fill the store with chats that are about a day old, and return their number."""
     initialize_store(server)
-    tokens, chats, deadline = read_tokens(), 0, time.monotonic() + max_seconds
+    tokens = read_tokens()
+    chats = 0
+    deadline = time.monotonic() + max_seconds
     with contextlib.closing(RocksKv.open(server.folder / "data", memory_budget=512 * MIB)) as kv:
         store = StreamStore(kv)
         applied = store.applied
@@ -176,7 +184,8 @@ def running_copy(server: Server, pack_after: str, **settings: str) -> Iterator[S
 def measure_reads(server: Server, chats: int) -> tuple[float, int]:
     """Read a sample of the chats once each. Return the node's CPU milliseconds per chat, and a checksum."""
     sample = Random(0).sample(range(chats), min(chats, SAMPLED_CHATS))
-    before_s, checksum = cpu_s(pid_of(server)), 0
+    before_s = cpu_s(pid_of(server))
+    checksum = 0
     with contextlib.closing(http.client.HTTPConnection(LOOPBACK, server.ports["http"])) as connection:
         for number in sample:
             connection.request("GET", f"/v1/stream/history/{number}?offset=-1")
@@ -280,7 +289,8 @@ def main() -> int:
         if options.rounds:
             share = measure_throughput(server, chats, options.rounds, options.seconds)
             goals[f"live chats keep {share:.0%} of their throughput (at least 85%)"] = share >= 0.85
-    speedup, read_share = before.catch_up_s / after.catch_up_s, after.read_cpu_ms / before.read_cpu_ms
+    speedup = before.catch_up_s / after.catch_up_s
+    read_share = after.read_cpu_ms / before.read_cpu_ms
     goals |= {
         f"{after.bytes_per_append:.2f} bytes per append (at most 7)": after.bytes_per_append <= 7,
         f"a new member catches up {speedup:.1f} times as fast (at least 10)": speedup >= 10,

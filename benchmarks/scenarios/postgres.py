@@ -31,7 +31,10 @@ from durable_streams_client.testing.postgres import running_postgres
 from tests.support.postgres import Database
 from tests.support.server_process import LOOPBACK, running_server, wait_until
 
-MIN_SNAPSHOT_ROWS_PER_S, MIN_CHANGES_PER_S, MAX_MEDIAN_MS, MAX_MEMORY_MB = 50_000, 20_000, 20, 300
+MIN_SNAPSHOT_ROWS_PER_S = 50_000
+MIN_CHANGES_PER_S = 20_000
+MAX_MEDIAN_MS = 20
+MAX_MEMORY_MB = 300
 CONFIG = """
 stream = "orders"
 
@@ -54,7 +57,9 @@ class Testbed:
     """A table with consecutive IDs, a connector that is started for each measurement, and a reader of its stream."""
 
     def __init__(self, database: Database, stream: Stream, connector: Connector) -> None:
-        self._database, self._stream, self._connector = database, stream, connector
+        self._database = database
+        self._stream = stream
+        self._connector = connector
         self._last_id = 0
         database.execute(TABLE)
         stream.create()
@@ -111,7 +116,8 @@ class Testbed:
         yield Result(f"{name}, changes/s", rate)
 
     def _insert(self, rows: int, per_transaction: int) -> None:
-        first, self._last_id = self._last_id + 1, self._last_id + rows
+        first = self._last_id + 1
+        self._last_id = self._last_id + rows
         self._database.execute(f"""
             DO $$ BEGIN
                 FOR id IN {first}..{self._last_id} BY {per_transaction} LOOP
@@ -126,7 +132,8 @@ class Testbed:
 
     def _time_delivery_s(self) -> float:
         """Read up to the last inserted row, and return the time that this took."""
-        started, key = time.perf_counter(), b'"key":"%d"' % self._last_id
+        started = time.perf_counter()
+        key = b'"key":"%d"' % self._last_id
         for page in self._reader:
             if any(key in body for body in page.bodies):
                 return time.perf_counter() - started
@@ -136,7 +143,8 @@ class Testbed:
     def _running_connector(self) -> Iterator[None]:
         """Run a connector. At the end, wait until it has confirmed everything."""
         self._connector.start()
-        process, is_done = self._connector.process, threading.Event()
+        process = self._connector.process
+        is_done = threading.Event()
 
         def close_stream_on_failure() -> None:
             """End the wait for the next row if the connector exits."""
@@ -161,7 +169,8 @@ class Testbed:
 def run_single(options: argparse.Namespace, folder: Path) -> Iterator[Result]:
     """Run the scenario with one stream, and yield each result as soon as it is known."""
     with running_postgres() as postgres, running_server() as node:
-        database, target = Database(postgres), f"{LOOPBACK}:{node.ports['grpc']}"
+        database = Database(postgres)
+        target = f"{LOOPBACK}:{node.ports['grpc']}"
         with Client(target) as client:
             stream = client.stream("orders", content_type="application/json")
             testbed = Testbed(database, stream, Connector(database, target, folder, CONFIG))
@@ -202,7 +211,8 @@ def parse_options() -> argparse.Namespace:
 
 
 def main() -> int:
-    options, exit_code = parse_options(), 0
+    options = parse_options()
+    exit_code = 0
     print("| Measurement | Result | Goal |\n|---|---:|---|")
     with tempfile.TemporaryDirectory(prefix="durable-streams-") as folder:
         for name, value, goal, is_met in SCENARIOS[options.scenario](options, Path(folder)):

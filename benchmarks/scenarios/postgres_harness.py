@@ -39,7 +39,8 @@ class Connector:
 
     def __init__(self, database: Database, target: str, folder: Path, config: str) -> None:
         """Prepare the process. ``config`` is the text of its config file, without the DSN and the slot."""
-        self._database, self._folder = database, folder
+        self._database = database
+        self._folder = folder
         self._ops = f"{LOOPBACK}:{free_ports(1)[0]}"
         (folder / "connector.toml").write_text(config)
         self._command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", "sync", f"--slot={SLOT}"]

@@ -30,8 +30,12 @@ from tests.support.cluster_process import running_cluster
 from tests.support.postgres import Database
 from tests.support.server_process import cpu_s, wait_until
 
-MIN_CHANGES_PER_S, MAX_MEMORY_MB, MAX_LAG_S = 5_000, 500, 1.0
-SHARDS, ROWS_PER_TENANT, READERS = 2, 10, 100
+MIN_CHANGES_PER_S = 5_000
+MAX_MEMORY_MB = 500
+MAX_LAG_S = 1.0
+SHARDS = 2
+ROWS_PER_TENANT = 10
+READERS = 100
 TICK_S = 0.01
 """The paced load commits its transactions in groups at this interval."""
 CONFIG = """
@@ -69,8 +73,11 @@ class TenantTestbed:
     """A table with the same number of rows for each tenant, its connector, and the deliveries to the live readers."""
 
     def __init__(self, database: Database, connector: Connector, server_pids: Sequence[int], tenants: int) -> None:
-        self._database, self._connector, self._server_pids = database, connector, server_pids
-        self._tenants, self._rows = tenants, tenants * ROWS_PER_TENANT
+        self._database = database
+        self._connector = connector
+        self._server_pids = server_pids
+        self._tenants = tenants
+        self._rows = tenants * ROWS_PER_TENANT
         self._deliveries: list[Delivery] = []
         self._peak_mb = 0.0
         database.execute(TABLE)
@@ -118,7 +125,9 @@ class TenantTestbed:
             yield Result(f"100 changes/s: commit to reader, p{percentile}, ms", self._latency_ms(percentile, started_s))
 
     def measure_paced_load(self, rate: int, seconds: float) -> Iterator[Result]:
-        changes, connector, name = round(rate * seconds), self._connector, f"{rate:,} changes/s"
+        changes = round(rate * seconds)
+        connector = self._connector
+        name = f"{rate:,} changes/s"
         total = connector.read_metric("changes_total") + changes
         groups = {"connector": [connector.process.pid], "cluster": self._server_pids}
         cpu_before_s = {group: sum(map(cpu_s, pids)) for group, pids in groups.items()}
@@ -203,7 +212,8 @@ class TenantTestbed:
 def run(options: argparse.Namespace, folder: Path) -> Iterator[Result]:
     """Run the scenario, and yield each result as soon as it is known."""
     with running_postgres() as postgres, running_cluster(options.nodes, shards=SHARDS) as cluster:
-        database, targets = Database(postgres), ",".join(cluster.targets)
+        database = Database(postgres)
+        targets = ",".join(cluster.targets)
         connector = Connector(database, targets, folder, CONFIG)
         testbed = TenantTestbed(database, connector, list(cluster.pids.values()), options.tenants)
         connector.start()

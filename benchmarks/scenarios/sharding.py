@@ -83,7 +83,8 @@ def measure_appends(deployment: Deployment, quotas: Sequence[CpuQuota], writers:
     bytes_before = total_stream_bytes(gateway, PREFIX, STREAMS)
     warm_up = wrk(*load, writers, WARM_UP_S)
     periods = [quota.periods() for quota in quotas]
-    started_s, cpu_before_s = time.monotonic(), sum(map(cpu_s, deployment.pids))
+    started_s = time.monotonic()
+    cpu_before_s = sum(map(cpu_s, deployment.pids))
     measured = wrk(*load, writers, seconds)
     cores = (sum(map(cpu_s, deployment.pids)) - cpu_before_s) / (time.monotonic() - started_s)
     result = Result(measured["rate"], cores, throttled_fraction(quotas, periods, deployment.shards))

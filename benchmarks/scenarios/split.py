@@ -52,7 +52,8 @@ TEXT = {"content-type": "text/plain"}
 
 def encode_chat(number: int, tokens: list[bytes]) -> Pack:
     """Return the command with which a node would pack a chat."""
-    kv, batch = MemoryKv(), WriteBatch()
+    kv = MemoryKv()
+    batch = WriteBatch()
     store = StreamStore(kv)
     packing.stage_chat(store, batch, number, tokens)
     commit(kv, store, batch)

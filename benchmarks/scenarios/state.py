@@ -19,7 +19,9 @@ from durable_streams_client import Client, ProducerConfig
 from durable_streams_client.state import Collection, Message, RowChange, StateSchema, StreamDB
 from tests.support.server_process import LOOPBACK, resident_mb, running_server
 
-MIN_EVENTS_PER_S, MAX_LATENCY_MS, MAX_ROW_BYTES = 150_000, 5.0, 1_000
+MIN_EVENTS_PER_S = 150_000
+MAX_LATENCY_MS = 5.0
+MAX_ROW_BYTES = 1_000
 """Limits: the preload rate, the median latency from append to subscriber, and the memory per row."""
 WRITES = 500
 
@@ -55,7 +57,8 @@ async def measure_reader(target: str, rows: int) -> dict[str, float]:
     """Load the stream into a new StreamDB, and measure the load time, memory and update latency."""
     async with Client(target) as client:
         stream = client.stream("room", content_type="application/json")
-        baseline_mib, started = resident_mb(), time.perf_counter()
+        baseline_mib = resident_mb()
+        started = time.perf_counter()
         async with StreamDB(stream, ChatSchema) as db:
             results = {"preload_s": time.perf_counter() - started, "rows": len(db[ChatSchema.users])}
             results["row_bytes"] = (resident_mb() - baseline_mib) * 2**20 / rows

@@ -49,7 +49,8 @@ def encode_row(key: int, version: int) -> str:
 
 def write_version(connection: HTTPConnection, keys: list[int], version: int) -> int:
     """Append one event for each row, and return the size of the events."""
-    size, operation = 0, "update" if version else "insert"
+    size = 0
+    operation = "update" if version else "insert"
     for start in range(0, len(keys), EVENTS_PER_APPEND):
         headers = f'{{"operation":"{operation}","txid":"{version * len(keys) + start}"}}'
         body = ",".join(
@@ -63,7 +64,8 @@ def write_version(connection: HTTPConnection, keys: list[int], version: int) -> 
 
 def wait_for_compaction(connection: HTTPConnection, max_bytes: float) -> list[float]:
     """Wait until the stream has at most ``max_bytes``. Return the latency of each check, in milliseconds."""
-    latencies_ms, deadline = [], time.monotonic() + TIMEOUT_S
+    latencies_ms = []
+    deadline = time.monotonic() + TIMEOUT_S
     while (started := time.monotonic()) < deadline:
         _, content = request(connection, "GET", f"/v1/stream/__ds/prefix?prefix={PREFIX}")
         latencies_ms.append((time.monotonic() - started) * 1000)
@@ -75,10 +77,13 @@ def wait_for_compaction(connection: HTTPConnection, max_bytes: float) -> list[fl
 
 def download(connection: HTTPConnection, row_count: int, version: int) -> int:
     """Read the stream, check that it has the last version of every row, and return the number of bytes read."""
-    size, offset, versions = 0, "-1", dict[int, int]()
+    size = 0
+    offset = "-1"
+    versions = dict[int, int]()
     while True:
         response, content = request(connection, "GET", f"{STREAM}?offset={offset}&paged=true")
-        size, offset = size + len(content), response.headers["Stream-Next-Offset"]
+        size = size + len(content)
+        offset = response.headers["Stream-Next-Offset"]
         versions.update((event["value"]["id"], event["value"]["version"]) for event in json.loads(content))
         if "Stream-Up-To-Date" in response.headers:
             assert (len(versions), set(versions.values())) == (row_count, {version})
@@ -90,7 +95,8 @@ def main() -> int:
     parser.add_argument("--rows", type=int, default=1_000_000, help="number of rows (default 1000000)")
     parser.add_argument("--updates", type=int, default=3, help="number of updates of each row (default 3)")
     options = parser.parse_args()
-    keys, random = list(range(options.rows)), Random(1)
+    keys = list(range(options.rows))
+    random = Random(1)
     with running_server() as server, closing(HTTPConnection(LOOPBACK, server.ports["http"])) as connection:
         request(connection, "PUT", STREAM, headers={**JSON_TYPE, "Stream-Metadata": '{"compact-state":true}'})
         sizes = []

@@ -17,7 +17,8 @@ from durable_streams_client import Client
 from tests.support.fake_webhook import running_webhook_server
 from tests.support.server_process import LOOPBACK, Server, running_server
 
-MAX_WAKE_MS, MAX_SLOWDOWN = 10.0, 1.2
+MAX_WAKE_MS = 10.0
+MAX_SLOWDOWN = 1.2
 """Limits: the median time from an acknowledged append to its wake, and the slowdown of unrelated appends."""
 APPENDS = 500
 CONCURRENCY = 64
@@ -26,7 +27,8 @@ PAUSE_S = 0.01
 
 async def run_concurrently(operations: Iterable[Callable[[], Awaitable[object]]]) -> float:
     """Run all operations with bounded concurrency and return the elapsed seconds."""
-    started, remaining = time.perf_counter(), iter(operations)
+    started = time.perf_counter()
+    remaining = iter(operations)
 
     async def run_remaining() -> None:
         for operation in remaining:
@@ -38,7 +40,8 @@ async def run_concurrently(operations: Iterable[Callable[[], Awaitable[object]]]
 
 async def measure_append_ms(client: Client) -> float:
     """Return the median latency of appends to a stream without subscriptions, in milliseconds."""
-    stream, latencies_ms = client.stream("other", content_type="text/plain"), list[float]()
+    stream = client.stream("other", content_type="text/plain")
+    latencies_ms = list[float]()
     await stream.create()
     for _ in range(APPENDS):
         started = time.perf_counter()
@@ -66,12 +69,14 @@ async def measure_webhook_ms(client: Client) -> list[float]:
 
 async def measure_worker_ms(client: Client) -> tuple[list[float], list[float]]:
     """Return the times from each acknowledged append to its wake event and to the worker's receipt, in milliseconds."""
-    latencies_ms, event_latencies_ms = list[float](), list[float]()
+    latencies_ms = list[float]()
+    event_latencies_ms = list[float]()
     await client.subscription("pulled").create("pulled/*")
     stream = client.stream("pulled/1", content_type="application/json")
     await stream.create()
     async with client.subscription("pulled").worker() as worker, client.stream("wakes/pulled").consume() as wakes:
-        next_work, next_wake = asyncio.ensure_future(anext(worker)), asyncio.ensure_future(anext(wakes))
+        next_work = asyncio.ensure_future(anext(worker))
+        next_wake = asyncio.ensure_future(anext(wakes))
         for number in range(APPENDS):
             await asyncio.sleep(5 * PAUSE_S)
             await stream.append(number)
@@ -111,10 +116,8 @@ async def measure_setup(server: Server, subscriptions: int, streams_each: int) -
 
 async def measure_wakes(server: Server) -> dict[str, float]:
     async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
-        webhook_latencies_ms, (event_latencies_ms, worker_latencies_ms) = (
-            await measure_webhook_ms(client),
-            await measure_worker_ms(client),
-        )
+        webhook_latencies_ms = await measure_webhook_ms(client)
+        (event_latencies_ms, worker_latencies_ms) = await measure_worker_ms(client)
     results = {"webhook": webhook_latencies_ms, "event": event_latencies_ms, "worker": worker_latencies_ms}
     return {
         f"{name}_{label}_ms": sorted(latencies_ms)[int(len(latencies_ms) * quantile)]

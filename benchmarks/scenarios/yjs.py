@@ -26,9 +26,13 @@ from tests.support import npm
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, cpu_s, running_server
 
-MAX_OPEN_MS, MAX_STALL_MS, MAX_CURSOR_LATENCY_MS, MAX_CORES = 1000, 50, 200, 0.2
+MAX_OPEN_MS = 1000
+MAX_STALL_MS = 50
+MAX_CURSOR_LATENCY_MS = 200
+MAX_CORES = 0.2
 """Limits: load time, extra latency of unrelated appends, p99 cursor latency, and CPU cores for 1,000 users."""
-UPDATES, LINE_CHARS = 100_000, 80
+UPDATES = 100_000
+LINE_CHARS = 80
 SCRIPT = Path(__file__).parent / "yjs_open.mjs"
 DOC = "/v1/yjs/bench/docs/plan"
 COMPACTION_WAIT_S = 20.0
@@ -48,7 +52,9 @@ def updates(count: int) -> Iterator[bytes]:
     """Yield the updates of one author who adds lines to 100 sections in rotation, encoded as a browser would."""
     last_ids: list[tuple[int, int] | None] = [None] * 100
     for number in range(count):
-        text, clock, section = f"{number:0{LINE_CHARS}}\n", number * (LINE_CHARS + 1), number // 20 % len(last_ids)
+        text = f"{number:0{LINE_CHARS}}\n"
+        clock = number * (LINE_CHARS + 1)
+        section = number // 20 % len(last_ids)
         # Each section is a separate Y.Text.
         within = b"" if last_ids[section] else b"\1" + lib0.frame(f"text{section}".encode())
         piece = Item(1, clock, len(text), TEXT, text, last_ids[section], parent_info=within)
@@ -166,7 +172,8 @@ async def measure_cursors(
             await user.send_update()
             await asyncio.sleep(interval_s)
 
-    cpu_before_s, started = cpu_s(pid), time.monotonic()
+    cpu_before_s = cpu_s(pid)
+    started = time.monotonic()
     send_tasks = [
         asyncio.create_task(send_updates(user, interval_s * position / count)) for position, user in enumerate(users)
     ]

@@ -12,7 +12,8 @@ from benchmarks.systems.etcd import Etcd, to_base64
 LARGE_MEGABYTES = 3_000
 DISK_MEGABYTES = 1_000
 CONNECTIONS = 128
-BATCH_MESSAGES, BATCH_PRODUCERS = 100, 16
+BATCH_MESSAGES = 100
+BATCH_PRODUCERS = 16
 PRODUCER_WINDOW = 1_000
 
 
@@ -72,7 +73,8 @@ def forwarding(testbed: Testbed) -> Iterator[Row]:
         urls = testbed.cluster.urls if name == "all-nodes" else [leader.server.url]
         return workloads.run_appends(leader, "small", 1, CONNECTIONS, testbed.settings.seconds, urls)
 
-    title, trials = f"100-byte appends, {CONNECTIONS} connections", testbed.trials(("all-nodes", "cluster"), measure)
+    title = f"100-byte appends, {CONNECTIONS} connections"
+    trials = testbed.trials(("all-nodes", "cluster"), measure)
     target = Target(Bound(0.8, "cluster"), system="all-nodes", title=f"{title} across all nodes")
     yield Row("forwarding", title, "appends/s", trials, [target])
 

@@ -47,7 +47,8 @@ def calibrate_cpu_s() -> float:
     """Return the seconds needed for a million object allocations and method calls (best of five runs)."""
 
     def time_once() -> float:
-        total, started = 0, time.perf_counter()
+        total = 0
+        started = time.perf_counter()
         for round_index in range(100_000):
             total += _CalibrationObject(round_index).add(1)
         return 10 * (time.perf_counter() - started)

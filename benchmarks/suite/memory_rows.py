@@ -14,7 +14,8 @@ from tests.support.server_process import peak_resident_mb, resident_mb
 BUDGET_MIB = 512
 CHATS = 2_000
 CHAT_DURATION_FACTOR = 5
-APPEND_BYTES, APPENDS_PER_STREAM = 16 * 1024, 32
+APPEND_BYTES = 16 * 1024
+APPENDS_PER_STREAM = 32
 """The data for each stalled reader. The total for all readers is twice the budget."""
 
 
@@ -32,7 +33,8 @@ def memory(testbed: Testbed) -> Iterator[Row]:
 
     targets = [Target(Bound(BUDGET_MIB), is_upper_bound=True)]
     for name, load in (("chats", _run_chats), ("stalled readers", _stall_readers)):
-        title, trials = f"Memory growth with {chats:,} {name}", {"ours": partial(measure, load)}
+        title = f"Memory growth with {chats:,} {name}"
+        trials = {"ours": partial(measure, load)}
         yield Row(f"memory, {name}", title, "MiB", trials, targets, key="growth_mib", rounds=1)
 
 
@@ -42,7 +44,8 @@ def _run_chats(testbed: Testbed, chats: int) -> Measurement:
 
 def _stall_readers(testbed: Testbed, readers: int) -> Measurement:
     """Give each reader its own stream, so that they share no data, and append more than their sockets can buffer."""
-    port, paths = testbed.server("ours").port, [f"stalled/{index}" for index in range(readers)]
+    port = testbed.server("ours").port
+    paths = [f"stalled/{index}" for index in range(readers)]
 
     def send_to_all(method: str, body: bytes, repeats: int) -> None:
         requests = (

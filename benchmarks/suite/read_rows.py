@@ -10,7 +10,8 @@ from benchmarks.suite.cases import Bound, Measurement, Row, Target
 from benchmarks.suite.testbed import Testbed
 
 CATCH_UP_MEGABYTES = 100
-READERS, MESSAGES = 1_000, 100
+READERS = 1_000
+MESSAGES = 100
 
 
 def reads(testbed: Testbed) -> Iterator[Row]:

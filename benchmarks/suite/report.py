@@ -118,7 +118,8 @@ def plot_curve(points: Sequence[Mapping[str, Measurement]], path: Path, caption:
     for axes, (key, title) in zip(panels, PANELS.items(), strict=True):
         for system, color in COLORS.items():
             if series := [point[system] for point in points if system in point]:
-                chats, results = [values["chats"] for values in series], [values[key] for values in series]
+                chats = [values["chats"] for values in series]
+                results = [values[key] for values in series]
                 axes.plot(chats, results, "o-", color=color, markersize=3, label=TITLES[system])
         axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
         axes.set_xlabel("Concurrent chats")

@@ -71,7 +71,8 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     selected = {*options.rows, *(TARGET_GROUPS if "targets" in options.rows else ())}
     options.rows = [name for name in GROUPS if name in selected]
     if options.quick:
-        options.rounds, options.seconds = 1, 0.25
+        options.rounds = 1
+        options.seconds = 0.25
     return options
 
 

@@ -27,7 +27,8 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Append, Create, Stamp
 
-LONG_APPENDS, SHORT_APPENDS = 1_000_000, 100
+LONG_APPENDS = 1_000_000
+SHORT_APPENDS = 100
 SHORT_STREAMS = 200
 """Enough short streams that reads from random times rarely repeat a cached page."""
 MESSAGES = 50
@@ -79,7 +80,8 @@ def _write_streams(data_dir: Path, append_counts: Mapping[str, int], times_ms: l
     kv = RocksKv.open(data_dir, memory_budget=256 * MIB)
     try:
         store = StreamStore(kv)
-        applied, commands = store.applied, _commands(append_counts, times_ms)
+        applied = store.applied
+        commands = _commands(append_counts, times_ms)
         while chunk := list(itertools.islice(commands, BATCH_APPENDS)):
             batch = WriteBatch()
             for command, wall_ms in chunk:

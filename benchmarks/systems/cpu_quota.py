@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-_V1_ROOT, _V2_ROOT = Path("/sys/fs/cgroup/cpu"), Path("/sys/fs/cgroup")
+_V1_ROOT = Path("/sys/fs/cgroup/cpu")
+_V2_ROOT = Path("/sys/fs/cgroup")
 
 
 class Periods(NamedTuple):

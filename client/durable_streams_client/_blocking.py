@@ -88,7 +88,8 @@ class Consumer(Wrapper[consumer.Consumer]):
         super().__init__(loop, inner)
         # Pages are fetched on the loop, but delivered on the caller's thread. The position therefore does not move if
         # the caller is interrupted while it waits.
-        self._cursor, self._fetcher = inner._cursor, inner._fetcher
+        self._cursor = inner._cursor
+        self._fetcher = inner._fetcher
         self._fetch: Future[Page | None] | None = None
         """The fetch of the next page. It survives an interrupt, so that the next iteration receives its page."""
 

@@ -258,7 +258,9 @@ class Client:
         self, prefix: str, on_progress: Callable[[int], None] | None, timeout_s: float | None, *, delete: bool
     ) -> PrefixUsage:
         groups: dict[str, PrefixUsage] = {}
-        total, after, timeout_s = PrefixUsage(prefix, 0, 0, 0), "", self.session.timeout(timeout_s)
+        total = PrefixUsage(prefix, 0, 0, 0)
+        after = ""
+        timeout_s = self.session.timeout(timeout_s)
         while True:
             page, after = await self.session.transport.scan_prefix(prefix, after, timeout_s, delete=delete)
             for group in page:

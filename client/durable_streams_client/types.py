@@ -25,7 +25,8 @@ Token = str | Callable[[], str]
 AsgiApp = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application."""
 
-MIN_WRITER_LEASE_S, MAX_WRITER_LEASE_S = 1, 3600
+MIN_WRITER_LEASE_S = 1
+MAX_WRITER_LEASE_S = 3600
 """The server's limits for the duration of a writer lease."""
 
 

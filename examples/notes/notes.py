@@ -73,7 +73,8 @@ async def run_agent(notes: Text, awareness: Awareness) -> None:
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     doc: Doc[Any] = Doc()
-    notes, awareness = doc.get("notes", type=Text), Awareness(doc)
+    notes = doc.get("notes", type=Text)
+    awareness = Awareness(doc)
     awareness.set_local_state({"user": {"name": AGENT_NAME, "color": "#666", "colorLight": "#6663"}})
     async with YjsProvider(doc, DOCUMENT["baseUrl"], DOCUMENT["docId"], awareness=awareness) as provider:
         await provider.wait_synced()

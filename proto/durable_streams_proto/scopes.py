@@ -6,7 +6,11 @@ from urllib.parse import unquote
 
 Operation = Literal["create", "append", "read", "delete", "list", "subscribe", "wake"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
-ALL, WILDCARD, ADMIN, PROXY, REVOKE = "all", "*", "admin", "proxy", "revoke"
+ALL = "all"
+WILDCARD = "*"
+ADMIN = "admin"
+PROXY = "proxy"
+REVOKE = "revoke"
 DELEGATE = "delegate"
 PATHLESS_SCOPES = (ADMIN, PROXY, REVOKE, DELEGATE)
 TENANTS_PREFIX = "tenants/"

@@ -79,7 +79,8 @@ async def test_trim_rejects_invalid_offsets(target: str) -> None:
 
 async def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
     async with client_and_path(target) as (client, path):
-        stream, initial = client.stream(path), {"title": "Troms\u00f8 \U0001f600\x7f", "tags": [1]}
+        stream = client.stream(path)
+        initial = {"title": "Troms\u00f8 \U0001f600\x7f", "tags": [1]}
         await stream.create(content_type="text/plain", body="abc", metadata=initial)
         head = await stream.head()
         assert head.metadata == initial
@@ -143,7 +144,8 @@ async def test_read_all_joins_pages_within_its_limit(target: str) -> None:
         assert (await stream.read_all()).json() == []
         messages = [letter * 90_000 for letter in "abcdefghijklmn"]
         results = [await stream.append(message) for message in messages]
-        first, whole = await stream.read(), await stream.read_all()
+        first = await stream.read()
+        whole = await stream.read_all()
         assert (first.up_to_date, whole.up_to_date, whole.json()) == (False, True, messages)
         assert (whole.offset, whole.next_offset) == (first.offset, results[-1].next_offset)
         assert (await stream.read_all(results[-2].next_offset, max_total_bytes=90_002)).json() == messages[-1:]
@@ -244,7 +246,8 @@ async def test_producer_writes_once_and_in_order(target: str) -> None:
 async def test_producer_closes_stream_unless_fenced(target: str) -> None:
     async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path)
-        old, new = stream.producer("p"), stream.producer("p", epoch=1)
+        old = stream.producer("p")
+        new = stream.producer("p", epoch=1)
         for producer in (old, new):
             await producer.append("x")
             await producer.flush()

@@ -71,7 +71,8 @@ def test_interrupt_loses_no_page(server: Server) -> None:
         stream = client.stream(path, content_type="text/plain")
         stream.create()
         consumer = stream.consume()
-        wait, interrupts = consumer.loop.wait, True
+        wait = consumer.loop.wait
+        interrupts = True
 
         def interrupted(future: "Future[Any]") -> Any:
             result = wait(future)

@@ -14,7 +14,8 @@ from tests.support.server_process import LISTENERS, LOOPBACK, READY_TIMEOUT_S, S
 
 FIXTURES = Path(__file__).parent / "fixtures"
 ORIGINAL_BASE_PORT = 1437
-JSON, TEXT = "application/json", "text/plain"
+JSON = "application/json"
+TEXT = "text/plain"
 SIGNING_KEY = "not-a-secret-signing-key-of-the-fixtures"
 ADMIN_TOKEN = "not-a-secret-admin-token-of-the-fixtures"
 LIMITED_TOKEN = "not-a-secret-limited-token-of-the-fixtures"

@@ -44,7 +44,8 @@ def test_this_version_and_feature_level_have_a_fixture() -> None:
 @pytest.mark.parametrize("source", ["data", "backup"])
 @pytest.mark.parametrize("release", MANIFESTS)
 def test_serves_and_extends_fixture(release: str, source: str, tmp_path: Path) -> None:
-    manifest, settings = MANIFESTS[release], {"shards": "2"}
+    manifest = MANIFESTS[release]
+    settings = {"shards": "2"}
     shutil.copytree(FIXTURES / release / source, tmp_path / source)
     if source == "backup":
         restore(tmp_path / "backup", tmp_path)
@@ -128,7 +129,8 @@ async def check_yjs(node: FixtureNode) -> None:
 
 async def check_postgres_sync(node: FixtureNode) -> None:
     async with node.client() as client:
-        control, tenant = ControlStream(client.stream("app/db/-/sync")), client.stream("org/acme/db")
+        control = ControlStream(client.stream("app/db/-/sync"))
+        tenant = client.stream("org/acme/db")
         await control.load()
         assert control.checkpoint is not None
         assert not control.tables["todos"].needs_snapshot

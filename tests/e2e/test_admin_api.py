@@ -17,7 +17,8 @@ from tests.support.server_process import LOOPBACK, Server, running, running_serv
 
 pytestmark = pytest.mark.nightly(part="browser")
 
-STATUS, TRANSFER = "/v1/admin/status", "/v1/admin/transfer-leadership"
+STATUS = "/v1/admin/status"
+TRANSFER = "/v1/admin/transfer-leadership"
 TIMEOUT_S = 30
 RESOLVER_RULES = f"--host-resolver-rules=MAP *.test {LOOPBACK}, MAP *.internal {LOOPBACK}"
 REQUESTS = """(async (base) => {

@@ -44,7 +44,9 @@ async def test_mcp_client_resumes_notifications_after_cut_and_leader_kill(
     from durable_streams_client.integrations.mcp import DurableStreamsEventStore
 
     leader_pid, target = find_leader(cluster, transport)
-    mcp_server, received, expected = MCPServer("test", log_level="WARNING"), [], list(range(NOTIFICATIONS))
+    mcp_server = MCPServer("test", log_level="WARNING")
+    received = []
+    expected = list(range(NOTIFICATIONS))
 
     @mcp_server.tool()
     async def count(ctx: Context) -> str:

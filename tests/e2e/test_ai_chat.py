@@ -41,8 +41,11 @@ def texts(selector: str) -> str:
     return f"[...document.querySelectorAll('{selector}')].map((element) => element.textContent)"
 
 
-QUESTIONS, ANSWERS, ERRORS = texts(".user .text"), texts(".assistant .text"), texts("[role=alert]")
-TITLES, RUN_STATUSES = texts("nav .title"), texts(".run b")
+QUESTIONS = texts(".user .text")
+ANSWERS = texts(".assistant .text")
+ERRORS = texts("[role=alert]")
+TITLES = texts("nav .title")
+RUN_STATUSES = texts(".run b")
 ANSWER_LENGTH = f"({ANSWERS}.at(-1) ?? '').length"
 RUN_LENGTH = f"Number({texts('.run data')}[0] ?? 0)"
 IS_IDLE = f"{texts('footer form button')}[0] === 'Send'"
@@ -323,7 +326,8 @@ async def test_user_cannot_read_stop_or_change_chat_of_other_user(example: Examp
 
         for tab, status in ((alice, 200), (bob, 403)):
             session = await fetch_json(tab, "/api/session")
-            root, token = f"{session['url']}/v1/stream/", session["token"]
+            root = f"{session['url']}/v1/stream/"
+            token = session["token"]
             for path in (chat_id, f"{chat_id}/-/{response_id}"):
                 url = f"{root}tenants/alice/chats/{path}"
                 assert await fetch_status(tab, f"{url}?access_token={token}") == status

@@ -300,7 +300,8 @@ def test_healthy_shard_neither_hides_nor_shares_an_alert(tmp_path: Path, conditi
 
 
 def test_missing_node_of_one_shard_does_not_hide_disconnected_peer_of_another(tmp_path: Path) -> None:
-    missing, disconnected = "DurableStreamsNodeMissing", "DurableStreamsPeerDisconnected"
+    missing = "DurableStreamsNodeMissing"
+    disconnected = "DurableStreamsPeerDisconnected"
     rows = on_shard(0, TRIGGERS[missing]) + on_shard(1, TRIGGERS[disconnected])
     assert check_firing(tmp_path, rows, (missing, 0), (disconnected, 1)) == ""
 

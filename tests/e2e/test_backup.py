@@ -23,7 +23,8 @@ from tests.support.server_process import LOOPBACK, Server, free_ports
 
 pytestmark = pytest.mark.nightly(part="e2e")
 
-BUCKET, REPOSITORY_URL = "backups", "s3://backups/streams"
+BUCKET = "backups"
+REPOSITORY_URL = "s3://backups/streams"
 TEXT = "text/plain"
 
 
@@ -81,7 +82,8 @@ class Writer:
 
     def __init__(self, target: str, path: str) -> None:
         self.acknowledged = 0
-        self._target, self._path = target, path
+        self._target = target
+        self._path = path
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
@@ -114,7 +116,8 @@ def test_restores_destroyed_cluster_from_backup(bucket: str, tmp_path: Path) -> 
             assert all(writer._thread.is_alive() for writer in writers)
         # This reader saves its offset and resumes from it after the restore.
         with official.stream(url, offset="-1", live=False) as response:
-            prefix, offset = response.read_text(), response.offset
+            prefix = response.read_text()
+            offset = response.offset
         for _ in range(2):
             before = [writer.acknowledged for writer in writers]
             create = ["admin", "backup", "create", bucket, "--target", targets[1], "--keep", "1"]

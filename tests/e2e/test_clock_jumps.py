@@ -81,7 +81,8 @@ def wait_for_clock_offset(server: Server, offset_s: int) -> None:
 
 
 def test_clock_jumps_do_not_expire_streams_early(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    jumps, seed = int(os.environ.get("CLOCK_JUMPS", "4")), os.environ.get("CLOCK_SEED") or secrets.token_hex(4)
+    jumps = int(os.environ.get("CLOCK_JUMPS", "4"))
+    seed = os.environ.get("CLOCK_SEED") or secrets.token_hex(4)
     with capsys.disabled():
         print(f"\nCLOCK_JUMPS={jumps} CLOCK_SEED={seed}", flush=True)
     rng = random.Random(seed)

@@ -97,7 +97,8 @@ async def run_services(container: Container, directory: Path, services: dict[str
     network.create()
     try:
         for number, (name, service) in enumerate(services.items()):
-            spec, prefix = spec_from_service(service), network.command_prefix(number)
+            spec = spec_from_service(service)
+            prefix = network.command_prefix(number)
             processes.append(await start(spec, container.root, prefix, directory / name, hosts))
         for name, process in zip(SERVICES, processes, strict=True):
             await wait_ready(address_of[name], process)

@@ -53,7 +53,8 @@ def write_stream(client: Client, nodes: Iterable[Server], fate: str) -> None:
     def packed_bytes() -> float:
         return sum(metric(node, "packed_input_bytes_total") for node in nodes)
 
-    stream, packed_before = stream_of(client, fate), packed_bytes()
+    stream = stream_of(client, fate)
+    packed_before = packed_bytes()
     stream.create(metadata={"title": f"{fate}-metadata-marker"}, ttl_s=20 if fate == "expired" else None)
     stream.append(f"{fate}-packed-marker".encode() * 300)
     wait_until(lambda: packed_bytes() > packed_before, "the stream was not packed")
@@ -137,7 +138,8 @@ def test_restart_does_not_postpone_cycle(tmp_path: Path) -> None:
     with running_server(folder=tmp_path) as server:
         for arguments in ("status", "purge"):
             assert admin(server, arguments) == 0
-            age_s, measured_at = metric(server, "erasure_age_seconds"), time.monotonic()
+            age_s = metric(server, "erasure_age_seconds")
+            measured_at = time.monotonic()
             server.stop()
             server.start()
             assert int(age_s + time.monotonic() - measured_at) <= metric(server, "erasure_age_seconds")

@@ -64,7 +64,8 @@ def test_embedded_example_serves_streams(tmp_path: Path) -> None:
 
 def test_presence_agents_pick_different_tasks_after_election_delay() -> None:
     board = runpy.run_path(str(ROOT / "examples" / "presence" / "board.py"))
-    member, election_s = board["Member"], 3 * board["PAUSE_S"]
+    member = board["Member"]
+    election_s = 3 * board["PAUSE_S"]
     rows = {name: member(name, name, task) for name, task in (("Sam", "3"), ("Kyle", "4"))}
 
     class DelayedDatabase:

@@ -93,7 +93,8 @@ def append(http: httpx.Client, path: str, number: int, message: object) -> None:
 def test_tab_receives_every_message_once_on_one_connection(tmp_path: Path) -> None:
     assert {SlotMap.even(SHARDS).shard_of(path) for path in CHATS} == set(range(SHARDS))
     cluster = LocalCluster(tmp_path, shards=SHARDS, auth_file=str(write_auth_file(tmp_path)))
-    network, reports = Network(), Reports()
+    network = Network()
+    reports = Reports()
     page_tokens: list[str] = []
 
     def mint_page_token() -> str:

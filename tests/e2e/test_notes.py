@@ -91,7 +91,8 @@ async def test_users_and_agent_converge_across_leader_failure(tmp_path: Path) ->
             running_browser(tmp_path / "one") as first_browser,
             running_browser(tmp_path / "other") as second_browser,
         ):
-            first, second = await first_browser.open_tab(), await second_browser.open_tab()
+            first = await first_browser.open_tab()
+            second = await second_browser.open_tab()
             await join_as(first, url, "Kyle")
             await join_as(second, url, "Sam")
             await press_key(first, "End", 35, CTRL_MODIFIER)

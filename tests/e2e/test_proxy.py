@@ -77,7 +77,8 @@ async def proxy_cluster(
     nodes: dict[str, Server] = {}
     for name in ("n1", "n2", "n3"):
         node = ProxyNode(directory / name)
-        node.routes, nodes[name] = upstream.url, node
+        node.routes = upstream.url
+        nodes[name] = node
     connector = aiohttp.TCPConnector(limit=0)
     async with (
         aiohttp.ClientSession(connector=connector) as client,
@@ -96,11 +97,13 @@ async def start_request(client: aiohttp.ClientSession, server: Server, url: str)
 
 async def read_until_closed(client: aiohttp.ClientSession, server: Server, location: str) -> bytes:
     """Long-poll a response stream until it is closed, and return its body."""
-    body, offset = b"", "-1"
+    body = b""
+    offset = "-1"
     while True:
         async with client.get(f"{server.url}{location}&offset={offset}&live=long-poll") as response:
             assert response.status in (200, 204), await response.text()
-            body, offset = body + await response.read(), response.headers["stream-next-offset"]
+            body = body + await response.read()
+            offset = response.headers["stream-next-offset"]
             if "stream-closed" in response.headers:
                 return body
 
@@ -146,7 +149,8 @@ async def test_responses_stay_readable_after_abort_or_node_failure(tmp_path: Pat
             assert await read_until_closed(client, gateway, location) == expected_body(50)
             assert await read_until_closed(client, n2, location) == expected_body(50)
             # Heartbeats keep the lease while the upstream server is silent.
-            pause_s, upstream.pause_s = upstream.pause_s, LEASE.duration_ms / 1000 + 1
+            pause_s = upstream.pause_s
+            upstream.pause_s = LEASE.duration_ms / 1000 + 1
             location = await start_request(client, gateway, f"{upstream.url}/0/chat")
             assert await read_until_closed(client, n2, location) == expected_body(0)
             assert await get_outcome(client, gateway, location) == "complete"

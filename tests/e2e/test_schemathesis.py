@@ -21,7 +21,8 @@ from tests.support.server_process import LOOPBACK, running_server
 
 pytestmark = pytest.mark.nightly(part="openapi")
 
-TOKEN, PROXY_SECRET = "a-token-for-these-tests", "a-secret-for-these-tests"
+TOKEN = "a-token-for-these-tests"
+PROXY_SECRET = "a-secret-for-these-tests"
 TIMEOUT_S = 600
 CONFIG = Path(__file__).with_name("schemathesis.toml")
 UNDESCRIBED_HEADERS = NOT_DESCRIBED | {"cache-control", "vary", "server"}
@@ -73,7 +74,8 @@ def test_generated_requests_get_described_responses(authentication: str, tmp_pat
         (tmp_path / "auth.toml").write_text(
             f'[[token]]\nname = "t"\nsha256 = "{digest}"\nallow = ["all:*", "proxy", "admin"]'
         )
-        settings["auth_file"], credential = str(tmp_path / "auth.toml"), TOKEN
+        settings["auth_file"] = str(tmp_path / "auth.toml")
+        credential = TOKEN
     with (
         running_upstream() as upstream,
         running_server(folder=tmp_path, proxy_allow=upstream, proxy_routes=f"model={upstream}", **settings) as server,
@@ -133,7 +135,8 @@ async def test_responses_of_every_route_are_described(server: str, tmp_path: Pat
         checks.response_headers_conformance,
         checks.response_schema_conformance,
     ]
-    undescribed, successful_routes = set(), set()
+    undescribed = set()
+    successful_routes = set()
     for response in responses:
         template, variables = match_path(document, response.url.path)
         method = response.request.method.lower()

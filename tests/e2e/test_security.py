@@ -80,7 +80,8 @@ class SecuritySetup:
 
     def rotate_signing_key(self) -> None:
         """Add a new signing key last in the list, and move it to the front once every server accepts it."""
-        before, new = self.signing_keys, secrets.token_hex(32)
+        before = self.signing_keys
+        new = secrets.token_hex(32)
         text = self.auth_file.read_text()
         self._write_auth_file(text.replace(json.dumps(before), json.dumps([*before, new])))
         self._wait_until_accepted(tokens.mint(new, read="log"))
@@ -94,7 +95,8 @@ class SecuritySetup:
 
     def rotate_issuer_key(self) -> None:
         """Publish a new issuer key, and sign with it once every server accepts it."""
-        old, new = self._issuer_key, (secrets.token_hex(4), rsa.generate_private_key(65537, 2048))
+        old = self._issuer_key
+        new = (secrets.token_hex(4), rsa.generate_private_key(65537, 2048))
         (self.directory / "keys.json").write_text(jwks(**dict([old, new])))
         self._wait_until_accepted(self._sign(*new))
         self._issuer_key = new
@@ -119,7 +121,9 @@ class Load:
     """Load from four kinds of client: gRPC and HTTP, each with both kinds of token. Any error fails the test."""
 
     def __init__(self, setup: SecuritySetup, targets: list[str], urls: list[str]) -> None:
-        self._setup, self._targets, self._urls = setup, targets, urls
+        self._setup = setup
+        self._targets = targets
+        self._urls = urls
         self._stopped = False
         self.completed = 0
 
@@ -185,7 +189,8 @@ async def test_rotation_under_load_fails_no_request(deployment: Deployment, chan
 async def test_rule_change_applies_on_every_node_and_gateway(deployment: Deployment) -> None:
     setup, _, _, targets = deployment
     before = setup.auth_file.read_text()
-    changed, allowed = asyncio.Event(), asyncio.Semaphore(0)
+    changed = asyncio.Event()
+    allowed = asyncio.Semaphore(0)
 
     async def append_until_denied(target: str) -> None:
         """Append until permission is denied. Even without a producer, no append may have an unknown outcome."""

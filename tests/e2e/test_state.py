@@ -112,7 +112,8 @@ async def write_events(producer: Producer, random: Random, count: int) -> None:
 def test_all_readers_materialize_same_rows(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async def run_scenario(base: str, servers: dict[str, Server]) -> dict[str, Any]:
         targets = [f"{LOOPBACK}:{server.ports['grpc']}" for server in servers.values()]
-        url, random = f"{base}/v1/stream/room", Random(SEED)
+        url = f"{base}/v1/stream/room"
+        random = Random(SEED)
         async with Client(targets) as writer, Client(targets[::-1]) as reader:
             stream = writer.stream("room", content_type="application/json")
             await stream.create()
@@ -146,10 +147,8 @@ def test_all_readers_materialize_same_rows(tmp_path: Path, capsys: pytest.Captur
         return sdk_rows
 
     (tmp_path / "config.toml").write_text(POLICY)
-    nodes, arguments = (
-        {name: FastCompactionServer(tmp_path / name) for name in NODE_NAMES},
-        ("--config", str(tmp_path / "config.toml")),
-    )
+    nodes = {name: FastCompactionServer(tmp_path / name) for name in NODE_NAMES}
+    arguments = ("--config", str(tmp_path / "config.toml"))
     with three_node_cluster(tmp_path, nodes, arguments) as servers:
         # Read through a gateway, because the official client fails permanently if a killed node truncates a response.
         gateway = GatewayServer(tmp_path / "gateway", [f"{LOOPBACK}:{node.ports['grpc']}" for node in servers.values()])

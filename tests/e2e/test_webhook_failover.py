@@ -32,7 +32,10 @@ class Scenario:
     def __init__(
         self, servers: dict[str, Server], endpoint: FakeWebhookServer, client: Client, receiver: WebhookReceiver
     ) -> None:
-        self.servers, self.endpoint, self.client, self.receiver = servers, endpoint, client, receiver
+        self.servers = servers
+        self.endpoint = endpoint
+        self.client = client
+        self.receiver = receiver
         self.subscription = client.subscription("jobs")
         self.processed = set[int]()
         self.acked_offset = "-1"
@@ -60,7 +63,8 @@ class Scenario:
         if not self.wakes[wake.wake_id]:
             assert stream["acked_offset"] >= self.acked_offset, "acknowledged work was delivered again"
         self.wakes[wake.wake_id] += 1
-        handler, self.next_handler = self.next_handler, None
+        handler = self.next_handler
+        self.next_handler = None
         if handler is not None:
             return await handler(wake)
         await self.process(wake)
@@ -155,7 +159,8 @@ async def await_ack(ack: Awaitable[Any]) -> None:
         fenced_acks.append(1)
 
 
-background_tasks, fenced_acks = set[asyncio.Future[None]](), list[int]()
+background_tasks = set[asyncio.Future[None]]()
+fenced_acks = list[int]()
 STAGES = (
     kill_before_delivery,
     kill_during_delivery,
@@ -198,7 +203,8 @@ def test_leader_failure_loses_no_work_and_repeats_no_acked_work(
     with three_node_cluster(tmp_path, nodes) as servers:
         scenario = asyncio.run(run_scenario(servers))
     with capsys.disabled():
-        deliveries, wakes = sum(scenario.wakes.values()), len(scenario.wakes)
+        deliveries = sum(scenario.wakes.values())
+        wakes = len(scenario.wakes)
         print(
             f"\n{KILLS} leaders killed: {wakes} wakes, {deliveries} deliveries, {len(fenced_acks)} fenced; nothing lost"
         )

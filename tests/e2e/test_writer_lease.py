@@ -108,7 +108,8 @@ async def test_idle_writers_survive_loss_of_leader(nodes: list[Server], fault: s
     followers = [node for node in nodes if node is not leader]
     lease = WriterLease(5, "died")
     async with contextlib.AsyncExitStack() as stack:
-        streams, producers = [], []
+        streams = []
+        producers = []
         for index, target in enumerate((grpc_target(*nodes), http_target(followers[0]))):
             client = await stack.enter_async_context(Client(target))
             response, chat = (client.stream(f"{name}/{index}", content_type=JSON) for name in ("response", "chat"))

@@ -40,7 +40,8 @@ SEEDS = range(1, 1 + int(os.environ.get("YJS_SEEDS", "1")))
 SECONDS = float(os.environ.get("YJS_SECONDS", "15"))
 COMPACTIONS = int(os.environ.get("YJS_MERGES", "50"))
 EDITORS = 10
-WRITERS, DOCUMENT_LENGTH = 8, 5_000
+WRITERS = 8
+DOCUMENT_LENGTH = 5_000
 """The number of concurrent writers in the crash test, and the length in characters that each document reaches."""
 KILL_INTERVAL_S = 3.0
 """Delay between restarting one node and killing the next."""
@@ -55,11 +56,13 @@ class Agent:
     """An SDK client that keeps appending words, even while its gateway is down."""
 
     def __init__(self, name: str, gateway: Server) -> None:
-        self.name, self.url = name, gateway.url
+        self.name = name
+        self.url = gateway.url
         self.written = list[str]()
 
     async def edit(self, doc: str) -> None:
-        random, ydoc = Random(self.name), Doc[Any]()
+        random = Random(self.name)
+        ydoc = Doc[Any]()
         words = ydoc.get("words", type=Array)
         async with YjsProvider(ydoc, f"{self.url}/v1/yjs/test", doc) as provider:
             deadline = asyncio.get_running_loop().time() + SECONDS
@@ -74,7 +77,9 @@ class Agent:
 @contextlib.contextmanager
 def killing_nodes(servers: dict[str, Server], seed: int) -> Iterator[list[str]]:
     """Keep killing and restarting random nodes, and yield the list of killed nodes."""
-    random, stopped, killed = Random(seed), threading.Event(), list[str]()
+    random = Random(seed)
+    stopped = threading.Event()
+    killed = list[str]()
 
     def run() -> None:
         while not stopped.wait(KILL_INTERVAL_S):
@@ -185,7 +190,9 @@ def test_crash_during_compaction_loses_no_updates(tmp_path: Path, capsys: pytest
 
     The documents are short because the amount of new data that triggers a compaction grows with the document's size.
     """
-    random, stopped, server = Random(1), threading.Event(), CompactingServer(tmp_path)
+    random = Random(1)
+    stopped = threading.Event()
+    server = CompactingServer(tmp_path)
     written: dict[str, Writer] = {}
 
     def write(number: int) -> None:
@@ -194,14 +201,17 @@ def test_crash_during_compaction_loses_no_updates(tmp_path: Path, capsys: pytest
             number += WRITERS
 
     def write_document(name: str) -> None:
-        updates, rng, url = list[bytes](), Random(name), f"{server.url}/v1/yjs/test/docs/{name}"
+        updates = list[bytes]()
+        rng = Random(name)
+        url = f"{server.url}/v1/yjs/test/docs/{name}"
         writer = written[name] = Writer(int(name), updates)
         with httpx.Client(timeout=5) as client:
             while not stopped.is_set() and len(str(writer.text)) < DOCUMENT_LENGTH:
                 writer.text.insert(rng.randrange(len(str(writer.text)) + 1), "".join(rng.choices("abcdef", k=100)))
                 if rng.random() < 0.3 and len(str(writer.text)) > 150:
                     del writer.text[50:150]
-                body, updates[:] = b"".join(map(frame, updates)), []
+                body = b"".join(map(frame, updates))
+                updates[:] = []
                 while not try_append(client, url, body):
                     time.sleep(0.02)  # Back off while the server is down or starting.
 

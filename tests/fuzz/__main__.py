@@ -112,7 +112,8 @@ def cache_dir(target: Target, kind: str) -> Path:
 
 
 def run_guided(target: Target, budget: Budget, seed: int) -> Report:
-    corpus, artifacts = cache_dir(target, "corpus"), cache_dir(target, "found")
+    corpus = cache_dir(target, "corpus")
+    artifacts = cache_dir(target, "found")
     for number, data in enumerate(target.corpus()):
         (corpus / f"seed-{number}").write_bytes(data)
     for stale_artifact in artifacts.iterdir():

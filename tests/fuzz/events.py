@@ -35,12 +35,15 @@ class Event:
 
 def parse_events(stream: bytes) -> Iterator[Event]:
     """Parse a complete event stream as in WHATWG HTML 9.2.6. Fail on fields that the server never sends."""
-    kind, data, last_id = "", b"", ""
+    kind = ""
+    data = b""
+    last_id = ""
     for line in re.split(rb"\r\n|\r|\n", stream):
         if not line:
             if data:
                 yield Event(kind or "message", data[:-1], last_id)
-            kind, data = "", b""
+            kind = ""
+            data = b""
             continue
         if line.startswith(b":"):
             assert line == b": keep-alive", line
@@ -61,7 +64,8 @@ def parse_events(stream: bytes) -> Iterator[Event]:
 def check_sse(data: bytes) -> None:
     """Check that the pages of a stream round-trip, whatever slice size the encoder uses."""
     provider = DataProvider(data)
-    original_slice_bytes, sse.SLICE_BYTES = sse.SLICE_BYTES, 3 * (1 + provider.byte() % 8)
+    original_slice_bytes = sse.SLICE_BYTES
+    sse.SLICE_BYTES = 3 * (1 + provider.byte() % 8)
     content_type = provider.choice(CONTENT_TYPES)
     try:
         pages = [

@@ -70,7 +70,9 @@ def draw_wal(provider: DataProvider) -> bytes:
     """Build a write-ahead log of up to about four blocks, with arbitrary record types and lengths."""
     content = bytearray()
     while provider.position < len(provider.data) and len(content) < 4 * BLOCK_BYTES:
-        checksum, length, kind = provider.take(4), provider.integer(BLOCK_BYTES), provider.byte()
+        checksum = provider.take(4)
+        length = provider.integer(BLOCK_BYTES)
+        kind = provider.byte()
         content += checksum.ljust(4, b"\0") + length.to_bytes(2, "little") + bytes([kind % 16 if kind < 250 else 131])
         content += provider.chunk().ljust(min(length, BLOCK_BYTES), b"\0")[:length]
         if provider.boolean():
@@ -87,7 +89,8 @@ def iter_headers(content: bytes) -> Any:
         rest = content[start : start + BLOCK_BYTES]
         offset = start
         while len(rest) >= 7:
-            length, kind = int.from_bytes(rest[4:6], "little"), rest[6]
+            length = int.from_bytes(rest[4:6], "little")
+            kind = rest[6]
             if (length, kind) == (0, 0):
                 yield offset, None
                 break
@@ -102,7 +105,9 @@ def check_synced_batch(data: bytes) -> None:
     A single bit flip must invalidate only one of the two records.
     """
     provider = DataProvider(data)
-    first, second, bit = provider.integer(), provider.integer(), provider.integer(2 * 20 * 8 - 1)
+    first = provider.integer()
+    second = provider.integer()
+    bit = provider.integer(2 * 20 * 8 - 1)
     records = [wal_recovery._pack(first), wal_recovery._pack(second)]
     assert read_synced_batch(b"".join(record.ljust(SLOT_BYTES, b"\0") for record in records)) == max(first, second)
     corrupted = bytearray(b"".join(records))

@@ -181,11 +181,9 @@ def clone_store(kv: StallingKv) -> StallingKv:
     copy = StallingKv()
     for table, cloned_table in zip(kv._tables, copy._tables, strict=True):
         table.version += 1
-        cloned_table.version, cloned_table.blocks, cloned_table.last_keys = (
-            table.version,
-            list(table.blocks),
-            list(table.last_keys),
-        )
+        cloned_table.version = table.version
+        cloned_table.blocks = list(table.blocks)
+        cloned_table.last_keys = list(table.last_keys)
     copy._last_seq = kv._last_seq
     return copy
 

@@ -28,7 +28,8 @@ from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.support.virtual_time_node import append, create, settle, simulate, start_node
 
 FRAME_SEPARATOR = b"\n\n\n"
-_JSON, _AT = "application/json", Offset(1, 1)
+_JSON = "application/json"
+_AT = Offset(1, 1)
 
 
 def _batch(*batch: messages.ClientMessage) -> bytes:

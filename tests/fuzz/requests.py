@@ -269,7 +269,8 @@ def check_paths(data: bytes) -> None:
 
 def check_headers(data: bytes) -> None:
     """Check one header parser. The first byte selects the parser, and the rest is the header value."""
-    selector, value = data[:1], data[1:]
+    selector = data[:1]
+    value = data[1:]
     try:
         match selector[0] % 8 if selector else 0:
             case 0:
@@ -360,7 +361,8 @@ def check_if_match(value: bytes) -> None:
 def check_caching(data: bytes) -> None:
     """Check that cursors advance, that an ETag matches only its own page, and that ``max-age`` respects expiry."""
     provider = DataProvider(data)
-    wall_ms, position = provider.integer(2**48), provider.byte()
+    wall_ms = provider.integer(2**48)
+    position = provider.byte()
     client_cursor = provider.text()
     current = int(caching.cursor(None, wall_ms, position))
     cursor = caching.cursor(client_cursor, wall_ms, position)

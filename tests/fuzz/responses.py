@@ -82,7 +82,8 @@ def _parse_headers(lines: list[bytes]) -> dict[bytes, bytes]:
 def _parse_body(response: Response, rest: bytes, method: str) -> bytes:
     """Consume the body from ``rest`` (RFC 9112 6.3) and return the remaining bytes."""
     headers = response.headers
-    length, coding = headers.get(b"content-length"), headers.get(b"transfer-encoding")
+    length = headers.get(b"content-length")
+    coding = headers.get(b"transfer-encoding")
     assert length is None or coding is None, "both Content-Length and Transfer-Encoding are set"
     if response.status in (204, 304):
         assert coding is None
@@ -93,10 +94,12 @@ def _parse_body(response: Response, rest: bytes, method: str) -> bytes:
         return rest
     if length is not None:
         size = int(length)
-        response.body, response.complete = rest[:size], len(rest) >= size
+        response.body = rest[:size]
+        response.complete = len(rest) >= size
         return rest[size:]
     if coding is None:
-        response.body, response.until_close = rest, True
+        response.body = rest
+        response.until_close = True
         return b""
     assert coding == b"chunked"
     return _parse_chunks(response, rest)

@@ -79,7 +79,8 @@ def check_corruption(data: bytes) -> None:
     value: Any = (draw_meta, draw_producer, draw_applied, draw_proposals, draw_membership)[codec_index](provider)
     stored = encode(value)
     assert decode(stored) == value
-    end, bit = provider.integer(len(stored) - 1), provider.integer(len(stored) * 8 - 1)
+    end = provider.integer(len(stored) - 1)
+    bit = provider.integer(len(stored) * 8 - 1)
     assert try_decode(decode, stored[:end]) is None, "accepted a truncated value"
     try_decode(decode, flip_bit(stored, bit))
     assert try_decode(decode, stored + b"\0" + provider.remaining()) is None, "accepted trailing bytes"
@@ -87,7 +88,9 @@ def check_corruption(data: bytes) -> None:
 
 def check_blocks(data: bytes) -> None:
     """Check that a block round-trips, that damage is detected, and that whatever the decoder accepts is readable."""
-    provider, records, end = DataProvider(data), [], 0
+    provider = DataProvider(data)
+    records = []
+    end = 0
     for _ in range(1 + provider.byte() % 4):
         appends = [b"x" + body for body in (b"", *provider.list_of(provider.chunk))]
         *boundaries, size = accumulate(map(len, appends))
@@ -100,7 +103,8 @@ def check_blocks(data: bytes) -> None:
     for corrupted in (flip_bit(stored, noise % (8 * len(stored))), stored[: noise % len(stored)], stored + b"\0", data):
         assert try_decode(blocks.decode_block, corrupted) is None
     # Give the damaged content a valid checksum, so that it reaches the decompressor and the checks of the columns.
-    positions, columns = stored[5:21], zstd.decompress(stored[21:])
+    positions = stored[5:21]
+    columns = zstd.decompress(stored[21:])
     for frame in (data, zstd.compress(data), zstd.compress(flip_bit(columns, noise % (8 * len(columns))))):
         block = try_decode(decode_whole_block, struct.pack(">BI", 7, crc32(positions + frame)) + positions + frame)
         if block is not None:
@@ -149,7 +153,8 @@ def check_entry(provider: DataProvider, index: int) -> None:
     entry = replace(without_crc, crc=entry_crc(without_crc))
     stored = codecs.encode_entry(entry)
     assert codecs.decode_entry(index, stored) == entry
-    bit, end = provider.integer(len(stored) * 8 - 1), provider.integer(len(stored) - 1)
+    bit = provider.integer(len(stored) * 8 - 1)
+    end = provider.integer(len(stored) - 1)
     for corrupted in (flip_bit(stored, bit), stored[:end], stored + b"\0"):
         assert try_decode(lambda value: codecs.decode_entry(index, value), corrupted) is None, corrupted
     assert try_decode(lambda value: codecs.decode_entry(index ^ 1, value), stored) is None
@@ -159,7 +164,8 @@ def check_hard_state(provider: DataProvider) -> None:
     state = HardState(Term(provider.integer()), provider.optional(lambda: NodeId(provider.text())))
     stored = codecs.encode_hard_state(state)
     assert codecs.decode_hard_state(stored) == state
-    bit, end = provider.integer(len(stored) * 8 - 1), provider.integer(len(stored) - 1)
+    bit = provider.integer(len(stored) * 8 - 1)
+    end = provider.integer(len(stored) - 1)
     for corrupted in (flip_bit(stored, bit), stored[:end], stored + b"\0"):
         assert try_decode(codecs.decode_hard_state, corrupted) is None
 
@@ -176,9 +182,11 @@ def check_keys(data: bytes) -> None:
         keys.decode_path,
     ):
         try_decode(parse, data)
-    parts, other_parts = draw_record_key(provider), draw_record_key(provider)
+    parts = draw_record_key(provider)
+    other_parts = draw_record_key(provider)
     slot, epoch, stream_id, end = parts
-    is_wall_clock, at_ms = provider.boolean(), provider.integer()
+    is_wall_clock = provider.boolean()
+    at_ms = provider.integer()
     assert keys.entry_index(keys.entry(end)) == end
     assert keys.record_end(keys.record(*parts)) == end
     assert keys.decode_stream_id(keys.encode_stream_id(stream_id)) == stream_id
@@ -192,7 +200,8 @@ def check_keys(data: bytes) -> None:
     assert keys.producer(slot, epoch, stream_id, name) < keys.record(slot, epoch, stream_id, 0)
     other = keys.record(*other_parts)
     assert (low <= other < high) == (parts[:3] == other_parts[:3])
-    after, upto = provider.integer(2**63), provider.integer(2**63)
+    after = provider.integer(2**63)
+    upto = provider.integer(2**63)
     key_range = keys.record_range(slot, epoch, stream_id, after=after, upto=upto)
     assert (key_range[0] <= keys.record(*parts) < key_range[1]) == (after < end <= upto)
     deleted_range = reclaim.DeletedRange(low, high, provider.integer())
@@ -297,11 +306,14 @@ def draw_proposals(provider: DataProvider) -> list[Proposal]:
 
 
 def draw_command(provider: DataProvider) -> c.Command:
-    text, number, optional = provider.text, provider.integer, provider.optional
+    text = provider.text
+    number = provider.integer
+    optional = provider.optional
     match provider.byte() % 9:
         case 0:
             fork = optional(lambda: draw_fork(provider))
-            expiry, limits = (optional(number), optional(number)), (optional(number), optional(number))
+            expiry = (optional(number), optional(number))
+            limits = (optional(number), optional(number))
             return c.Create(text(), optional(text), *expiry, provider.boolean(), provider.chunk(), fork, *limits)
         case 1:
             producer = optional(lambda: c.Producer(text(), number(), number()))

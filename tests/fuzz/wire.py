@@ -88,7 +88,8 @@ class Session:
             data = data[size:]
 
     async def run(self) -> list[Response]:
-        state, transport = self.state, self.transport
+        state = self.state
+        transport = self.transport
         self.sweep()
         if Behavior.AT_CONNECTION_LIMIT in self.behavior:
             state.connections.update(PLACEHOLDER_CONNECTIONS)

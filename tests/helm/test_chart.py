@@ -298,7 +298,8 @@ def test_monitoring_objects_contain_the_alerts_and_the_dashboard() -> None:
 
 def load_node_config(objects: list[Object], stateful_set: Object) -> Config:
     """Load the configuration of a StatefulSet's first pod, resolving its variables as Kubernetes does."""
-    pod, name = stateful_set["spec"]["template"]["spec"], f"{stateful_set['metadata']['name']}-0"
+    pod = stateful_set["spec"]["template"]["spec"]
+    name = f"{stateful_set['metadata']['name']}-0"
     fields = {"metadata.name": name, "spec.nodeName": "worker-1.example.com"}
     environment = {}
     for variable in pod["containers"][0]["env"]:
@@ -429,7 +430,8 @@ def test_upgrade_preserves_immutable_fields(change: dict[str, str]) -> None:
             for key in IMMUTABLE.get(manifest["kind"], ()):
                 yield manifest["kind"], manifest["metadata"]["name"], key, manifest["spec"].get(key)
 
-    before, after = list(immutable_fields(render())), list(immutable_fields(render(settings=change)))
+    before = list(immutable_fields(render()))
+    after = list(immutable_fields(render(settings=change)))
     assert [field for field in before if field not in after] == []
 
 

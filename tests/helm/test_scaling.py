@@ -52,7 +52,8 @@ def upgrade(
         stateful_set["spec"]["replicas"] = running
         if running is not None:
             objects[f"/apis/apps/v1/namespaces/ns/statefulsets/{name}"] = stateful_set
-    claims_path, all_claims = f"{NAMESPACE_PATH}/persistentvolumeclaims", [*make_claims(shards, claims), *other_claims]
+    claims_path = f"{NAMESPACE_PATH}/persistentvolumeclaims"
+    all_claims = [*make_claims(shards, claims), *other_claims]
     objects[claims_path] = {"apiVersion": "v1", "kind": "PersistentVolumeClaimList", "items": all_claims}
     objects |= {f"{claims_path}/{claim['metadata']['name']}": claim for claim in all_claims}
     for ordinal, sign in enumerate(ready):

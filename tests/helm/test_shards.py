@@ -88,7 +88,8 @@ def test_longest_names_fit_the_largest_shard_count() -> None:
 
 
 def test_gateway_grpc_port_is_reachable() -> None:
-    objects, name = render(values=VALUES), f"{NAME}-gateway"
+    objects = render(values=VALUES)
+    name = f"{NAME}-gateway"
     (container,) = find_one(objects, "Deployment")["spec"]["template"]["spec"]["containers"]
     assert 'grpc = "0.0.0.0:4538"' in find_one(objects, "ConfigMap", name)["data"]["durable-streams.toml"]
     assert {"name": "grpc", "containerPort": 4538} in container["ports"]

@@ -7,7 +7,8 @@ import yaml
 
 from tests.helm.rendering import CHART
 
-BEGIN, END = "<!-- values: generated from values.yaml -->\n", "<!-- end of values -->\n"
+BEGIN = "<!-- values: generated from values.yaml -->\n"
+END = "<!-- end of values -->\n"
 
 
 def table() -> str:

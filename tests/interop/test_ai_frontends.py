@@ -146,7 +146,8 @@ class Chat:
     """The backend's state of one chat."""
 
     def __init__(self) -> None:
-        self.paused, self.may_continue = asyncio.Event(), asyncio.Event()
+        self.paused = asyncio.Event()
+        self.may_continue = asyncio.Event()
 
     async def play(self, events: list[Any]) -> AsyncIterator[Any]:
         """Yield the first response with a pause halfway, or else a short later response."""
@@ -161,7 +162,8 @@ class Chat:
 
 def make_backend(helper: ChatSessions) -> FastAPI:
     """Return the routes of docs/guides/ai.md, and routes with which pages.mjs controls the model."""
-    app, chats = FastAPI(), defaultdict[str, Chat](Chat)
+    app = FastAPI()
+    chats = defaultdict[str, Chat](Chat)
     producers: dict[str, Any] = {}
     start_writing = helper._start_writing
 
@@ -173,7 +175,8 @@ def make_backend(helper: ChatSessions) -> FastAPI:
 
     @app.post("/chats/{chat_id}")
     async def send(chat_id: str, body: dict[str, Any]) -> Response:
-        chat, name = chats[chat_id], chat_id.partition(":")[0]
+        chat = chats[chat_id]
+        name = chat_id.partition(":")[0]
         events = chat.play(PROVIDER_EVENTS.get(name) or AGENT_EVENTS[name])
         source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, chat_id)
         return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT, client_tools=["weather"])

@@ -25,7 +25,8 @@ SEQUENCES_PER_TEST = 50
 @contextlib.contextmanager
 def running_application(folder: Path) -> Iterator[dict[str, Any]]:
     """Run a node and two backends, and yield the configuration of page.mjs."""
-    key, auth_file = secrets.token_hex(32), folder / "auth.toml"
+    key = secrets.token_hex(32)
+    auth_file = folder / "auth.toml"
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
     auth_file.chmod(0o600)
     with running_server("--in-memory", auth_file=str(auth_file)) as node, contextlib.ExitStack() as stack:

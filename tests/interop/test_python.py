@@ -19,7 +19,9 @@ pytestmark = pytest.mark.integration
 
 TIMEOUT_S = 30.0
 PACING_WINDOW_S = 1.0
-JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"
+JSON = "application/json"
+TEXT = "text/plain"
+BYTES = "application/octet-stream"
 
 
 @pytest.fixture

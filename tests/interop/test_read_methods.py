@@ -175,7 +175,8 @@ def test_every_method_returns_whole_stream(urls: dict[str, str], kind: str, coun
 @pytest.mark.parametrize(("kind", "extra_appends"), [("json", 0), ("json", 1), ("text", 1)])
 def test_only_documented_methods_stop_at_catch_up_limit(limited_url: str, kind: str, extra_appends: int) -> None:
     appends = make_appends(kind, CATCH_UP_BYTES // MIB + extra_appends, MIB)
-    whole, first_response = expected_digest(kind, appends), expected_digest(kind, appends[: CATCH_UP_BYTES // MIB])
+    whole = expected_digest(kind, appends)
+    first_response = expected_digest(kind, appends[: CATCH_UP_BYTES // MIB])
     with stored(limited_url, kind, appends) as (url, tail):
         digests = read_with_every_method(url, kind, tail, size_bytes=len(appends) * MIB)
     for method, found in digests.items():

@@ -71,7 +71,8 @@ async def test_producer_appends_claims_epoch_and_closes(url: str) -> None:
             for number in numbers:
                 await producer.append(number)
         assert (await stream.read()).json() == numbers
-        stale, claiming = stream.producer("p", epoch=4), stream.producer("p", auto_claim=True)
+        stale = stream.producer("p", epoch=4)
+        claiming = stream.producer("p", auto_claim=True)
         for writer in (stale, claiming):
             await writer.append("more")
         await assert_raises(stale.flush(), e.ProducerFencedError)

@@ -22,7 +22,8 @@ PROJECT = Path(__file__).parent / "ai_frontends"
 
 
 def test_prompt_matches_page_and_tabs_agree(tmp_path: Path) -> None:
-    key, auth_file = secrets.token_hex(32), tmp_path / "auth.toml"
+    key = secrets.token_hex(32)
+    auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
     with contextlib.ExitStack() as stack:

@@ -17,7 +17,8 @@ from tests.support import npm
 
 pytestmark = pytest.mark.integration
 
-COUNT, SEED = int(os.environ.get("YJS_DOCUMENTS", "60")), int(os.environ.get("YJS_SEED", "1"))
+COUNT = int(os.environ.get("YJS_DOCUMENTS", "60"))
+SEED = int(os.environ.get("YJS_SEED", "1"))
 SCRIPT = Path(__file__).parent / "yjs.mjs"
 
 
@@ -35,15 +36,18 @@ def generate_documents(directory: Path) -> tuple[Path, list[dict[str, list[str]]
 
 def test_merging_preserves_content(tmp_path: Path) -> None:
     file, documents = generate_documents(tmp_path)
-    random, sizes = Random(SEED), [0, 0]
+    random = Random(SEED)
+    sizes = [0, 0]
     for document in documents:
         updates = [b64decode(item) for item in document["updates"]]
         for item in updates:
             validate_updates([item])
-        merged, rest = list[bytes](), updates
+        merged = list[bytes]()
+        rest = updates
         while rest:  # Merge incrementally, as periodic compaction does.
             size = random.randrange(1, 100)
-            merged, rest = merge([*merged, *rest[:size]], random.choice((100, 10_000))), rest[size:]
+            merged = merge([*merged, *rest[:size]], random.choice((100, 10_000)))
+            rest = rest[size:]
         sizes = [sizes[0] + sum(map(len, updates)), sizes[1] + sum(map(len, merged))]
         document["merged"] = [b64encode(item).decode() for item in merged]  # type: ignore[assignment]
     assert sizes[1] < 0.6 * sizes[0]
@@ -53,7 +57,8 @@ def test_merging_preserves_content(tmp_path: Path) -> None:
 
 def test_yjs_can_decode_every_accepted_update(tmp_path: Path) -> None:
     file, documents = generate_documents(tmp_path)
-    random, accepted = Random(SEED), list[str]()
+    random = Random(SEED)
+    accepted = list[str]()
     updates = [b64decode(item) for document in documents for item in document["updates"]]
     for _ in range(200 * COUNT):
         update = bytearray(random.choice(updates))

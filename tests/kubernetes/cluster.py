@@ -61,7 +61,8 @@ def running_kubernetes(directory: Path, image_names: Sequence[str]) -> Iterator[
     """
     assert os.geteuid() == 0, "creating namespaces needs root"
     assert (TOOLS / ".installed").exists(), "Kubernetes is not installed: run `make test-nightly PART=kubernetes`"
-    state, workspace = directory / "node", directory / "workspace"
+    state = directory / "node"
+    workspace = directory / "workspace"
     state.mkdir()
     workspace.mkdir()
     programs = (Path(sys.executable).parent, TOOLS / "conda" / "bin", TOOLS / "debian" / "usr" / "bin")
@@ -115,7 +116,8 @@ def _running_backends(kubernetes: Kubernetes) -> Iterator[None]:
 
 def _export_images(directory: Path, name: str) -> list[Path]:
     """Write archives of the project's image, as ``name``, and of the image that holds a pod's namespaces open."""
-    project, sandbox = directory / "project.tar", directory / "sandbox.tar"
+    project = directory / "project.tar"
+    sandbox = directory / "sandbox.tar"
     image.run("buildah", "push", image.build(), f"docker-archive:{project}:{name}")
     (busybox,) = (TOOLS / "debian").glob("**/bin/busybox")
     container = image.run("buildah", "from", "scratch")

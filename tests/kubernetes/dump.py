@@ -17,7 +17,8 @@ TIMEOUT_S = 120.0
 
 async def main() -> None:
     target, *streams = sys.argv[1:]
-    token, tls = os.environ["DURABLE_STREAMS_TOKEN"], Tls(ca=os.environ["DURABLE_STREAMS_CA"])
+    token = os.environ["DURABLE_STREAMS_TOKEN"]
+    tls = Tls(ca=os.environ["DURABLE_STREAMS_CA"])
     async with Client(target, token=token, tls=tls) as client:
         texts = {stream: (await client.stream(stream).read_all(timeout_s=TIMEOUT_S)).text() for stream in streams}
     print(json.dumps(texts))

@@ -58,7 +58,8 @@ class LoadGenerator:
             await self._started.wait()
             is_last = False
             while not is_last:
-                is_last, number = self._stopping.is_set(), self.acknowledged[stream]
+                is_last = self._stopping.is_set()
+                number = self.acknowledged[stream]
                 producer = {"producer-id": "load", "producer-epoch": "0", "producer-seq": str(number)}
                 producer["stream-closed"] = json.dumps(is_last)
                 await self._send(http, http.build_request("POST", url, headers=producer, content=f"{number}\n"))
@@ -110,8 +111,10 @@ async def _attempt(http: httpx.AsyncClient, request: httpx.Request) -> str:
 async def main() -> None:
     slots = SlotMap.even(int(sys.argv[1]))
     targets = dict(argument.split("=") for argument in sys.argv[2:])
-    started, stopping = asyncio.Barrier(len(targets) + 1), asyncio.Event()
-    token, ca = os.environ["DURABLE_STREAMS_TOKEN"], os.environ["DURABLE_STREAMS_CA"]
+    started = asyncio.Barrier(len(targets) + 1)
+    stopping = asyncio.Event()
+    token = os.environ["DURABLE_STREAMS_TOKEN"]
+    ca = os.environ["DURABLE_STREAMS_CA"]
     load = LoadGenerator(token, ca, slots, started, stopping)
     async with asyncio.TaskGroup() as producers:
         for stream, target in targets.items():

@@ -130,7 +130,8 @@ class Release:
         streams = {
             self.path_on(shard, f"{name}/{number}"): target for number, target in enumerate(targets) for shard in shards
         }
-        tailed, received = self.path_on(shards[-1], f"{name}/0"), self.kubernetes.directory / f"{name}.txt"
+        tailed = self.path_on(shards[-1], f"{name}/0")
+        received = self.kubernetes.directory / f"{name}.txt"
         arguments = (str(Path(__file__).with_name("load.py")), str(len(shards)), *map("=".join, streams.items()))
         load = self.kubernetes.spawn(sys.executable, *arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert load.stdout is not None

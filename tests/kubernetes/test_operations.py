@@ -43,7 +43,8 @@ def _is_ready(pod: Mapping[str, Any]) -> bool:
 
 def prepare_namespace(release: Release) -> None:
     """Run the first command of the installation, and configure a bucket and backups."""
-    kubernetes, blocks = release.kubernetes, release.commands["Install the chart"]
+    kubernetes = release.kubernetes
+    blocks = release.commands["Install the chart"]
     create_namespace, blocks[0] = blocks[0].split("\n", 1)
     kubernetes.run(create_namespace)
     keys = " ".join(f"--from-literal={key}=${key}" for key in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"))
@@ -71,7 +72,8 @@ def install(release: Release) -> None:
 
 
 def _create_secrets(release: Release) -> None:
-    heading, kubernetes = "Enable TLS and authentication", release.kubernetes
+    heading = "Enable TLS and authentication"
+    kubernetes = release.kubernetes
     release.run(heading, 0)
     token = kubernetes.run("durable-streams token mint --auth-file keys/auth.toml --all '*'").strip()
     kubernetes.env |= {"DURABLE_STREAMS_TOKEN": token, "DURABLE_STREAMS_CA": "keys/ca.crt"}
@@ -93,7 +95,8 @@ def install_two_shards(release: Release) -> None:
 
 
 def enable_tls_and_tokens(release: Release) -> None:
-    heading, kubernetes = "Enable TLS and authentication", release.kubernetes
+    heading = "Enable TLS and authentication"
+    kubernetes = release.kubernetes
     _create_secrets(release)
     with release.under_load("tls", may_fail=True, targets=[release.gateway_url]):
         release.run(heading, 1)
@@ -165,7 +168,8 @@ def replace_volume(release: Release) -> None:
 
 
 def back_up_and_restore(release: Release) -> None:
-    kubernetes, clusters = release.kubernetes, {release.status(shard)["cluster"] for shard in release.shards}
+    kubernetes = release.kubernetes
+    clusters = {release.status(shard)["cluster"] for shard in release.shards}
     with release.under_load("backup", may_fail=False):
         release.run("Schedule backups")
     release.run("Schedule backups")  # Only this backup has the appends that were acknowledged during the first one.
@@ -184,7 +188,8 @@ def back_up_and_restore(release: Release) -> None:
 
 
 def recover_from_quorum_loss(release: Release) -> None:
-    heading, kubernetes = "Recover from the loss of a majority", release.kubernetes
+    heading = "Recover from the loss of a majority"
+    kubernetes = release.kubernetes
     kubernetes.env["CLUSTER_ID"] = release.status(0)["cluster"]
     kubernetes.run(f"kubectl -n streams delete --wait=false pvc/data-{NAME}-{{1,2}} pod/{NAME}-{{1,2}}")
 
@@ -205,7 +210,9 @@ def recover_from_quorum_loss(release: Release) -> None:
 
 
 def recover_one_shard(release: Release) -> None:
-    heading, kubernetes, lost = "Recover one shard", release.kubernetes, shard_name(1)
+    heading = "Recover one shard"
+    kubernetes = release.kubernetes
+    lost = shard_name(1)
     kubernetes.env["CLUSTER_ID"] = release.status(1)["cluster"]
     with release.under_load("other-shard", may_fail=False, targets=release.gateway_targets, shards=[0]):
         kubernetes.run(f"kubectl -n streams delete --wait=false pvc/data-x2-{lost}-{{1,2}} pod/{lost}-{{1,2}}")
@@ -272,14 +279,16 @@ def _clients_keep_running(release: Release, name: str) -> Iterator[None]:
 
 
 def _check_writes_are_refused(release: Release) -> None:
-    url, token = f"{release.gateway_url}/v1/stream/refused", release.kubernetes.env["DURABLE_STREAMS_TOKEN"]
+    url = f"{release.gateway_url}/v1/stream/refused"
+    token = release.kubernetes.env["DURABLE_STREAMS_TOKEN"]
     _wait_until(lambda: release.http_status(url, token) == 404, "the gateways serve reads")
     assert release.http_status(url, token, "PUT") == 503
 
 
 def abandon_split(release: Release) -> None:
     """Start the new shards, and return to the old volumes before they accept writes."""
-    heading, old_volumes = "Add shards", release.volumes()
+    heading = "Add shards"
+    old_volumes = release.volumes()
     with _clients_keep_running(release, "abandoned"):
         release.run(heading, 0)
         _check_writes_are_refused(release)
@@ -297,7 +306,9 @@ def abandon_split(release: Release) -> None:
 
 
 def add_shards(release: Release) -> None:
-    heading, old_count, old_volumes = "Add shards", len(release.shards), release.volumes()
+    heading = "Add shards"
+    old_count = len(release.shards)
+    old_volumes = release.volumes()
     with _clients_keep_running(release, f"split-{old_count}"):
         started_at = time.monotonic()
         release.run(heading, 0)

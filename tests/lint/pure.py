@@ -3,8 +3,10 @@
 A test fails if a name listed here does not exist, so a rename or a merge cannot silently remove code from the checks.
 """
 
-CLUSTER, CLIENT = "durable_streams_cluster", "durable_streams_client"
-COMMON, PROTO = "durable_streams_common", "durable_streams_proto"
+CLUSTER = "durable_streams_cluster"
+CLIENT = "durable_streams_client"
+COMMON = "durable_streams_common"
+PROTO = "durable_streams_proto"
 
 PURE_PACKAGES = (
     f"{CLUSTER}.raft",

@@ -45,7 +45,8 @@ class Source:
     """A tracked text file."""
 
     def __init__(self, path: str, text: str) -> None:
-        self.path, self.text = path, text
+        self.path = path
+        self.text = text
 
     @cached_property
     def module(self) -> str:
@@ -163,7 +164,8 @@ def is_mutable(value: ast.expr) -> bool:
 
 def pure_code_does_not_iterate_sets(source: Source) -> Iterator[Finding]:
     """A set's order differs from process to process, and replicas must agree: use a dict, a tuple, or sorted()."""
-    local_names, attribute_names = classify_names(source.pure_nodes), set_attributes()
+    local_names = classify_names(source.pure_nodes)
+    attribute_names = set_attributes()
     names = frozenset(name for name in local_names.keys() | attribute_names if local_names.get(name, True))
     for node in source.pure_nodes:
         iterables: list[ast.expr] = []

@@ -67,7 +67,8 @@ class TakesCoroutineFunction:
 
 class HasUndocumentedAttribute:
     def __init__(self) -> None:
-        self._other, self.member = 0, 0
+        self._other = 0
+        self.member = 0
 
 
 @pytest.mark.parametrize(

@@ -22,12 +22,15 @@ def main() -> int:
         "--jobs", type=int, default=os.cpu_count(), help="bugs to check at a time (default: one per core)"
     )
     options = parser.parse_args()
-    detectors, missed, changed = load_detectors(), [], 0
+    detectors = load_detectors()
+    missed = []
+    changed = 0
     pool = ThreadPoolExecutor(options.jobs)
     try:
         checks = {pool.submit(detect, bug, detectors.get(bug), options.limit): bug for bug in options.bugs or PATCHES}
         for check in as_completed(checks):
-            bug, error = checks[check], check.exception()
+            bug = checks[check]
+            error = check.exception()
             detection = None if error else check.result()
             if detection is None:
                 missed.append(bug)

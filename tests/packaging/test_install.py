@@ -125,7 +125,8 @@ def archives(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Build the sdist, and the wheel from the sdist."""
     out_dir = tmp_path_factory.mktemp("dist")
     run(find_uv(), "build", "--quiet", "--out-dir", out_dir, ROOT)
-    (wheel,), (sdist,) = out_dir.glob("*.whl"), out_dir.glob("*.tar.gz")
+    (wheel,) = out_dir.glob("*.whl")
+    (sdist,) = out_dir.glob("*.tar.gz")
     return {"wheel": wheel, "sdist": sdist}
 
 
@@ -165,7 +166,9 @@ def test_sdist_contains_only_build_inputs(archives: dict[str, Path]) -> None:
 
 @pytest.mark.parametrize(("python", "archive", "tool"), list(install_matrix()))
 def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict[str, Path], tmp_path: Path) -> None:
-    installer, venv, url = Installer(tool), tmp_path / "venv", archives[archive].as_uri()
+    installer = Installer(tool)
+    venv = tmp_path / "venv"
+    url = archives[archive].as_uri()
     installer.create_venv(python, venv)
     installer.install(venv, f"{DISTRIBUTION} @ {url}")
     check_base_install(venv)

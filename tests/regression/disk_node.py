@@ -25,7 +25,9 @@ class DiskNode:
     def __init__(self, path: Path) -> None:
         self.kv = reopen(path)
         self.fatal: list[BaseException] = []
-        clock, limits, metrics = SystemClock(), Limits(), Metrics()
+        clock = SystemClock()
+        limits = Limits()
+        metrics = Metrics()
         replica = make_single_replica(self.kv, Now(clock.monotonic_ms(), clock.wall_ms()))
         self.driver = new_driver(replica, self.kv, clock, metrics=metrics, on_fatal=self.fatal.append)
         self.streams = LocalStreamService(

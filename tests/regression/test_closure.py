@@ -99,7 +99,8 @@ async def test_ranges_with_same_end_have_different_etags() -> None:
     world = await start_node()
     middle = response_offset(await put(world, "s", "one"))
     await post(world, "s", "two")
-    full, suffix = await get(world, "s"), await get(world, "s", f"offset={middle}")
+    full = await get(world, "s")
+    suffix = await get(world, "s", f"offset={middle}")
     assert response_offset(full) == response_offset(suffix)
     assert etag(full) != etag(suffix)
     assert summarize(await get(world, "s", f"offset={middle}", f"if-none-match: {etag(full)}")) == (
@@ -142,7 +143,8 @@ def test_append_and_close_is_atomic_across_crash() -> None:
         view = restarted.replica.store.committed
         ref = view.find("s")
         assert ref is not None
-        meta, state = view.meta(ref), view.producer(ref, "p")
+        meta = view.meta(ref)
+        state = view.producer(ref, "p")
         assert meta is not None
         states.append((restarted.content("s"), meta.closed, meta.closing_batch is not None, state is not None))
     assert list(dict.fromkeys(states)) == [(b"one", False, False, False), (b"one last", True, True, True)]

@@ -61,7 +61,8 @@ async def test_read_does_not_write_to_store() -> None:
     """The reference server wrote its metadata on every read."""
     world = await start_node()
     tail = response_offset(await put(world, "s", "one"))
-    writes, syncs = world.kv.last_seq, world.disk.syncs
+    writes = world.kv.last_seq
+    syncs = world.disk.syncs
     for query in ("offset=-1", f"offset={tail}", "offset=now", "offset=now&live=long-poll"):
         for _ in range(10):
             await get(world, "s", query)
@@ -95,7 +96,8 @@ async def test_idle_node_acknowledges_after_one_fsync_without_delay() -> None:
     """A server that flushes to object storage every 50 ms adds that delay to each append of a single writer."""
     world = await start_node()
     await put(world, "s", "one")
-    now, syncs = world.clock.monotonic_ns(), world.disk.syncs
+    now = world.clock.monotonic_ns()
+    syncs = world.disk.syncs
     for number in range(10):
         await post(world, "s", str(number))
     assert (world.clock.monotonic_ns(), world.disk.syncs) == (now, syncs + 10)

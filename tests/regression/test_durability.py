@@ -46,7 +46,8 @@ def test_producer_retry_is_deduplicated_after_crash_at_any_point() -> None:
     node = Node().boot()
     node.commit(create("s"))
     batches = [producer_append(0), producer_append(1), producer_append(2, close=True)]
-    initial_batches, outcomes = len(node.batches), []
+    initial_batches = len(node.batches)
+    outcomes = []
     for command in batches:
         outcomes.append(node.commit(command))
         for surviving_batches in range(initial_batches, len(node.batches) + 1):
@@ -86,7 +87,8 @@ def test_every_acknowledged_operation_survives_crash() -> None:
     """Other servers logged only data, so a crash undid acknowledged deletes, creates, closes and forks."""
     node = Node().boot()
     for name, command in HISTORY:
-        before, initial_batches = stream_states(node), len(node.batches)
+        before = stream_states(node)
+        initial_batches = len(node.batches)
         node.propose(command, name)
         node.settle()
         after = stream_states(node)
@@ -108,7 +110,8 @@ async def test_append_is_invisible_until_durable() -> None:
     """Other servers read to the end of the file, so readers received bytes that a power loss then discarded."""
     world = await start_node()
     tail = response_offset(await put(world, "s", "one"))
-    poll, stream = await long_poll(world, "s"), await sse(world, "s", "now")
+    poll = await long_poll(world, "s")
+    stream = await sse(world, "s", "now")
     world.disk.hold = True
     writes = [asyncio.ensure_future(request) for request in (post(world, "s", "two"), close(world, "s"))]
     await settle()

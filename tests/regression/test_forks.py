@@ -129,7 +129,8 @@ def in_log_order(names: tuple[str, ...]) -> list[str]:
 
 
 async def run_race(order: tuple[str, ...], sizes: tuple[int, ...], setup: tuple[str, ...]) -> None:
-    world, model = await start_node(), Model()
+    world = await start_node()
+    model = Model()
     for name in ("create s", "append s", *setup):
         assert (await send_request(world, OPERATIONS[name])).status == model.apply(name)
     position = 0
@@ -206,7 +207,8 @@ async def test_deleting_source_wakes_only_its_own_readers() -> None:
     world = await start_node()
     await put(world, "s", "one")
     await put(world, "f", "", forked_from_header("s"))
-    source_poll, source_sse = await long_poll(world, "s"), await sse(world, "s")
+    source_poll = await long_poll(world, "s")
+    source_sse = await sse(world, "s")
     fork_readers = await long_poll(world, "f"), await sse(world, "f")
     assert (await delete(world, "s")).status == 204
     await settle()

@@ -59,7 +59,8 @@ async def exercise_stream(node: Any, tail: int) -> None:
     """Append, read, wait and fork at positions after the gap."""
     assert response_offset(await head(node, "s")) == offset_at(tail)
     assert summarize(await get(node, "s", f"offset={offset_at(tail)}")) == (200, b"", False)
-    poll, stream = await long_poll(node, "s", offset_at(tail)), await sse(node, "s", offset_at(tail))
+    poll = await long_poll(node, "s", offset_at(tail))
+    stream = await sse(node, "s", offset_at(tail))
     response = await post(node, "s", "two", *PRODUCER, "producer-seq: 0")
     assert (response.status, response_offset(response)) == (200, offset_at(tail + 3))
     await poll.finish()

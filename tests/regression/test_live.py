@@ -41,7 +41,8 @@ class ReadInterceptor:
 
     def __init__(self, world: World, action: Action | None = None, *, before: bool = False) -> None:
         self._streams: Any = world.streams
-        self._action, self._before = action, before
+        self._action = action
+        self._before = before
         self.reads = 0
         world.app.live._streams = self  # type: ignore[assignment]
 
@@ -50,7 +51,8 @@ class ReadInterceptor:
 
     async def read(self, path: str, at: Any, max_bytes: int | None = None, **options: Any) -> Any:
         self.reads += 1
-        action, self._action = self._action, None
+        action = self._action
+        self._action = None
         if action is not None and self._before:
             await action()
         result = await self._streams.read(path, at, max_bytes, **options)
@@ -169,7 +171,8 @@ async def test_expiry_wakes_waiting_readers(expiry_header: str) -> None:
     """If expiry is checked only on the next request, waiting readers do not notice it until they time out."""
     world = await start_node(limits=replace(Limits(), long_poll_timeout_s=3000, sse_lifetime_s=3000))
     await put(world, "s", "one", expiry_header)
-    poll, stream = await long_poll(world, "s"), await sse(world, "s")
+    poll = await long_poll(world, "s")
+    stream = await sse(world, "s")
     tasks = world.services.background
     await asyncio.sleep(9.5)
     await tasks.expire_streams()
@@ -195,7 +198,8 @@ async def test_idle_readers_do_not_poll() -> None:
     await put(world, "s", "one")
     interceptor = ReadInterceptor(world)
     readers = [await sse(world, "s"), await long_poll(world, "s")]
-    reads, steps = interceptor.reads, world.metrics.replica_steps
+    reads = interceptor.reads
+    steps = world.metrics.replica_steps
     await asyncio.sleep(14)
     assert (interceptor.reads, world.metrics.replica_steps) == (reads, steps)
     for reader in readers:
@@ -257,7 +261,8 @@ async def test_drain_ends_live_reads_with_resume_offset() -> None:
     world = await start_node()
     tail = response_offset(await put(world, "s", "one")).encode()
     async with serving(world.app, Limits()) as server:
-        poll, stream = await server.connect(), await server.connect()
+        poll = await server.connect()
+        stream = await server.connect()
         for client, live in (poll, b"long-poll"), (stream, b"sse"):
             client.send(b"GET /v1/stream/s?offset=%s&live=%s HTTP/1.1\r\nhost: h\r\n\r\n" % (tail, live))
         await wait_until(lambda: sum(world.metrics.live_readers.values()) == 2)

@@ -55,7 +55,8 @@ class Model:
     def __init__(self, initial_content: str) -> None:
         self.contents = [initial_content]
         """The content of each stream that has existed at this path, oldest first."""
-        self.exists, self.closed = True, False
+        self.exists = True
+        self.closed = False
         self.original_changed = self.original_ended = False
         """Whether the original stream has changed in any way, and whether it has been closed or deleted."""
 
@@ -65,7 +66,8 @@ class Model:
             if self.exists:
                 return 409 if self.closed else 200
             self.contents.append("")
-            self.exists, self.closed = True, False
+            self.exists = True
+            self.closed = False
             return 201
         if not self.exists:
             return 404
@@ -75,7 +77,8 @@ class Model:
         self.closed = self.closed or "close" in name
         self.exists = name != "delete"
         if len(self.contents) == 1:
-            self.original_changed, self.original_ended = True, self.closed or not self.exists
+            self.original_changed = True
+            self.original_ended = self.closed or not self.exists
         return 204
 
 
@@ -107,7 +110,8 @@ async def run_batches(
 
 
 async def run_race(initial_content: str, order: tuple[str, ...], sizes: tuple[int, ...], *, pipelined: bool) -> None:
-    world, model = await start_node(), Model(initial_content)
+    world = await start_node()
+    model = Model(initial_content)
     initial_tail = response_offset(await put(world, "s", initial_content))
     polls = [await long_poll(world, "s", "now"), await long_poll(world, "s", initial_tail)]
     streams = [await sse(world, "s", "-1"), await sse(world, "s", "now")]

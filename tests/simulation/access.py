@@ -22,7 +22,9 @@ from durable_streams_cluster.streams.commands import (
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-CLIENT_TOKEN, READER_TOKEN, GATEWAY_TOKEN = "client", "reader", "gateway"
+CLIENT_TOKEN = "client"
+READER_TOKEN = "reader"
+GATEWAY_TOKEN = "gateway"
 _SCOPES = {CLIENT_TOKEN: "all:*", READER_TOKEN: "read:*", GATEWAY_TOKEN: "all:__ds/"}
 _AUTH_FILE = "".join(
     f'[[token]]\nname = "{token}"\nsha256 = "{sha256(token.encode()).hexdigest()}"\nallow = ["{scope}"]\n'
@@ -51,7 +53,8 @@ class AuthorizedStreams:
     """
 
     def __init__(self, core: NodeCore, streams: StreamService, token: str) -> None:
-        self._handlers, self._streams = core.grpc_handlers, streams
+        self._handlers = core.grpc_handlers
+        self._streams = streams
         self.caller = Caller(core.authenticator, core.environment.clock, Credentials(token))
 
     async def admit(self, request: StreamRequest) -> Principal:

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 __all__ = ["FAULTS"]
 
-MIN_NODES, MAX_NODES = 3, 6
+MIN_NODES = 3
+MAX_NODES = 6
 """Limits of the cluster size. The maximum is reached only while a node is being replaced."""
 REQUEST_TIMEOUT_S = 10.0
 """Timeout of an operator's membership request."""
@@ -52,7 +53,9 @@ def add_node(faults: FaultInjector) -> Node:
 @fault(6)
 async def cluster_resize(faults: FaultInjector) -> None:
     """Add an empty node, or remove a member (possibly the leader) and stop it shortly afterwards."""
-    cluster, random, can_grow = faults.cluster, faults.random, len(faults.cluster.nodes) < MAX_NODES - 1
+    cluster = faults.cluster
+    random = faults.random
+    can_grow = len(faults.cluster.nodes) < MAX_NODES - 1
     if can_grow and random.random() < (0.5 if len(cluster.nodes) > MIN_NODES else 1.0):
         cluster.coverage["node added"] += 1
         add_node(faults)
@@ -76,7 +79,8 @@ async def cluster_resize(faults: FaultInjector) -> None:
 @fault(3)
 async def replace_node(faults: FaultInjector) -> None:
     """Destroy a node permanently, add a new one, and remove the old one from the membership."""
-    cluster, node = faults.cluster, faults.pick_node()
+    cluster = faults.cluster
+    node = faults.pick_node()
     if len(cluster.nodes) >= MAX_NODES or not cluster.can_lose(node):
         return
     crash_and_wipe(faults, node)
@@ -110,7 +114,8 @@ async def wiped_disk(faults: FaultInjector) -> None:
 @fault(3)
 async def corrupt_disk(faults: FaultInjector) -> None:
     """Restart a node with one stored value corrupted."""
-    cluster, node = faults.cluster, faults.pick_node()
+    cluster = faults.cluster
+    node = faults.pick_node()
     if not cluster.can_lose(node):
         return
     cluster.crash(node, power_loss=faults.random.random() < 0.5)
@@ -122,7 +127,8 @@ async def corrupt_disk(faults: FaultInjector) -> None:
 @fault(1)
 async def new_address(faults: FaultInjector) -> None:
     """Restart a node on a new peer address. Only one node moves at a time, so that it can announce the change."""
-    cluster, node = faults.cluster, faults.pick_node()
+    cluster = faults.cluster
+    node = faults.pick_node()
     if cluster.moving or not all(other.identity is not None and other.identity.bootstrapped for other in cluster.nodes):
         return
     cluster.moving = True
@@ -139,7 +145,9 @@ async def new_address(faults: FaultInjector) -> None:
 @fault(6)
 async def broken_snapshot(faults: FaultInjector) -> None:
     """Force a snapshot transfer, then reset its connection or crash its sender or receiver."""
-    cluster, random, node = faults.cluster, faults.random, faults.pick_node()
+    cluster = faults.cluster
+    random = faults.random
+    node = faults.pick_node()
     log_compaction.RETAINED_LOG_BYTES = min(1_500, log_compaction.RETAINED_LOG_BYTES)  # Restored after the run.
     await asyncio.sleep(random.uniform(0.1, 1.0))
     if len(cluster.nodes) < MAX_NODES - 1:

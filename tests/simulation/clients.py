@@ -47,7 +47,9 @@ class Client:
     """The possible intervals between the batches of a pipeline."""
 
     def __init__(self, world: "World", number: int, random: Random) -> None:
-        self.world, self.name, self.random = world, f"w{number}", random
+        self.world = world
+        self.name = f"w{number}"
+        self.random = random
         self.preferred_node = random.choice(world.nodes)
         self.pause_s = random.choice((0.1, 0.2, 0.4))
         self.count = 0
@@ -148,19 +150,28 @@ class Client:
         op.completed_at = self.world.now()
         match outcome:
             case outcomes.Created(existed=existed, next_offset=next_offset):
-                op.outcome, op.existed, op.next = "acked", existed, str(next_offset)
+                op.outcome = "acked"
+                op.existed = existed
+                op.next = str(next_offset)
             case outcomes.Appended(next_offset=next_offset, duplicate=duplicate):
-                op.outcome, op.duplicate, op.next = "acked", duplicate, str(next_offset)
+                op.outcome = "acked"
+                op.duplicate = duplicate
+                op.next = str(next_offset)
             case outcomes.Deleted():
                 op.outcome = "acked"
             case Page():
-                op.outcome, op.next, op.start = "acked", str(outcome.next), str(outcome.start)
+                op.outcome = "acked"
+                op.next = str(outcome.next)
+                op.start = str(outcome.start)
                 op.body = b"".join(outcome.bodies).decode()
-                op.up_to_date, op.closed = outcome.up_to_date, outcome.closed
+                op.up_to_date = outcome.up_to_date
+                op.closed = outcome.closed
             case _:
-                op.outcome, op.reason = "rejected", REJECTION_REASONS.get(type(outcome), "other")  # type: ignore[assignment]
+                op.outcome = "rejected"
+                op.reason = REJECTION_REASONS.get(type(outcome), "other")  # type: ignore[assignment]
                 if maybe_applied:
-                    op.outcome, op.reason = "unknown", ""
+                    op.outcome = "unknown"
+                    op.reason = ""
         if op.outcome == "acked":
             self.world.acked += op.kind != "read"
             if op.next:
@@ -227,7 +238,8 @@ class Client:
 
     async def pipeline(self) -> None:
         """Pipeline several producer batches to one node, which must preserve their order."""
-        path, process = self.random.choice(PLAIN_PATHS), self.pick_process()
+        path = self.random.choice(PLAIN_PATHS)
+        process = self.pick_process()
         batches = [self.next_batch(path) for _ in range(self.random.randint(2, 5))]
         gap_s = self.random.choice(self.pipeline_gaps_s)
         results = await asyncio.gather(
@@ -302,7 +314,8 @@ class Client:
         source = self.random.choice(PLAIN_PATHS)
         offsets = self.world.fork_offsets.get(source)
         if offsets and len(self.world.forks) < 6 and offsets[-1] != START:
-            offset, path = self.random.choice(offsets), f"f{len(self.world.forks)}"
+            offset = self.random.choice(offsets)
+            path = f"f{len(self.world.forks)}"
             self.world.forks.append(path)
             op = self.begin_op("create", path, source=source, at=offset)
             command = Create(path, TEXT, None, None, False, b"", Fork(source, parse(offset), 0), owner=path[:1])

@@ -31,8 +31,11 @@ class Cluster:
 
     def __init__(self, world: "World", random: Random, member_count: int, *, joiners: int = 0) -> None:
         """Add a group to the world, with ``member_count`` initial members and ``joiners`` nodes that join them."""
-        self.world, self._random = world, random
-        self.loop, self.network, self.coverage = world.loop, world.network, world.coverage
+        self.world = world
+        self._random = random
+        self.loop = world.loop
+        self.network = world.network
+        self.coverage = world.coverage
         self.log_event = world.log_event
         self.shard = len(world.clusters)
         world.clusters.append(self)
@@ -188,7 +191,8 @@ class Cluster:
 
     def is_idle(self) -> bool:
         """Return whether all nodes serve, and no proposal is pending."""
-        processes, leader = [node.serving for node in self.nodes], self.leader
+        processes = [node.serving for node in self.nodes]
+        leader = self.leader
         if leader is None or leader.core is None or leader.core.status().committed < leader.core.log.last:
             return False
         return all(process is not None and process.replica.pending == 0 for process in processes)

@@ -60,7 +60,8 @@ def copy_nodes(original: World, nodes: Collection[Node], random: Random) -> Worl
     if original.object_store is not None:
         world.attach_bucket(original.object_store, is_copy=True)
         world.pack_after_s = original.pack_after_s
-    configured, find_listener = {node.address for node in world.nodes}, world.network.find_listener
+    configured = {node.address for node in world.nodes}
+    find_listener = world.network.find_listener
 
     def check_and_find(address: Address, source: NodeId) -> SimTransport | None:
         if str(address) not in configured:
@@ -72,9 +73,11 @@ def copy_nodes(original: World, nodes: Collection[Node], random: Random) -> Worl
 
 
 def _copy_node(source: Node, cluster: Cluster, random: Random) -> None:
-    node, address = Node(cluster, source.name, Random(random.getrandbits(62))), parse_address(source.address)
+    node = Node(cluster, source.name, Random(random.getrandbits(62)))
+    address = parse_address(source.address)
     node.address = str(Address(address.host, address.port + PORT_OFFSET))
-    node.identity, node.disk.batches = source.identity, list(source.disk.batches)
+    node.identity = source.identity
+    node.disk.batches = list(source.disk.batches)
     cluster.all_nodes.append(node)
     cluster.nodes.append(node)
 

@@ -139,7 +139,8 @@ class NodeDisk:
         """Open the store for a new process. Recovery flushes existing writes to SST files, making them durable."""
         self.durable = len(self.batches)
         self.kv = CorruptKv(self) if self.corrupt_keys else SimKv(self)
-        self.flushing, self.unflushed_bytes = False, 0
+        self.flushing = False
+        self.unflushed_bytes = 0
         return self.kv
 
     def checksum(self) -> int | None:
@@ -213,7 +214,8 @@ class SimDisk:
             if failure is None:
                 disk.durable = max(disk.durable, batches_at_start[0])
             if then_flush:
-                disk.flushing, disk.unflushed_bytes = False, 0
+                disk.flushing = False
+                disk.unflushed_bytes = 0
             done(failure)
 
         if then_flush:

@@ -23,11 +23,13 @@ def election_fault(weight: int) -> Callable[[Fault], Fault]:
         async def exclusive(faults: FaultInjector) -> None:
             if faults.in_election_fault:
                 return
-            jitter_ticks, faults.in_election_fault = faults.cluster.election_jitter_ticks, True
+            jitter_ticks = faults.cluster.election_jitter_ticks
+            faults.in_election_fault = True
             try:
                 await inject(faults)
             finally:
-                faults.cluster.election_jitter_ticks, faults.in_election_fault = jitter_ticks, False
+                faults.cluster.election_jitter_ticks = jitter_ticks
+                faults.in_election_fault = False
 
         return fault(weight)(exclusive)
 
@@ -37,7 +39,8 @@ def election_fault(weight: int) -> Callable[[Fault], Fault]:
 @election_fault(3)
 async def unstable_leaders(faults: FaultInjector) -> None:
     """Crash or isolate several successive leaders while they replicate their logs. Each rejoins later."""
-    random, cluster = faults.random, faults.cluster
+    random = faults.random
+    cluster = faults.cluster
     for number in range(random.randint(3, 6)):
         if number:
             with contextlib.suppress(TimeoutError):
@@ -57,7 +60,8 @@ async def _wait_for_critical_moment(faults: FaultInjector) -> None:
 
 
 def _crash_or_isolate(faults: FaultInjector, node: Node) -> None:
-    random, cluster = faults.random, faults.cluster
+    random = faults.random
+    cluster = faults.cluster
     outage_s = random.uniform(2.0, 4.5)
     match random.randrange(4):
         case 0:
@@ -73,7 +77,8 @@ def _crash_or_isolate(faults: FaultInjector, node: Node) -> None:
 @election_fault(2)
 async def unstable_voters(faults: FaultInjector) -> None:
     """Force a split election and cut the power of nodes that have just voted. They must not vote twice in a term."""
-    random, cluster = faults.random, faults.cluster
+    random = faults.random
+    cluster = faults.cluster
     cluster.election_jitter_ticks = 1
     # A slow disk delays a candidate's own vote, and therefore its vote requests.
     for node in random.sample(cluster.nodes, random.randint(0, 2)):
@@ -96,13 +101,15 @@ async def unstable_voters(faults: FaultInjector) -> None:
 @election_fault(5)
 async def voter_crash_in_split_vote(faults: FaultInjector) -> None:
     """Make two partitioned groups compete for the former leader's vote, and cut its power once it has voted."""
-    random, cluster = faults.random, faults.cluster
+    random = faults.random
+    cluster = faults.cluster
     voter = cluster.leader
     if voter is None:
         return
     cluster.election_jitter_ticks = 1
     others = random.sample(faults.others(voter), len(cluster.nodes) - 1)
-    early, late = others[: len(others) // 2], others[len(others) // 2 :]
+    early = others[: len(others) // 2]
+    late = others[len(others) // 2 :]
     faults.block_for([link for a in early for b in late for link in ((a.name, b.name), (b.name, a.name))], 4.0)
     for node in late:  # These nodes campaign first, but request votes only once their own vote is durable.
         faults.slow_disk_for(node, (0.3, 0.5), 3.0)
@@ -140,7 +147,9 @@ async def graceful_leadership_transfers(faults: FaultInjector) -> None:
 
 async def _transfer_leadership(faults: FaultInjector, leader: Node) -> None:
     """Transfer leadership on a slow network, so that the old leader's rejections arrive after the new one is known."""
-    random, cluster, process = faults.random, faults.cluster, leader.process
+    random = faults.random
+    cluster = faults.cluster
+    process = leader.process
     if process is None or process.paused or process.stopping or not process.is_serving:
         return
     slow = cluster.network.extra_latency_s
@@ -157,9 +166,12 @@ async def _transfer_leadership(faults: FaultInjector, leader: Node) -> None:
 @election_fault(2)
 async def contested_elections(faults: FaultInjector) -> None:
     """Isolate leaders repeatedly, with several candidates per term and duplicated messages."""
-    random, cluster = faults.random, faults.cluster
-    conditions, duplication_rate = cluster.network.conditions, cluster.network.conditions.duplication_rate
-    cluster.election_jitter_ticks, conditions.duplication_rate = random.choice((1, 2, 4)), 0.5
+    random = faults.random
+    cluster = faults.cluster
+    conditions = cluster.network.conditions
+    duplication_rate = cluster.network.conditions.duplication_rate
+    cluster.election_jitter_ticks = random.choice((1, 2, 4))
+    conditions.duplication_rate = 0.5
     restore_duplication_rate = faults.register_undo(lambda: setattr(conditions, "duplication_rate", duplication_rate))
     for _ in range(random.randint(2, 4)):
         leader = cluster.leader
@@ -178,7 +190,8 @@ async def figure_eight(faults: FaultInjector) -> None:
     has an entry of a later term at the same index. As soon as the next leader (usually the first one again) applies an
     entry, it is isolated and the second leader reconnects.
     """
-    random, cluster = faults.random, faults.cluster
+    random = faults.random
+    cluster = faults.cluster
     first = cluster.leader
     if first is None:
         return
@@ -202,9 +215,11 @@ async def figure_eight(faults: FaultInjector) -> None:
 @fault(3)
 async def forced_majority_restart(faults: FaultInjector) -> None:
     """Slow down the disks of a bare majority and cut its power, while the other nodes stay isolated for seconds."""
-    random, cluster = faults.random, faults.cluster
+    random = faults.random
+    cluster = faults.cluster
     nodes = random.sample(cluster.nodes, len(cluster.nodes))
-    majority, minority = nodes[: len(nodes) // 2 + 1], nodes[len(nodes) // 2 + 1 :]
+    majority = nodes[: len(nodes) // 2 + 1]
+    minority = nodes[len(nodes) // 2 + 1 :]
     for node in random.sample(majority, random.randint(0, len(majority))):
         faults.slow_disk_for(node, random.choice(((0.03, 0.1), (0.1, 0.4))), 1.0)
     await asyncio.sleep(random.uniform(0.1, 0.8))

@@ -34,7 +34,8 @@ class FaultInjector:
     """Injector that starts random, possibly overlapping faults until ``stop`` is called."""
 
     def __init__(self, cluster: "Cluster", random: Random) -> None:
-        self.cluster, self.random = cluster, random
+        self.cluster = cluster
+        self.random = random
         self.mean_interval_s = random.choice((0.5, 0.8, 1.2))
         self.silent = random.random() < 0.4
         """Whether partitions drop messages silently, without breaking connections."""
@@ -71,7 +72,8 @@ class FaultInjector:
         for task in self._running:
             if task.done() and not task.cancelled() and task.exception() is not None:
                 task.result()
-        undos, self._undos = self._undos, []
+        undos = self._undos
+        self._undos = []
         for undo in undos:
             undo()
 
@@ -214,7 +216,8 @@ async def pause(faults: FaultInjector) -> None:
 @fault(3)
 async def partition(faults: FaultInjector) -> None:
     """Split the nodes into two groups that cannot communicate."""
-    random, nodes = faults.random, faults.cluster.nodes
+    random = faults.random
+    nodes = faults.cluster.nodes
     side = {faults.pick_node().name, *(node.name for node in nodes if random.random() < 0.3)}
     names = [node.name for node in nodes]
     faults.block([(a, b) for a in names for b in names if (a in side) != (b in side)])
@@ -252,7 +255,8 @@ async def clog_link(faults: FaultInjector) -> None:
     """Add latency to one link."""
     node = faults.pick_node()
     other = faults.random.choice(faults.others(node))
-    slow, link = faults.cluster.network.extra_latency_s, (node.name, other.name)
+    slow = faults.cluster.network.extra_latency_s
+    link = (node.name, other.name)
     slow[link] = faults.random.choice((0.05, 0.3, 1.5))
     await faults.undo_after(faults.random_duration_s(), lambda: slow.pop(link, None) and None)
 
@@ -260,7 +264,8 @@ async def clog_link(faults: FaultInjector) -> None:
 @fault(2)
 async def late_messages(faults: FaultInjector) -> None:
     """Delay some messages from and to one node beyond every timeout. Later messages overtake them."""
-    node, rates = faults.pick_node(), faults.cluster.network.late_rate
+    node = faults.pick_node()
+    rates = faults.cluster.network.late_rate
     links = [link for other in faults.others(node) for link in ((node.name, other.name), (other.name, node.name))]
     rates.update(dict.fromkeys(links, faults.random.choice((0.05, 0.3, 1.0))))
     await faults.undo_after(faults.random_duration_s(), lambda: [rates.pop(link, None) for link in links] and None)
@@ -269,7 +274,8 @@ async def late_messages(faults: FaultInjector) -> None:
 @fault(2)
 async def slow_networks(faults: FaultInjector) -> None:
     """Limit the bandwidth between one node and all others. The rates are low because the appends are tiny."""
-    node, rates = faults.pick_node(), faults.cluster.network.bytes_per_s
+    node = faults.pick_node()
+    rates = faults.cluster.network.bytes_per_s
     links = [link for other in faults.others(node) for link in ((node.name, other.name), (other.name, node.name))]
     rates.update(dict.fromkeys(links, faults.random.choice((2_000, 8_000, 30_000))))
     await faults.undo_after(2 * faults.random_duration_s(), lambda: [rates.pop(link, None) for link in links] and None)

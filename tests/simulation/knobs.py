@@ -107,4 +107,5 @@ def randomize_knobs(random: Random) -> None:
     for module, name, values in KNOBS:
         setattr(module, name, random.choice(values))
     if forwarding.MAX_ENTRY_BYTES == LARGE_ENTRY_BYTES:
-        codec.BULK_THRESHOLD_BYTES, progress.LARGE_MESSAGE_BYTES = LARGE_ENTRY_BYTES + 200, 300
+        codec.BULK_THRESHOLD_BYTES = LARGE_ENTRY_BYTES + 200
+        progress.LARGE_MESSAGE_BYTES = 300

@@ -38,7 +38,8 @@ class Run:
         return f"{self.name} died\n"
 
     def batch(self, seq: int, *, is_last: bool = False) -> Append:
-        body, producer = f"{self.name} {seq}\n".encode(), Producer(self.name, 0, seq)
+        body = f"{self.name} {seq}\n".encode()
+        producer = Producer(self.name, 0, seq)
         closes = is_last and self.holder is None
         return Append(self.path, TEXT, body, closes, None, producer, release_lease=is_last and not closes)
 
@@ -54,7 +55,8 @@ class LeaseWorkload(Client):
         create = Create(SHARED_PATH, TEXT, None, None, False, b"", None, owner="l")
         await self.retry_until_response(lambda streams: streams.submit(create))
         while not self.world.clients_stopped:
-            name, duration_ms = f"{self.name}-{len(self._runs)}", self.random.choice((1_000, 1_000, 2_000))
+            name = f"{self.name}-{len(self._runs)}"
+            duration_ms = self.random.choice((1_000, 1_000, 2_000))
             path, holder = self.random.choice(((name, None), (SHARED_PATH, LeaseHolder(name, 0))))
             self._runs.append(Run(name, path, holder, duration_ms))
             await self._write_run(self._runs[-1])

@@ -29,7 +29,10 @@ class LiveReader:
 
     def __init__(self, world: "World", number: int, random: Random, path: str) -> None:
         self.sse = random.random() < 0.5
-        self.world, self.name, self.random, self.path = world, f"r{number}", random, path
+        self.world = world
+        self.name = f"r{number}"
+        self.random = random
+        self.path = path
         self.offset = START
         self.done = False
 
@@ -53,7 +56,8 @@ class LiveReader:
         streams = process.router
         is_local = process.node.cluster is self.world.cluster_of(self.path)
         deadline_s = self.world.loop.now_s + CONNECTION_S
-        may_have_data, woken = True, False
+        may_have_data = True
+        woken = False
         with streams.watch(self.path) as watch:
             while not self.done and self.world.loop.now_s < deadline_s and not process.core.grpc_handlers.draining:
                 start = parse(self.offset) if self.offset != START else OffsetSentinel.START
@@ -109,7 +113,10 @@ class LiveReader:
     def deliver(self, body: bytes, next_offset: str, *, closed: bool) -> None:
         now = self.world.now()
         op = Op(kind="live", path=self.path, client=self.name, sent=now, completed_at=now, outcome="acked")
-        op.body, op.start, op.next, op.closed = body.decode(), self.offset, next_offset, closed
+        op.body = body.decode()
+        op.start = self.offset
+        op.next = next_offset
+        op.closed = closed
         self.offset = op.next
         self.done = closed
         self.world.history.add(op)

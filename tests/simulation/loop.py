@@ -79,7 +79,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         pass
 
     def _run_once(self) -> None:
-        ready, timers = self._ready, self._timers
+        ready = self._ready
+        timers = self._timers
         if not ready:
             while timers and timers[0][2]._cancelled:
                 heapq.heappop(timers)
@@ -116,7 +117,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def resume(self, process: Process) -> None:
         """Resume a paused process and schedule its deferred callbacks."""
         process.paused = False
-        deferred, process.deferred = process.deferred, []
+        deferred = process.deferred
+        process.deferred = []
         self._ready.extend(deferred)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:

@@ -63,7 +63,8 @@ class Connection:
     """A one-way connection from a dialer to a listener."""
 
     def __init__(self, dialer: "SimTransport", listener: "SimTransport") -> None:
-        self.dialer, self.listener = dialer, listener
+        self.dialer = dialer
+        self.listener = listener
         self.sender = dialer.identity
         self.delivers = True
         """Whether the messages in flight on this connection are still delivered."""
@@ -76,7 +77,10 @@ class SimTransport:
     def __init__(
         self, process: "NodeProcess", address: Address, identity: PeerIdentity, handlers: TransportHandlers
     ) -> None:
-        self.process, self.address, self.identity, self.handlers = process, address, identity, handlers
+        self.process = process
+        self.address = address
+        self.identity = identity
+        self.handlers = handlers
         self.network = process.node.world.network
         self.is_open = False
         self.transfers = TransferTracker(PeerLimits().keepalive_s)
@@ -115,7 +119,8 @@ class SimTransport:
             self.handlers.on_moved(peer.node, peer.address)
 
     def _dial(self, addresses: Mapping[NodeId, Address]) -> None:
-        before, self.addresses = self.addresses, dict(addresses)
+        before = self.addresses
+        self.addresses = dict(addresses)
         for node in before | self.addresses:
             if before.get(node) == self.addresses.get(node):
                 continue
@@ -152,7 +157,9 @@ class Network:
     """The links between all nodes."""
 
     def __init__(self, loop: VirtualLoop, random: Random, conditions: LinkConditions) -> None:
-        self._loop, self._random, self.conditions = loop, random, conditions
+        self._loop = loop
+        self._random = random
+        self.conditions = conditions
         self._outside = context_of(None)
         self.transports: dict[NodeId, SimTransport] = {}
         self.connections: dict[Link, Connection] = {}
@@ -207,7 +214,8 @@ class Network:
 
     def _is_handshake_rejected(self, transport: SimTransport, listener: SimTransport) -> bool:
         """Return whether either side rejects the handshake, as ``transport.handshake`` would."""
-        dialer_identity, listener_identity = transport.identity, listener.identity
+        dialer_identity = transport.identity
+        listener_identity = listener.identity
         if dialer_identity.cluster_id != listener_identity.cluster_id or not dialer_identity.cluster_id:
             return True
         rejection = listener.handlers.accept(dialer_identity)
@@ -288,7 +296,8 @@ class Network:
         connection = self.connections.get(link)
         if connection is None:
             return False
-        random, conditions = self._random, self.conditions
+        random = self._random
+        conditions = self.conditions
         if link in self.blocked or (conditions.loss_rate and random.random() < conditions.loss_rate):
             self.counts["lost"] += 1
             return True

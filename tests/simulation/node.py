@@ -75,7 +75,8 @@ VERIFY_IDLE_EVERY = 4
 """One in this many seeds also runs every step that a node skips, and asserts that it has no effect."""
 BUSY_LOOP_STEPS = 2000
 """Number of steps in 100 ms that indicates a busy loop. A loaded node takes about 40."""
-BOOTSTRAP_TIMEOUT_S, CONF_CHANGE_TIMEOUT_S = 2.0, 20.0
+BOOTSTRAP_TIMEOUT_S = 2.0
+CONF_CHANGE_TIMEOUT_S = 20.0
 """The timeouts of ``transport.rpc_client``."""
 CONFIG = replace(
     Config.from_arguments({"data-dir": "/simulated", "console": False}),  # The console reads its files at every start.
@@ -109,7 +110,8 @@ class SimClock:
     """The clocks of one process. The monotonic clock has an arbitrary origin and may drift."""
 
     def __init__(self, node: "Node", origin_ms: int) -> None:
-        self._node, self._origin_ms = node, origin_ms
+        self._node = node
+        self._origin_ms = origin_ms
 
     def monotonic_ns(self) -> int:
         return self._origin_ms * 1_000_000 + round(self._node.world.loop.now_s * self._node.rate * 1e9)
@@ -150,8 +152,10 @@ class SimRpcClient:
             raise ConnectionError(f"{address}: {error}") from error
 
     async def _call(self, address: str, call: Callable[[PeerEndpoint], Awaitable[T]], timeout_s: float) -> T:
-        node, network = self._process.node, self._process.node.world.network
-        peer_address, delay_s = parse_address(address), node.random.uniform(0.0005, 0.005)
+        node = self._process.node
+        network = self._process.node.world.network
+        peer_address = parse_address(address)
+        delay_s = node.random.uniform(0.0005, 0.005)
         await asyncio.sleep(delay_s)
         peer = network.find_listener(peer_address, node.name)
         if peer is None:
@@ -233,7 +237,8 @@ class NodeProcess:
     # --------------------------------------------------------------------------------------------------- environment
 
     def _build_config(self) -> Config:
-        node, store = self.node, self.node.world.object_store
+        node = self.node
+        store = self.node.world.object_store
         return replace(
             CONFIG if store is None else replace(CONFIG, bucket="s3://simulated", erase_within_s=store.erase_within_s),
             node=node.name,
@@ -287,7 +292,8 @@ class NodeProcess:
         return self.replica
 
     def _open_bucket(self, _url: str, _metrics: Metrics) -> SimBucket:
-        store, observer = self.node.world.object_store, self.node.cluster.cold_observer
+        store = self.node.world.object_store
+        observer = self.node.cluster.cold_observer
         assert store is not None
         assert observer is not None
         self.node.disk.on_written = observer.on_written
@@ -324,7 +330,8 @@ class NodeProcess:
             streams_url=lambda _: "",
             on_fatal=self._on_fatal,
         )
-        self.driver, self.shards = services.driver, services.shards
+        self.driver = services.driver
+        self.shards = services.shards
         self.streams, self.router = services.local, services.streams
         self._install_hooks()
         await services.start()
@@ -359,7 +366,8 @@ class NodeProcess:
         self.node.world.violations.append(f"{self.node.name} did not stop within {STOP_TIMEOUT_S} s")
 
     async def _stop(self) -> None:
-        coverage, was_leader = self.node.world.coverage, self.replica.core.role is Role.LEADER
+        coverage = self.node.world.coverage
+        was_leader = self.replica.core.role is Role.LEADER
         self._starting.cancel()
         await self.services.drain()
         coverage["shutdown transfer"] += was_leader and self.replica.core.role is not Role.LEADER
@@ -405,11 +413,13 @@ class NodeProcess:
         return await self._report_lost(extent)
 
     def _observed_step(self, now: Now, **arguments: Any) -> Effects:
-        interval, (previous_interval, count) = int(self.node.world.loop.now_s * 10), self._step_count
+        interval = int(self.node.world.loop.now_s * 10)
+        (previous_interval, count) = self._step_count
         self._step_count = (interval, count + 1 if interval == previous_interval else 1)
         assert self._step_count[1] < BUSY_LOOP_STEPS, f"busy loop: {BUSY_LOOP_STEPS} steps in 100 ms"
         view = self.driver.group.view
-        cold_blocks, view.cold_blocks = view.cold_blocks, _FORBIDDEN_BLOCKS
+        cold_blocks = view.cold_blocks
+        view.cold_blocks = _FORBIDDEN_BLOCKS
         try:
             effects = self._step(now, **arguments)
         finally:
@@ -497,7 +507,10 @@ class Node:
     """A simulated machine, with the state that survives restarts of its process."""
 
     def __init__(self, cluster: "Cluster", name: NodeId, random: Random) -> None:
-        self.world, self.cluster, self.name, self.random = cluster.world, cluster, name, random
+        self.world = cluster.world
+        self.cluster = cluster
+        self.name = name
+        self.random = random
         self.address = str(Address(name, 1))
         """Address of the peer listener."""
         self.initial: Mapping[NodeId, str] = {}
@@ -575,7 +588,8 @@ class Node:
         assert self.process is None
         self.cluster.observer.on_wipe(self)
         self.disk.wipe()
-        self.identity, self.needs_repair = None, False
+        self.identity = None
+        self.needs_repair = False
 
     def quarantine_store(self) -> None:
         """Replace the corrupt store with an empty one."""

@@ -38,8 +38,10 @@ if TYPE_CHECKING:
 
 APPLIED_STATE_KEY = keys.APPLIED_STATE
 HARD_STATE_KEY = keys.HARD_STATE
-VOTE_WRITTEN, VOTE_SENT = NodeId("vote written"), NodeId("vote sent")
-INSTALL_EPOCHS_KEY, MEMBERSHIP_KEY = keys.INSTALL_EPOCHS, keys.MEMBERSHIP
+VOTE_WRITTEN = NodeId("vote written")
+VOTE_SENT = NodeId("vote sent")
+INSTALL_EPOCHS_KEY = keys.INSTALL_EPOCHS
+MEMBERSHIP_KEY = keys.MEMBERSHIP
 CHUNK_SENT = NodeId("snapshot chunk sent")
 
 
@@ -135,7 +137,9 @@ class Observer:
     def on_write(self, node: "Node", batch: WriteBatch) -> None:
         """Check a write: all nodes must apply the same entries and reach the same state."""
         store = self._stores[node.name]
-        applied_before, epoch, memberships = store.applied, store.epoch, [store.effective_membership]
+        applied_before = store.applied
+        epoch = store.epoch
+        memberships = [store.effective_membership]
         self._replay_batch(store, batch, len(node.disk.batches))
         if VOTE_WRITTEN in self._waiters:
             self._detect_vote(node, batch)
@@ -191,7 +195,8 @@ class Observer:
     def _is_durable_on(self, member: Member, index: int, entry: bytes) -> bool:
         """Return whether the entry is durable on this member, or was durable when its disk was erased."""
         if self.is_member(member):
-            store, durable = self._stores[member.node], self._nodes[member.node].disk.durable
+            store = self._stores[member.node]
+            durable = self._nodes[member.node].disk.durable
         elif member.instance_id in self._wiped:
             store, durable = self._wiped[member.instance_id]
         else:
@@ -244,13 +249,15 @@ class Observer:
     def _replay_log_op(self, store: _StoreModel, op: object, batch_number: int) -> None:
         if isinstance(op, Put) and op.key != HARD_STATE_KEY:
             index = keys.entry_index(op.key)
-            store.log[index], store.batch_of[index] = op.value, batch_number
+            store.log[index] = op.value
+            store.batch_of[index] = batch_number
             entry = decode_entry(index, op.value)
             store.logged_memberships.pop(index, None)
             if entry.kind is EntryKind.MEMBERSHIP:
                 store.logged_memberships[index] = decode(entry.data)
         elif isinstance(op, DeleteRange):
-            start, end = keys.entry_index(op.start), keys.entry_index(op.end)
+            start = keys.entry_index(op.start)
+            end = keys.entry_index(op.end)
             if start <= store.applied:
                 self.coverage["log compaction"] += 1
             for index in [index for index in store.log if start <= index < end]:
@@ -341,8 +348,10 @@ class Observer:
         A paused candidate may win its election after a later term already has a leader. It may lack that leader's
         entries.
         """
-        store, name = self._stores[process.node.name], process.node.name
-        log, first = store.log, min(store.log, default=store.applied + 1)
+        store = self._stores[process.node.name]
+        name = process.node.name
+        log = store.log
+        first = min(store.log, default=store.applied + 1)
         for index in range(max(first, self.max_applied - 200), self.max_applied + 1):
             committed, commit_term = self._committed.get(index, (None, 0))
             assert commit_term >= term or log.get(index) == committed, (

@@ -75,7 +75,8 @@ class PackingWorkload(Client):
         action = self.random.choice(("append", "append", "trim", "trim", "fork", "delete"))
         if commands and self.random.random() < 0.5:
             # Without a wait, a command can be applied in the same batch as the action.
-            proposing, commands = asyncio.ensure_future(self._propose(stream.path, *commands)), ()
+            proposing = asyncio.ensure_future(self._propose(stream.path, *commands))
+            commands = ()
         else:
             proposing = None
         meta = self._find_meta(stream.path)

@@ -61,7 +61,8 @@ REQUIRED_SHARDED_COVERAGE = (
 """The same for sharded seeds."""
 COPY_EVERY = 4
 """One in this many seeds ends by starting copies of its data directories."""
-MIN_SHARE, MIN_SHARE_SMALL_SAMPLE = 0.05, 0.01
+MIN_SHARE = 0.05
+MIN_SHARE_SMALL_SAMPLE = 0.01
 """The minimum share for at least 1,000 seeds, and for smaller samples, which vary more."""
 
 

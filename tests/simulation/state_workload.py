@@ -66,10 +66,12 @@ class StateWorkload(Client):
             page = await send(lambda streams: streams.read(STATE_STREAM, start, 300))  # noqa: B023
             if isinstance(page, OffsetGone) and offset != START:
                 self.world.coverage["state read restarted"] += 1
-                rows, offset = {}, START
+                rows = {}
+                offset = START
                 continue
             assert isinstance(page, Page), page
-            rows, offset = apply_events(rows, json.loads(page.content)), page.next
+            rows = apply_events(rows, json.loads(page.content))
+            offset = page.next
             if page.up_to_date:
                 return offset, rows
 

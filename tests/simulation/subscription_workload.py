@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 JSON = "application/json"
 WAKE_STREAM = "wakes"
-PULL_SUBSCRIPTION, WEBHOOK_SUBSCRIPTION, RECREATED_SUBSCRIPTION = "pulled", "told", "passing"
+PULL_SUBSCRIPTION = "pulled"
+WEBHOOK_SUBSCRIPTION = "told"
+RECREATED_SUBSCRIPTION = "passing"
 """Three subscriptions to the same streams: pull-wake, webhook, and one that is repeatedly deleted and recreated."""
 WORKERS = 3
 DRAIN_TIMEOUT_S = 60.0
@@ -161,10 +163,8 @@ class SubscriptionWorkload(Client):
             offset = page.next
             if not any(event["subscription_id"] == PULL_SUBSCRIPTION for event in json.loads(page.content)):
                 continue
-            last_generation, min_offsets = (
-                max(self.generations[PULL_SUBSCRIPTION], default=0),
-                dict(self.acked[PULL_SUBSCRIPTION]),
-            )
+            last_generation = max(self.generations[PULL_SUBSCRIPTION], default=0)
+            min_offsets = dict(self.acked[PULL_SUBSCRIPTION])
             status, claim = await self.control("claim", PULL_SUBSCRIPTION, {"worker": worker})
             if status != 200:
                 continue
@@ -183,9 +183,12 @@ class SubscriptionWorkload(Client):
             self.world.violations.append(
                 f"{worker} and {self.generations[name][generation]} share generation {generation}"
             )
-        acks, processed, regressions = [], set[tuple[str, int]](), list[str]()
+        acks = []
+        processed = set[tuple[str, int]]()
+        regressions = list[str]()
         for entry in claim["streams"]:
-            path, acked_offset = entry["path"], entry["acked_offset"]
+            path = entry["path"]
+            acked_offset = entry["acked_offset"]
             if acked_offset < min_offsets.get(path, "-1"):
                 regressions.append(
                     f"{name}: {path} was acked up to {min_offsets[path]} but redelivered from {acked_offset}"
@@ -206,7 +209,8 @@ class SubscriptionWorkload(Client):
             await asyncio.sleep(self.random.uniform(0, 2 * self.lease_s))
         ack_body = {"wake_id": claim["wake_id"], "generation": generation, "acks": acks, "done": True}
         if roll < 0.4:
-            ack_body["acks"], acks = acks[:1], acks[:1]
+            ack_body["acks"] = acks[:1]
+            acks = acks[:1]
         latest_generation = max(self.generations[name])
         status, _ = await self.control("ack", name, ack_body, token)
         if status != 200 and not self.was_retried:

@@ -49,7 +49,8 @@ def move(nodes: Sequence[Node], *, is_stated: bool) -> None:
     previous = [node.address for node in nodes]
     for node in nodes:
         node.cluster.crash(node)
-        node.address, node.moved_from = f"{node.name}:2", previous if is_stated else ()
+        node.address = f"{node.name}:2"
+        node.moved_from = previous if is_stated else ()
     for node in nodes:
         node.cluster.start(node)
 

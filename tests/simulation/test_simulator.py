@@ -90,7 +90,8 @@ def test_detects_proposal_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.slow
 def test_detects_read_that_skips_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
     def visible(self: ReadBarrierQueue, index: int) -> list[object]:
-        reached, self._awaiting_apply = self._awaiting_apply, []
+        reached = self._awaiting_apply
+        self._awaiting_apply = []
         return [barrier.token for _, barriers in reached for barrier in barriers]
 
     monkeypatch.setattr(ReadBarrierQueue, "take_ready", visible)
@@ -171,7 +172,9 @@ def test_timers_respect_clock_rate_pause_and_kill() -> None:
     fired: list[tuple[str, float]] = []
 
     async def main() -> None:
-        fast, paused, ended = FakeProcess(2.0), FakeProcess(), FakeProcess()
+        fast = FakeProcess(2.0)
+        paused = FakeProcess()
+        ended = FakeProcess()
         for name, process in (("fast", fast), ("paused", paused), ("ended", ended)):
             context = context_of(process)
             loop.call_soon(

@@ -24,7 +24,8 @@ class SimWebhookClient:
         return url
 
     async def post(self, url: str, headers: dict[str, str], body: bytes) -> WebhookResponse:
-        loop, workload = self._world.loop, self._world.subscription_workload
+        loop = self._world.loop
+        workload = self._world.subscription_workload
         if workload is None:
             raise UpstreamError("connection refused")
         response: asyncio.Future[WebhookResponse] = loop.create_future()

@@ -75,7 +75,8 @@ class World:
 
     def __init__(self, seed: int, loop: VirtualLoop, random: Random, *, slow_replication: bool, traces: bool) -> None:
         """Create the environment, without groups or clients."""
-        self.seed, self.loop = seed, loop
+        self.seed = seed
+        self.loop = loop
         self.external_context = context_of(None)
         self.trace: list[str] | None = [] if traces else None
         self.history = Recorder()
@@ -249,7 +250,8 @@ class World:
 
     def heal_network(self) -> None:
         """Stop losing, duplicating, reordering and delaying messages."""
-        conditions, network = self.network.conditions, self.network
+        conditions = self.network.conditions
+        network = self.network
         conditions.loss_rate = conditions.duplication_rate = conditions.reorder_rate = 0.0
         assert not network.blocked
         network.extra_latency_s.clear()
@@ -272,7 +274,8 @@ class World:
 
         # With slow replication, a short timeout makes the retries arrive faster than the leader can commit them.
         client = self.clients[0]
-        timeout_s, client.timeout_s = client.timeout_s, SETUP_TIMEOUT_S
+        timeout_s = client.timeout_s
+        client.timeout_s = SETUP_TIMEOUT_S
         conditions = self.network.conditions
         rates = conditions.loss_rate, conditions.reorder_rate
         jitter_ticks = {cluster: cluster.election_jitter_ticks for cluster in self.clusters}

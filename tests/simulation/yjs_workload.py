@@ -70,8 +70,10 @@ class YjsWorkload(Client):
 
     async def _read(self, state: ReaderState, send: Callable[[StreamCall], Awaitable[Any]]) -> str:
         """Read from a saved reader state to the tail, and return the resulting text."""
-        (update, offset), doc = state, Doc[Any]()
-        applier, has_more = UpdateApplier(doc), True
+        (update, offset) = state
+        doc = Doc[Any]()
+        applier = UpdateApplier(doc)
+        has_more = True
         applier.apply([update])
         while has_more:
             start = offset if offset != START else OffsetSentinel.START
@@ -79,7 +81,8 @@ class YjsWorkload(Client):
             assert isinstance(page, Page), page
             if page.content:
                 applier.apply(frames.split(page.content))
-            offset, has_more = page.next, not page.up_to_date
+            offset = page.next
+            has_more = not page.up_to_date
         if not applier._pending:  # With pending updates, the offset would cover more than the document contains.
             self._reader_states.append((doc.get_update(), offset))
         return str(doc.get("text", type=Text))

@@ -111,7 +111,8 @@ class Exchange:
             await self._resumed.wait()
         if message["type"] == "http.response.start":
             assert self.status is None, "response started twice"
-            self.status, self.response_headers = message["status"], list(message["headers"])
+            self.status = message["status"]
+            self.response_headers = list(message["headers"])
             assert all(name == name.lower() for name, _ in self.response_headers)
             assert set(self.response_headers) >= COMMON_HEADERS, "response lacks CORS or security headers"
         else:
@@ -164,7 +165,8 @@ def format_response(exchange: Exchange) -> str:
     if length is not None and exchange.method != "HEAD":
         assert int(length) == len(exchange.body), "Content-Length does not match the body"
         omitted.add((b"content-length", length))
-    first, lines = str(exchange.status), _body_lines(exchange.body)
+    first = str(exchange.status)
+    lines = _body_lines(exchange.body)
     if exchange.status is not None and exchange.status >= 400:
         assert {(b"content-type", b"application/json"), (b"cache-control", b"no-store")} <= set(
             exchange.response_headers
@@ -174,7 +176,8 @@ def format_response(exchange: Exchange) -> str:
             error = json.loads(exchange.body)["error"]
             assert exchange.status not in {400, 413, 414} or "field" in error, "error does not name the invalid field"
             details = "".join(f" {key}={value}" for key, value in error.items() if key not in {"code", "message"})
-            first, lines = f"{first} {error['code']}{details}: {error['message']}", []
+            first = f"{first} {error['code']}{details}: {error['message']}"
+            lines = []
     headers = [header for header in exchange.response_headers if header not in omitted]
     return "\n".join([first, *(f"{name.decode()}: {value.decode('latin-1')}" for name, value in headers), *lines])
 

@@ -16,7 +16,8 @@ from durable_streams_cluster.config.host import shard_ports
 from durable_streams_proto.slots import SlotMap
 from tests.support.server_process import LOOPBACK, Process, Server, free_ports, reserve_port, running, wait_until
 
-PORT_STRIDE, PORTS_PER_NODE = 10, 4
+PORT_STRIDE = 10
+PORTS_PER_NODE = 4
 
 
 class LocalCluster(Server):

@@ -41,7 +41,9 @@ class Command:
     """One command of a script, with its name, words, arguments and input."""
 
     def __init__(self, line: str, location: str = "script:1", input_text: str = "") -> None:
-        self.line, self.location, self.input = line, location, input_text
+        self.line = line
+        self.location = location
+        self.input = input_text
         self.name, _, rest = line.partition(" ")
         self._words: list[str] = []
         self._args: dict[str, str | tuple[str, ...]] = {}
@@ -85,7 +87,8 @@ class Command:
 
     def words(self) -> tuple[str, ...]:
         """Consume and return all remaining words."""
-        remaining, self._words = tuple(self._words), []
+        remaining = tuple(self._words)
+        self._words = []
         return remaining
 
     def flag(self, name: str) -> bool:
@@ -132,7 +135,10 @@ def run_script(path: Path, handler: Handler, rewrite: bool = False) -> None:
     """Pass each command of the script to the handler, and raise at the first unexpected output."""
     __tracebackhide__ = True
     text = path.read_bytes().decode()
-    lines, result, index, command_count = text.removesuffix("\n").split("\n"), [], 0, 0
+    lines = text.removesuffix("\n").split("\n")
+    result = []
+    index = 0
+    command_count = 0
     while index < len(lines):
         if not lines[index].strip() or lines[index].startswith("#"):
             result.append(lines[index])
@@ -150,7 +156,8 @@ def run_script(path: Path, handler: Handler, rewrite: bool = False) -> None:
         result += [*lines[index : fence + 1], *_format_output(actual, command)]
         if any(line.strip() for line in lines[end : end + 1]):
             result.append("")
-        index, command_count = end, command_count + 1
+        index = end
+        command_count = command_count + 1
     if not command_count:
         raise ScriptError(f"{path.name}: script has no commands")
     rewritten = "\n".join(result).rstrip("\n") + "\n"

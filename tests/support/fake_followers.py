@@ -23,7 +23,9 @@ from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.send_queue import Lane
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, new_driver, start_driver
 
-LOCAL_NODE, FIRST_PEER, SECOND_PEER = NodeId("n1"), NodeId("n2"), NodeId("n3")
+LOCAL_NODE = NodeId("n1")
+FIRST_PEER = NodeId("n2")
+SECOND_PEER = NodeId("n3")
 
 
 class FakeFollowers:
@@ -79,7 +81,9 @@ class FakeFollowers:
 
 def new_member(membership: Membership, kv: StallingKv | None = None) -> tuple[Driver, FakeFollowers]:
     """Return an unstarted driver for the node ``LOCAL_NODE``, and its fake followers."""
-    clock, kv, followers = SimulatedClock(), kv or StallingKv(), FakeFollowers()
+    clock = SimulatedClock()
+    kv = kv or StallingKv()
+    followers = FakeFollowers()
     member = membership.member(LOCAL_NODE)
     assert member is not None
     identity = ReplicaIdentity(node=LOCAL_NODE, initial_membership=membership, run_id=1, instance_id=member.instance_id)

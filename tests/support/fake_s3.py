@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-BUCKET, PREFIX = "history", "streams/"
+BUCKET = "history"
+PREFIX = "streams/"
 URL = f"s3://{BUCKET}/{PREFIX}"
 _CHECKSUM_HEADERS = ("x-amz-checksum-", "x-amz-sdk-checksum-", "x-amz-trailer")
 
@@ -47,7 +48,8 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
     def _serve(self) -> None:
-        store, url = self.store, urlsplit(self.path)
+        store = self.store
+        url = urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         query = dict(parse_qsl(url.query, keep_blank_values=True))
         is_virtual_hosted = self.headers["host"].startswith(f"{BUCKET}.")

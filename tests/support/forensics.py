@@ -14,9 +14,12 @@ else:
 
 _TABLE_MAGIC = bytes.fromhex("f7cff485b741e288")
 _ZSTD_MAGIC = bytes.fromhex("28b52ffd")
-_FOOTER_BYTES, _TRAILER_BYTES = 53, 5
-_LOG_BLOCK_BYTES, _LOG_HEADER_BYTES = 32 * 1024, 7
-_LZ4, _ZSTD = 4, 7
+_FOOTER_BYTES = 53
+_TRAILER_BYTES = 5
+_LOG_BLOCK_BYTES = 32 * 1024
+_LOG_HEADER_BYTES = 7
+_LZ4 = 4
+_ZSTD = 7
 
 
 def find_markers(directory: Path, markers: Collection[str]) -> dict[str, set[str]]:
@@ -91,9 +94,12 @@ def _descend(raw: bytes, block: bytes, index_levels: int) -> Iterator[bytes]:
 
 
 def _entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
-    source, key = BytesIO(block), b""
+    source = BytesIO(block)
+    key = b""
     while source.tell() < len(block):
-        shared, unshared, value_size = _varint(source), _varint(source), _varint(source)
+        shared = _varint(source)
+        unshared = _varint(source)
+        value_size = _varint(source)
         key = key[:shared] + source.read(unshared)
         yield key, source.read(value_size)
 
@@ -114,7 +120,8 @@ def _decompress_zstd(data: bytes) -> bytes:
 
 
 def _decompress_lz4(data: bytes) -> bytes:
-    source, output = BytesIO(data), bytearray()
+    source = BytesIO(data)
+    output = bytearray()
 
     def length(value: int) -> int:
         has_more = value == 15

@@ -72,7 +72,8 @@ class MemoryChannel:
 
     def _schedule_delivery(self) -> None:
         if self._delivery is None and self._inbox and self._receiver is not None:
-            loop, arrival_s = asyncio.get_running_loop(), self._inbox[0][0]
+            loop = asyncio.get_running_loop()
+            arrival_s = self._inbox[0][0]
             is_due = arrival_s <= loop.time()
             self._delivery = loop.call_soon(self._deliver) if is_due else loop.call_at(arrival_s, self._deliver)
 
@@ -84,7 +85,9 @@ class MemoryChannel:
             if frame is not None:
                 self._receiver.on_frame(frame)
             else:
-                receiver, self._receiver, self.is_closed = self._receiver, None, True
+                receiver = self._receiver
+                self._receiver = None
+                self.is_closed = True
                 receiver.on_closed("connection closed")
         if not self._is_frozen:
             self._schedule_delivery()
@@ -92,6 +95,8 @@ class MemoryChannel:
 
 def memory_pipe() -> tuple[MemoryChannel, MemoryChannel]:
     """Return the two ends of a new pipe."""
-    one, other = MemoryChannel(), MemoryChannel()
-    one.other, other.other = other, one
+    one = MemoryChannel()
+    other = MemoryChannel()
+    one.other = other
+    other.other = one
     return one, other

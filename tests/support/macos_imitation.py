@@ -20,7 +20,9 @@ LINUX_ONLY = {
     socket: "TCP_USER_TIMEOUT TCP_KEEPIDLE TCP_CORK TCP_QUICKACK TCP_INFO SOCK_NONBLOCK SOCK_CLOEXEC MSG_MORE",
     errno: "ENONET",
 }
-real_fcntl, real_setsockopt, real_setrlimit = fcntl.fcntl, socket.socket.setsockopt, resource.setrlimit
+real_fcntl = fcntl.fcntl
+real_setsockopt = socket.socket.setsockopt
+real_setrlimit = resource.setrlimit
 
 
 def fake_fcntl(fd: int, command: int, *arguments: Any) -> Any:

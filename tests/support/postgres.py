@@ -85,7 +85,8 @@ def postgres() -> Iterator[LocalPostgres]:
 @pytest.fixture
 def database(postgres: LocalPostgres) -> Iterator[Database]:
     """Yield an empty database."""
-    maintenance, created = Database(postgres), Database(postgres, f"test_{next(_database_numbers)}")
+    maintenance = Database(postgres)
+    created = Database(postgres, f"test_{next(_database_numbers)}")
     maintenance.execute(f"CREATE DATABASE {created.name}")
     yield created
     created.drop_slots()

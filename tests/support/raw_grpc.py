@@ -12,7 +12,8 @@ class RawGrpcConnection:
     """One plaintext connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._h2 = H2Connection()
         self._h2.initiate_connection()
         self._statuses: dict[int, int] = {}

@@ -29,7 +29,8 @@ def randomly_merged_records(random: Random, bodies: Iterable[bytes], start: int 
         pending.append(body)
         if random.random() < 0.5:
             records.append(merged_record(*pending, start=start))
-            start, pending = records[-1].end, []
+            start = records[-1].end
+            pending = []
     return [*records, merged_record(*pending, start=start)] if pending else records
 
 

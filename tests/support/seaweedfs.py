@@ -13,8 +13,10 @@ from obstore.store import S3Store
 from tests.support.server_process import LOOPBACK, ROOT, Process, free_ports, wait_until
 
 PROGRAM = ROOT / ".cache" / "seaweedfs" / "env" / "bin" / "weed"
-BUCKET, OTHER_BUCKET = "history", "other"
-_ACCESS_KEY, _SECRET_KEY = "test-key", "test-secret"
+BUCKET = "history"
+OTHER_BUCKET = "other"
+_ACCESS_KEY = "test-key"
+_SECRET_KEY = "test-secret"
 
 
 class SeaweedFs:

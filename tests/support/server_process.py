@@ -37,7 +37,8 @@ class NotReadyError(AssertionError):
 def free_ports(count: int) -> list[int]:
     """Reserve free ports outside the ephemeral range, so that a restarted server can bind them again."""
     low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
-    below, above = range(10_000, max(low, 10_000)), range(min(high + 1, 65_000), 65_000)
+    below = range(10_000, max(low, 10_000))
+    above = range(min(high + 1, 65_000), 65_000)
     candidates = [*(below if len(below) > 1_000 else ()), *(above if len(above) > 1_000 else ())] or range(
         20_000, 60_000
     )
@@ -306,7 +307,8 @@ class ReferenceServer(Server):
         self.durable = durable
 
     def command(self) -> list[str]:
-        source, script = npm.HERE / "reference.mjs", npm.packages() / "reference.mjs"
+        source = npm.HERE / "reference.mjs"
+        script = npm.packages() / "reference.mjs"
         if not script.exists() or script.read_bytes() != source.read_bytes():
             shutil.copy(source, script)
         data_dir_args = [str(self.folder / "data")] if self.durable else []

@@ -63,7 +63,9 @@ class ShardNode:
         cluster: str,
         client_address: str = "",
     ) -> None:
-        self.shard, self.cache, self.cluster = shard, cache, cluster
+        self.shard = shard
+        self.cache = cache
+        self.cluster = cluster
         self.transport = NoPeers()
         world = self.world = World(
             kv,
@@ -78,8 +80,11 @@ class ShardNode:
             probe=deployment.probe,
             **deployment.node_options(),
         )
-        self.group, self.local, self.app = world.driver.group, world.streams, world.app
-        self.calls, self.router = world.services.shards, world.services.streams
+        self.group = world.driver.group
+        self.local = world.streams
+        self.app = world.app
+        self.calls = world.services.shards
+        self.router = world.services.streams
         self.channels: list[MemoryChannel] = []
         """This node's ends of its links."""
         self.is_running = False
@@ -122,8 +127,10 @@ class Deployment:
 
     def __init__(self, config: Config, options: dict[str, Any], *, background: bool) -> None:
         self.slots = SlotMap.even(config.shards)
-        self.config, self.limits = config, config.limits
-        self.options, self._background = options, background
+        self.config = config
+        self.limits = config.limits
+        self.options = options
+        self._background = background
         self.cut_shards: set[int] = set()
         self.running_elsewhere: set[str] = set()
         """The clusters that answer probes although they are not in ``shards``."""

@@ -75,7 +75,8 @@ class SimulatedDisk:
     """Replacement for ``driver.disk_io.Disk`` without a thread. ``hold`` delays fsyncs; ``failure`` fails them."""
 
     def __init__(self, kv: "StallingKv", loop: asyncio.AbstractEventLoop) -> None:
-        self._kv, self._loop = kv, loop
+        self._kv = kv
+        self._loop = loop
         self.hold = False
         self.failure: BaseException | None = None
         self.syncs = self.flushes = 0
@@ -97,7 +98,9 @@ class SimulatedDisk:
 
     def release(self) -> None:
         """Complete the held fsyncs and stop holding new ones."""
-        self.hold, held, self._held = False, self._held, []
+        self.hold = False
+        held = self._held
+        self._held = []
         for sync in held:
             sync()
 
@@ -225,11 +228,14 @@ class World:
         bucket: Any = None,
         seed: int = 1,
     ) -> None:
-        self.kv, self.limits, self.clock = kv, limits, clock
+        self.kv = kv
+        self.limits = limits
+        self.clock = clock
         self.metrics = Metrics(clock)
         self.fatal: list[BaseException] = []
         self.disk = SimulatedDisk(kv, asyncio.get_running_loop())
-        config, identity = replace(config, limits=limits), StoredIdentity(NodeId("n1"), 0, cluster, bootstrapped=True)
+        config = replace(config, limits=limits)
+        identity = StoredIdentity(NodeId("n1"), 0, cluster, bootstrapped=True)
 
         def create_peers(manager: WriteOnce[MembershipManager]) -> PeerEndpoint:
             return PeerEndpoint(
@@ -272,7 +278,9 @@ class World:
             streams_url=lambda _: "",
             on_fatal=self.fatal.append,
         )
-        self.driver, self.streams, self.app = self.services.driver, self.services.local, self.services.app
+        self.driver = self.services.driver
+        self.streams = self.services.local
+        self.app = self.services.app
 
     def enforce_quotas(self, authenticator: Authenticator) -> None:
         """Switch the running node to a stream service with the quotas of an authenticator that was created later."""

@@ -16,7 +16,8 @@ from durable_streams_client.errors import (
     StorageFullError,
 )
 
-INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 2.0
+INITIAL_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 2.0
 """The initial and maximum delay between attempts. An election takes about a second."""
 
 
@@ -71,7 +72,8 @@ class Backoff:
 
     def next_delay_s(self, retry_after_s: float = 0.0) -> float:
         """Return the next delay in seconds. It is at least ``retry_after_s``, the delay that the server requested."""
-        bound, self._next_s = self._next_s, min(self._next_s * 2, MAX_BACKOFF_S)
+        bound = self._next_s
+        self._next_s = min(self._next_s * 2, MAX_BACKOFF_S)
         return max(retry_after_s, bound * (0.5 + 0.5 * self._random()))
 
     def reset(self) -> None:

@@ -189,7 +189,9 @@ class Admin:
         Raises:
             AdminError: No target responded within the timeout, or the shard does not exist.
         """
-        failures, request, stale = [], StatusRequest(members_only=members_only, shard=shard), list[StatusResponse]()
+        failures = []
+        request = StatusRequest(members_only=members_only, shard=shard)
+        stale = list[StatusResponse]()
         try:
             async with asyncio.timeout(self._timeout_s):
                 for target in self._targets:
@@ -227,7 +229,8 @@ class Admin:
             return await self._try_targets(stack, self._targets, self._fetch_usage, self._timeout_s)
 
     async def _fetch_usage(self, _target: str, channel: grpc.aio.Channel) -> list[OwnerUsage]:
-        usage, owners = AdminStub(channel).Usage, list[OwnerUsage]()
+        usage = AdminStub(channel).Usage
+        owners = list[OwnerUsage]()
         while True:
             request = UsageRequest(after=owners[-1].owner if owners else "")
             page = (await usage(request, metadata=self._metadata())).owners
@@ -257,10 +260,12 @@ class Admin:
 
         async with AsyncExitStack() as stack:
             purge = await self._try_targets(stack, self._targets, request, self._timeout_s)
-        members, failed_polls = list[PurgeProgress](), 0
+        members = list[PurgeProgress]()
+        failed_polls = 0
         while failed_polls < PURGE_FAILED_POLLS:
             await asyncio.sleep(PURGE_POLL_S)
-            previous, members = members, list(describe_progress(purge, await self.status()))
+            previous = members
+            members = list(describe_progress(purge, await self.status()))
             for progress in members:
                 if progress not in previous:
                     on_progress(progress)
@@ -318,7 +323,8 @@ class Admin:
 
     async def _verify_targets(self) -> list[str]:
         """Return the targets that respond. Raises AdminError unless they belong to exactly one deployment."""
-        deployments, failures = dict[str, str](), list[str]()
+        deployments = dict[str, str]()
+        failures = list[str]()
 
         async def identify(target: str) -> None:
             try:
@@ -431,7 +437,8 @@ class Admin:
         if request.remove and not request.remove_instance_id:
             request = await self._bind_removal(request)
         while True:
-            failures, no_leader_message = [], None
+            failures = []
+            no_leader_message = None
             for target in self._targets:
                 response = await self._send_change(target, request, max(deadline - loop.time(), MIN_CHANGE_TIMEOUT_S))
                 if isinstance(response, str):
@@ -460,7 +467,8 @@ class Admin:
         Raises:
             AdminError: No node responded.
         """
-        diagnostics, contacted = Diagnostics({}, {}), set[str]()
+        diagnostics = Diagnostics({}, {})
+        contacted = set[str]()
         pending = set(self._targets)
         # Stay below the overall timeout, so that a hung node is always reported as a failure.
         node_timeout_s = min(DIAGNOSE_TIMEOUT_S, self._timeout_s / 2)
@@ -580,7 +588,8 @@ class Admin:
 
     async def _diagnose_node(self, target: str, diagnostics: Diagnostics, timeout_s: float) -> Sequence[str]:
         """Add one node's diagnostics or its error to ``diagnostics``. Return the addresses of the other nodes."""
-        name, others = target, list[str]()
+        name = target
+        others = list[str]()
         try:
             async with asyncio.timeout(timeout_s), self._connect(target) as channel:
                 try:

@@ -24,7 +24,8 @@ def describe_progress(purge: PurgeResponse, status: StatusResponse) -> Iterator[
         if not shard.members:
             yield PurgeProgress(f"all members{suffix}", "failed", shard.error)
         for row in shard.members:
-            name, erasure = row.member.node + suffix, row.report.erasure
+            name = row.member.node + suffix
+            erasure = row.report.erasure
             if not row.reachable:
                 yield PurgeProgress(name, "failed", f"unreachable: {row.error}")
             elif not requested.number:

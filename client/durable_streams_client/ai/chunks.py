@@ -147,7 +147,8 @@ class SseParser:
             if line.startswith(b"data:"):
                 self._data.append(line[5:])
             elif not line:
-                data, self._data = b"\n".join(self._data).strip(), []
+                data = b"\n".join(self._data).strip()
+                self._data = []
                 if data not in (b"", b"[DONE]"):
                     yield from _parse_object(data)
         self._partial_line.append(rest)

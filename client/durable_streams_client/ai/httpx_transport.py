@@ -191,7 +191,8 @@ class DurableTransport(_Transport):
 
     def _build_response(self, http: Any, head: Any, request: Any) -> Any:
         """Rebuild the upstream response from ``head``, a response of the proxy that describes the recording."""
-        url, status = _recording_url(head), int(head.headers["upstream-status"])
+        url = _recording_url(head)
+        status = int(head.headers["upstream-status"])
         response = http.Response(status, content=self._stream_body(http, url), request=request)
         # Passing the headers to the constructor would add Transfer-Encoding to them.
         response.headers = http.Headers(restore_headers(head.headers.raw))
@@ -200,7 +201,8 @@ class DurableTransport(_Transport):
 
     async def _stream_body(self, http: Any, url: str) -> AsyncIterator[bytes]:
         """Yield a recorded response body from its start, resuming after failed reads."""
-        offset, failures = "-1", 0
+        offset = "-1"
+        failures = 0
         mode = {"paged": "true"}
         while True:
             request = self._client.build_request("GET", http.URL(url).copy_merge_params({"offset": offset, **mode}))
@@ -218,7 +220,8 @@ class DurableTransport(_Transport):
                     raise http.ReadError(f"failed to resume the response: {error}") from error
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
-            failures, offset = 0, response.headers["stream-next-offset"]
+            failures = 0
+            offset = response.headers["stream-next-offset"]
             if content:
                 yield content
             if "stream-closed" in response.headers:

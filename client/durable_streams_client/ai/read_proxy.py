@@ -322,9 +322,11 @@ class _Relay:
             log.warning("cannot forward a read", exc_info=True)
             return _retry_later(request, "cannot read from the cluster; see the backend's log", 503)
         async with contextlib.aclosing(response):
-            status, headers = response.status_code, _relayed_headers(response)
+            status = response.status_code
+            headers = _relayed_headers(response)
             is_streamed = status == 200 and "content-length" not in response.headers
-            self._has_started, self._is_sse = True, is_streamed and request.query_params.get("live") == "sse"
+            self._has_started = True
+            self._is_sse = is_streamed and request.query_params.get("live") == "sse"
             await self._send({"type": "http.response.start", "status": status, "headers": headers})
             if self._is_sse:
                 await self._forward_events(response)
@@ -411,7 +413,8 @@ async def _buffer_body(response: httpx.Response, meter: BufferMeter) -> httpx.Re
     A failure can then be retried on another node, and the browser gets a Content-Length. It needs that to detect
     truncated text or binary data, because Starlette's ``BaseHTTPMiddleware`` ends an aborted response normally.
     """
-    request, headers = response.request, response.headers
+    request = response.request
+    headers = response.headers
     is_json = headers.get("content-type", "").partition(";")[0] == JSON_TYPE
     is_streamed = "content-length" not in headers and (is_json or request.url.params.get("live") == "sse")
     if is_streamed or request.method == "HEAD" or response.status_code != 200:

@@ -183,8 +183,10 @@ class MessageBuilder:
         if message_id is None:
             draft = self._run_drafts[-1] if self._run_drafts else None
         elif (draft := self._by_id.get(message_id)) is None and self._unnamed is not None and role == "assistant":
-            draft, self._unnamed = self._unnamed, None
-            draft.message["id"], self._by_id[message_id] = message_id, draft
+            draft = self._unnamed
+            self._unnamed = None
+            draft.message["id"] = message_id
+            self._by_id[message_id] = draft
         if draft is None:
             draft = _Draft({"id": message_id or uuid4().hex, "role": role, "parts": []})
             self._drafts.append(draft)
@@ -235,7 +237,8 @@ class MessageBuilder:
         )
         _merge_metadata(draft.message, event.get("metadata"))
         if draft.is_after_tool_call:
-            draft.text, draft.is_after_tool_call = "", False
+            draft.text = ""
+            draft.is_after_tool_call = False
         if event["type"] == "TEXT_MESSAGE_START":
             if "name" in event:
                 draft.message["name"] = event["name"]
@@ -320,7 +323,9 @@ class MessageBuilder:
             if parts and all(part.get("type") == "text" and not part["content"].strip() for part in parts):
                 self._drafts = [draft for draft in self._drafts if draft is not last]
                 del self._by_id[last.message["id"]]
-        self._run_drafts, self._unnamed, self._thinking_by_id = [], None, {}
+        self._run_drafts = []
+        self._unnamed = None
+        self._thinking_by_id = {}
 
 
 def _find_subagent(messages: Iterable[Message], run_id: str) -> Part | None:

@@ -169,7 +169,8 @@ class UIMessageBuilder:
             self._open_texts.pop(key)["state"] = "done"
 
     def _apply_tool(self, chunk: Chunk) -> None:
-        state, is_input = _TOOL_STATES[chunk["type"]], chunk["type"].startswith("tool-input-")
+        state = _TOOL_STATES[chunk["type"]]
+        is_input = chunk["type"].startswith("tool-input-")
         # Some providers reuse a call ID in a later step.
         candidates = self._parts[self._step_start() if is_input else 0 :]
         call_id = chunk["toolCallId"]
@@ -222,7 +223,8 @@ def replay_chunks(message: Message, sdk_version: int) -> Iterator[Chunk]:
 
 
 def _replay_tool(part: Part, sdk_version: int) -> Iterator[Chunk]:
-    state, call_id = part["state"], pick(part, "toolCallId")
+    state = part["state"]
+    call_id = pick(part, "toolCallId")
     if state in ("input-available", "approval-requested"):
         yield {"type": "tool-input-available", **_call_fields(part), "input": part.get("input")}
     else:  # `tool-input-available` would make the page execute the tool again.

@@ -335,7 +335,8 @@ class UIMessageStreams(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read.
         """
-        chat, newest = self._open_chat(chat_id, tenant), after
+        chat = self._open_chat(chat_id, tenant)
+        newest = after
         try:
             async with asyncio.timeout(KEEP_ALIVE_INTERVAL_S), chat.stream.consume(tail=1) as consumer:
                 async for record in consumer.iter_json():

@@ -214,7 +214,8 @@ def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Ma
 
 async def _execute(action: str, options: argparse.Namespace) -> str:
     """Perform the action and return the text to print. Raises AdminError."""
-    admin, as_json = Admin(options.target, options.timeout, options.token, options.tls), options.output == "json"
+    admin = Admin(options.target, options.timeout, options.token, options.tls)
+    as_json = options.output == "json"
     match action:
         case "status":
             return await _status(admin, options.shard, as_json=as_json)
@@ -290,7 +291,8 @@ def build_bundle(files_by_node: Mapping[str, Mapping[str, str]], files: Mapping[
         for name, text in sorted([*files.items(), *node_files.items()]):
             content = text.encode("utf-8", "backslashreplace")
             entry = tarfile.TarInfo(f"durable-streams-doctor/{name}")
-            entry.size, entry.mtime = len(content), now_s
+            entry.size = len(content)
+            entry.mtime = now_s
             tar.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()
 

@@ -159,7 +159,8 @@ def _status_summary(response: StatusResponse) -> list[Sequence[str]]:
 
 
 def _shard_row(shard: StatusResponse) -> Sequence[str]:
-    leader, streams = shard.leader or "-", _count_streams(shard)
+    leader = shard.leader or "-"
+    streams = _count_streams(shard)
     counts = (str(shard.term or "-"), _count_reachable(shard), "-" if streams is None else str(streams))
     return str(shard.shard), _shard_state(shard), leader, *counts, shard.cluster or "-"
 
@@ -268,7 +269,8 @@ def _membership_row(row: MemberStatus) -> Sequence[str]:
 
 
 def _status_row(row: MemberStatus) -> Sequence[str]:
-    member, report = row.member, row.report
+    member = row.member
+    report = row.report
     lag = str(row.lag) if row.HasField("lag") else "-"
     if not row.reachable:
         return (

@@ -38,7 +38,8 @@ def stream_path(text: str) -> str:
     # curl accepts a URL without a scheme, so users also paste HOST:PORT/v1/stream/PATH.
     scheme = "http://" if re.match(r"[^/]+:[0-9]+/v1/stream(/|$)", text) else ""
     if url := re.fullmatch(r"(https?://[^/]+)(?:/v1/stream)?/?([^?]*).*", scheme + text):
-        origin, path = url[1], unquote(url[2])
+        origin = url[1]
+        path = unquote(url[2])
         raise argparse.ArgumentTypeError(
             f"{text!r} is a URL, not a stream path; use: {path or 'PATH'} --target {origin}"
         )

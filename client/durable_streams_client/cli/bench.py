@@ -239,7 +239,9 @@ class _Phase:
         self._phase = phase
         self._now = asyncio.get_running_loop().time
         self._record = os.urandom(options.size)
-        self._started_s, self._records, self._max_records = 0.0, 0, 1
+        self._started_s = 0.0
+        self._records = 0
+        self._max_records = 1
         self._latencies_s: list[float] = []
 
     async def measure(self, streams: _BenchStreams) -> PhaseResult:
@@ -259,7 +261,9 @@ class _Phase:
         return PhaseResult(self._phase, self._records, self._options.size, seconds, self._latencies_s)
 
     def _reset(self, max_records: int) -> None:
-        self._started_s, self._records, self._max_records = self._now(), 0, max_records
+        self._started_s = self._now()
+        self._records = 0
+        self._max_records = max_records
 
     # --- Phases
 
@@ -304,7 +308,8 @@ class _Phase:
         return received_s - started_s
 
     async def _read(self, stream: Stream) -> None:
-        offset, bytes_read = START, 0
+        offset = START
+        bytes_read = 0
         while self._has_budget():
             page = await stream.read(offset)
             bytes_read += sum(map(len, page.bodies))

@@ -28,7 +28,12 @@ CA_ENV = "DURABLE_STREAMS_CA"
 AUTH_FILE_ENV = "DURABLE_STREAMS_AUTH_FILE"
 SYSTEM_CA = "system"
 
-EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_NOT_FOUND, EXIT_OUTCOME_UNKNOWN, EXIT_INTERRUPTED = 0, 1, 2, 3, 4, 130
+EXIT_OK = 0
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_NOT_FOUND = 3
+EXIT_OUTCOME_UNKNOWN = 4
+EXIT_INTERRUPTED = 130
 EXIT_CODES = (
     "exit codes: 0 success, 1 rejected or unreachable, 2 usage error, 3 not found, 4 outcome unknown, 130 interrupted"
 )

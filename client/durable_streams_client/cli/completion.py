@@ -74,7 +74,8 @@ def generate_script(root: CommandParser, shell: str) -> str:
             prepare(command)
 
     prepare(root)
-    script, alias = shtab.complete(root, shell), f"{root.prog}-cluster"
+    script = shtab.complete(root, shell)
+    alias = f"{root.prog}-cluster"
     if shell == "fish":
         return f"{script}complete -c {alias} -w {root.prog}\n"
     # bash and zsh register the completion function on lines that end with the program's name.

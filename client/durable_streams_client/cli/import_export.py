@@ -157,7 +157,8 @@ class RecordDecoder:
             raise ValueError(
                 f"truncated record: the file ends {len(self._buffer)} bytes after the last complete record"
             )
-        rest, self._buffer = self._buffer, b""
+        rest = self._buffer
+        self._buffer = b""
         yield from self._decode_line(rest)
 
     def _decode_delimited(self) -> Iterator[bytes]:

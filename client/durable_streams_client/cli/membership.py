@@ -33,7 +33,8 @@ async def execute(action: str, admin: Admin, options: argparse.Namespace) -> str
         try:
             text, fields = await _change(action, admin, options, shard)
         except AdminError as error:
-            text, fields = f"failed: {error}", {"error": str(error)}
+            text = f"failed: {error}"
+            fields = {"error": str(error)}
         return _Result(f"shard {shard}: {printable(text)}\n", {"shard": shard, "error": None, **fields})
 
     shard_count = len((await admin.status(members_only=True)).shards) or 1

@@ -112,7 +112,8 @@ async def _head_source(stream: Stream, base_url: str) -> HeadResult:
 
 async def _migrate(client: Client, options: argparse.Namespace) -> int:
     paths = _list_paths(options)
-    pending, copied = iter(paths.items()), 0
+    pending = iter(paths.items())
+    copied = 0
 
     async def copy_pending(source: Session, progress: ProgressBar) -> None:
         nonlocal copied
@@ -207,7 +208,8 @@ class _StreamCopier:
                 raise  # The target was deleted during the comparison.
             await _create_like(self._target, info)
             offset = await self._verify_target(info)  # Another run may have created it first.
-        json_stream, copied_bytes = is_json(info.content_type), 0
+        json_stream = is_json(info.content_type)
+        copied_bytes = 0
         while data := await self._read_source(APPEND_BYTES, _REST_OF_LINE if json_stream else _REST_OF_CHARACTER):
             body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
             try:
@@ -247,7 +249,8 @@ class _StreamCopier:
         with _label_source_errors():
             while len(self._buffer) < size and (page := await anext(self._pages, None)):
                 self._buffer += encode_page(page, "raw")
-                self._source_offset, self._is_source_closed = page.next_offset, page.closed
+                self._source_offset = page.next_offset
+                self._is_source_closed = page.closed
         if rest and (match := rest.match(self._buffer, size - 1)):
             size = match.end()
         data = bytes(self._buffer[:size])

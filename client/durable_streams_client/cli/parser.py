@@ -50,7 +50,8 @@ class CommandParser(argparse.ArgumentParser):
 
     def define(self, handler: Handler | None, description: str, epilog: str | None = None) -> None:
         """Set the command's handler (None for a group) and help text."""
-        self.description, self.epilog = description, epilog
+        self.description = description
+        self.epilog = epilog
         self.set_defaults(handler=handler)
 
     def resolve(self, argv: Sequence[str]) -> tuple["CommandParser", list[str]]:

@@ -66,7 +66,9 @@ class ProgressReporter(logging.Handler):
     def report(self, status: SyncStatus, now_s: float) -> None:
         """Redraw the bar, or log the progress if that is due."""
         elapsed_s = now_s - self._last_logged_at_s
-        rows, estimate, table = status.snapshot_rows, status.snapshot_estimated_rows, status.snapshot_table
+        rows = status.snapshot_rows
+        estimate = status.snapshot_estimated_rows
+        table = status.snapshot_table
         if status.phase != "snapshot":
             self._bar.clear()
         if status.phase == "snapshot" and self._has_terminal:
@@ -84,7 +86,8 @@ class ProgressReporter(logging.Handler):
 
 
 async def _sync(config: SyncConfig, reporter: ProgressReporter, client: Client, options: argparse.Namespace) -> int:
-    connector, terminated = PostgresConnector(client, config), asyncio.Event()
+    connector = PostgresConnector(client, config)
+    terminated = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
     log.info("starting", extra={"fields": {"stream": config.stream, "slot": config.slot_name}})
     jobs = [connector.run(), terminated.wait(), reporter.follow(connector.status)]

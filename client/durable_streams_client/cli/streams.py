@@ -25,7 +25,8 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, WriterLease, is_json
 from durable_streams_common.parsing import parse_seconds
 
-JSON, TEXT = "application/json", "text/plain"
+JSON = "application/json"
+TEXT = "text/plain"
 _LIST_COLUMNS: tuple[str, ...] = (
     "PATH",
     "CONTENT TYPE",
@@ -451,7 +452,8 @@ async def append_records(producer: Producer, records: AsyncIterator[bytes]) -> N
         ValueError: The first record is invalid. Nothing was stored.
         DurableStreamError: An append failed, or a later record is invalid. The message says how many precede it.
     """
-    stored, input_error = 0, None
+    stored = 0
+    input_error = None
     try:
         async for record in records:
             await producer.append(record)
@@ -501,7 +503,8 @@ async def _tail(client: Client, options: argparse.Namespace) -> int:
         if options.output == "json":
             await asyncio.to_thread(_write, _format_event_json(event))
         elif isinstance(event, types.StreamData):
-            label, lines = printable(event.path).encode(), format_page_text(event.page).removesuffix(b"\n")
+            label = printable(event.path).encode()
+            lines = format_page_text(event.page).removesuffix(b"\n")
             await asyncio.to_thread(_write, b"".join(b"%b\t%b\n" % (label, line) for line in lines.split(b"\n")))
         elif isinstance(event, types.StreamFailed):
             sys.stderr.write(printable(f"cannot read {event.path}: {event.error}") + "\n")

@@ -90,7 +90,8 @@ class _Request:
     """The ID of the priming event, during the handover."""
 
     def begin_handover(self, priming_id: str) -> None:
-        self.has_replayed, self.priming_id = False, priming_id
+        self.has_replayed = False
+        self.priming_id = priming_id
         self.session.handovers[priming_id] = asyncio.Event()
 
     def end_handover(self) -> None:

@@ -30,7 +30,8 @@ from durable_streams_client.types import Offset
 
 __all__ = ["DurableStreamsSession"]
 
-MIN_PAGE_RECORDS, MAX_PAGE_RECORDS = 10, 1000
+MIN_PAGE_RECORDS = 10
+MAX_PAGE_RECORDS = 1000
 
 
 class DurableStreamsSession(Session):
@@ -230,7 +231,8 @@ class DurableStreamsSession(Session):
 
 def _trim_to_whole_calls(items: list[Any]) -> list[TResponseInputItem]:
     """Return the longest suffix in which every tool output follows its call. A model rejects any other output."""
-    start, missing_calls = len(items), set[str]()
+    start = len(items)
+    missing_calls = set[str]()
     for index, item in reversed(list(enumerate(items))):
         if (call_id := item.get("call_id")) and item.get("type", "").endswith("_output"):
             missing_calls.add(call_id)

@@ -41,7 +41,8 @@ def count_batch(queue: Iterable[RowChange], max_bytes: int) -> int:
         if change.lsn != lsn or not lsn:
             if size >= TARGET_BATCH_BYTES:
                 break
-            complete, lsn = count, change.lsn
+            complete = count
+            lsn = change.lsn
         size += len(change.data) + 1
         if size > max_bytes:
             return complete or count or 1

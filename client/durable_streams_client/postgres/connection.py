@@ -94,7 +94,8 @@ class CopyChannel:
         """Wait for messages and return about 64 KiB of them at most. An empty list means that the command has ended."""
         await asyncio.sleep(0)  # A fast server must not starve other tasks.
         messages: list[bytes] = []
-        total_bytes, has_polled = 0, False
+        total_bytes = 0
+        has_polled = False
         get_copy_data = self._pgconn.get_copy_data
         while total_bytes < _CHUNK_BYTES and not self._has_ended:
             size, data = get_copy_data(1)
@@ -134,7 +135,9 @@ class CopyChannel:
         return result is not None
 
     async def _wait_readable(self) -> None:
-        loop, socket, is_readable = asyncio.get_running_loop(), self._pgconn.socket, asyncio.Event()
+        loop = asyncio.get_running_loop()
+        socket = self._pgconn.socket
+        is_readable = asyncio.Event()
         loop.add_reader(socket, is_readable.set)
         try:
             await is_readable.wait()

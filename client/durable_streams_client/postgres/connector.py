@@ -15,7 +15,8 @@ from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
 from durable_streams_client.postgres.tasks import SessionInterruptedError
 
-_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 0.1, 5.0
+_MIN_RETRY_DELAY_S = 0.1
+_MAX_RETRY_DELAY_S = 5.0
 _TRANSIENT_ERRORS = (
     psycopg.OperationalError,
     # Concurrent DDL. If the problem persists, the next check of the catalog reports it.
@@ -44,7 +45,8 @@ class PostgresConnector:
                 control stream (``STREAM/-/sync``) and the streams of the tables.
             config: The database, the tables and the streams.
         """
-        self._client, self._config = client, config
+        self._client = client
+        self._config = config
         self.status = SyncStatus()
         """The live progress and statistics."""
 
@@ -60,7 +62,8 @@ class PostgresConnector:
             DurableStreamError: The cluster has rejected a request permanently, for example for a closed main stream.
         """
         delay_s = _MIN_RETRY_DELAY_S
-        self.status.phase, self.status.behind_since_s = "connecting", get_unix_time_s()
+        self.status.phase = "connecting"
+        self.status.behind_since_s = get_unix_time_s()
         try:
             while True:
                 try:

@@ -94,7 +94,8 @@ class RowEncoder:
         route: Route,
         synced_columns: Collection[str] | None = None,
     ) -> None:
-        self._event_type, self._route = event_type, route
+        self._event_type = event_type
+        self._route = route
         names = [column.name for column in columns]
         if not key_columns or not {*key_columns, *route.columns} <= set(names):
             raise ValueError(
@@ -179,7 +180,8 @@ class RowEncoder:
         if not isinstance(change, Insert):
             with contextlib.suppress(ValueError):  # The row was reported when it was written.
                 old = self._locate(change.old if isinstance(change, Delete) else change.old or change.new)
-        new, value = None, b""
+        new = None
+        value = b""
         if not isinstance(change, Delete):
             try:
                 new, value = self._locate(change.new), self.encode_value(change.new)

@@ -93,7 +93,8 @@ class SyncCollector(Collector):
     """A ``prometheus_client`` collector for one connector. Every series has the label ``slot``."""
 
     def __init__(self, config: SyncConfig, status: SyncStatus) -> None:
-        self._config, self._status = config, status
+        self._config = config
+        self._status = status
         self._slot: SlotStatus | None = None
 
     def collect(self) -> Iterator[Metric]:

@@ -247,7 +247,8 @@ def _check_access(table: Table, role: str) -> Iterator[Problem]:
 
 
 def _check_columns(table: Table) -> Iterator[Problem]:
-    config, names = table.config, [attribute.name for attribute in table.attributes]
+    config = table.config
+    names = [attribute.name for attribute in table.attributes]
     if not table.key:
         yield Problem(
             f"{table.name} has no primary key",

@@ -40,7 +40,8 @@ class Publication:
     """
 
     def __init__(self, connection: Connection, name: str) -> None:
-        self._connection, self._name = connection, name
+        self._connection = connection
+        self._name = name
         self._identifier = sql.Identifier(name)
 
     async def read_state(self, tables: Sequence[Table]) -> PublicationState:

@@ -84,8 +84,14 @@ class Replicator:
     ) -> None:
         """Create the replicator. ``wal_lsn`` is the end of the WAL at the start of the session."""
         assert control.checkpoint is not None
-        self._client, self._config, self._source, self._control = client, config, source, control
-        self._tables, self._writer, self._status, self._wal_lsn = tables, writer, status, wal_lsn
+        self._client = client
+        self._config = config
+        self._source = source
+        self._control = control
+        self._tables = tables
+        self._writer = writer
+        self._status = status
+        self._wal_lsn = wal_lsn
         self.may_start = asyncio.Event()
         self._channel: CopyChannel | None = None
         self._received_lsn = control.checkpoint.lsn
@@ -94,7 +100,9 @@ class Replicator:
         self._last_table: Table | None = None
         self._decoders: dict[int, _Decoder] = {}
         self._transaction = TransactionBuffer()
-        self._txid, self._commit_lsn, self._change_number = "", 0, 0
+        self._txid = ""
+        self._commit_lsn = 0
+        self._change_number = 0
         """The current transaction. Its ID is empty between transactions."""
         self._inexact_types: set[str] = set()
         """The event types whose rows the current transaction may leave wrong."""
@@ -114,7 +122,8 @@ class Replicator:
             sql.Identifier(self._config.slot_name), sql.SQL(format_lsn(self._received_lsn)), self._config.slot_name
         )
         async with connect_for_replication(self._config) as connection:
-            codec, channel = await disable_conversion(connection), CopyChannel(connection)
+            codec = await disable_conversion(connection)
+            channel = CopyChannel(connection)
             await channel.start(command)
             self._channel = channel
             try:
@@ -148,7 +157,9 @@ class Replicator:
 
     async def acknowledge(self) -> None:
         """Wait until the received transactions are in the streams, and advance the checkpoint in memory."""
-        lsn, transactions, self._transactions = self._received_lsn, self._transactions, 0
+        lsn = self._received_lsn
+        transactions = self._transactions
+        self._transactions = 0
         await self._writer.drain()
         control = self._control
         assert control.checkpoint is not None
@@ -184,7 +195,8 @@ class Replicator:
             while self._wal_ends and self._wal_ends[0][0] <= self._status.acknowledged_lsn:
                 self._wal_ends.popleft()
             times = (self._first_commit_time_s, self._wal_ends[0][1] if self._wal_ends else None)
-            self._status.behind_since_s, self._first_commit_time_s = min(filter(None, times), default=None), None
+            self._status.behind_since_s = min(filter(None, times), default=None)
+            self._first_commit_time_s = None
             await self.acknowledge()
             await asyncio.sleep(_ACKNOWLEDGE_INTERVAL_S)
 
@@ -224,11 +236,14 @@ class Replicator:
                     decoder = self._decoders[table.oid] = await self._build_decoder(table)
                 self._add_change(decoder, message)
         elif isinstance(message, Begin):
-            self._txid, self._commit_lsn, self._change_number = str(message.xid), message.final_lsn, 0
+            self._txid = str(message.xid)
+            self._commit_lsn = message.final_lsn
+            self._change_number = 0
             self._first_commit_time_s = self._first_commit_time_s or message.commit_time_s
         elif isinstance(message, Commit):
             await self._commit()
-            self._txid, self._received_lsn = "", message.end_lsn
+            self._txid = ""
+            self._received_lsn = message.end_lsn
         elif isinstance(message, Relation):
             self._define(message)
         elif isinstance(message, Truncate):
@@ -240,7 +255,8 @@ class Replicator:
     def _define(self, relation: Relation) -> None:
         self._relations[relation.oid] = relation
         self._decoders.pop(relation.oid, None)
-        root, self._last_table = self._last_table, self._tables.by_oid.get(relation.oid)
+        root = self._last_table
+        self._last_table = self._tables.by_oid.get(relation.oid)
         # A partition is announced right after its root, under which its changes arrive. An unknown one may be dropped
         # before the next poll of the catalog, and then only a snapshot deletes its rows.
         if self._last_table is None and root is not None and root.kind == "p":

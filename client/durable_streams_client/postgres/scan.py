@@ -19,7 +19,8 @@ from durable_streams_client.postgres.pgoutput import Values
 
 _STATEMENT_TIMEOUT = "500ms"
 """The longest that a chunk holds its lock. A migration, and the queries that queue up after it, wait that long."""
-_FIRST_CHUNK_ROWS, _MAX_CHUNK_ROWS = 250, 4_000
+_FIRST_CHUNK_ROWS = 250
+_MAX_CHUNK_ROWS = 4_000
 _TARGET_CHUNK_BYTES = 2 * 1024 * 1024
 _RETRY_DELAY_S = 0.2
 _MAX_ATTEMPTS = 20
@@ -48,7 +49,10 @@ class TableScanner:
     """
 
     def __init__(self, connection: Connection, table: Table, encoder: RowEncoder, codec: str) -> None:
-        self.connection, self._table, self.encoder, self._codec = connection, table, encoder, codec
+        self.connection = connection
+        self._table = table
+        self.encoder = encoder
+        self._codec = codec
 
     @classmethod
     @contextlib.asynccontextmanager
@@ -84,7 +88,8 @@ class TableScanner:
             psycopg.errors.QueryCanceled: Even the key of a row cannot be read within the statement timeout.
         """
         last_key: list[str] | None = None
-        limit, failures = _FIRST_CHUNK_ROWS, Counter[type]()
+        limit = _FIRST_CHUNK_ROWS
+        failures = Counter[type]()
         while True:
             try:
                 size, (count, key, rows) = await self._read_chunk(last_key, limit, self._table.condition)
@@ -108,7 +113,8 @@ class TableScanner:
             limit = max(1, min(_MAX_CHUNK_ROWS, 2 * limit, limit * _TARGET_CHUNK_BYTES // size))
 
     async def _read_chunk(self, last_key: list[str] | None, limit: int, condition: sql.Composable) -> tuple[int, Any]:
-        table, join = self._table, sql.SQL(", ").join
+        table = self._table
+        join = sql.SQL(", ").join
         key = [sql.Identifier(name) for name in table.key]
         start: sql.Composable = sql.SQL("true")
         if last_key is not None:

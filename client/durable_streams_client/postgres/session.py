@@ -30,14 +30,21 @@ class Session:
     """The work of a connector that holds the lock. After a failure, a new session resumes from the stored state."""
 
     def __init__(self, client: Client, config: SyncConfig, source: Source, status: SyncStatus) -> None:
-        self._client, self._config, self._source, self._status = client, config, source, status
+        self._client = client
+        self._config = config
+        self._source = source
+        self._status = status
         self._control = ControlStream(client.stream(config.control_path, content_type=JSON))
         self._tables = TableTracker(source.connection, config, self._control, status)
 
     async def run(self) -> None:
         """Sync until something fails."""
-        client, config, source, status = self._client, self._config, self._source, self._status
-        control, tables = self._control, self._tables
+        client = self._client
+        config = self._config
+        source = self._source
+        status = self._status
+        control = self._control
+        tables = self._tables
         with contextlib.suppress(StreamNotFoundError):  # A later failure would leave a slot that retains WAL.
             check_writable(config.path, await client.stream(config.path).head())
         await control.load()
@@ -58,7 +65,8 @@ class Session:
 
     async def _find_checkpoint(self, state: SourceState, writer: StreamWriter) -> None:
         """Store the checkpoint from which this session replicates, and invalidate the tables if it skips changes."""
-        control, checkpoint = self._control, self._control.checkpoint
+        control = self._control
+        checkpoint = self._control.checkpoint
         reason = find_gap(checkpoint, state)
         if checkpoint is None or reason is not None:
             for route in {table.stream: Route(table.stream) for table in self._config.tables if table.stream}.values():

@@ -38,7 +38,8 @@ async def _plan(connection: Connection, config: SyncConfig, role: str | None) ->
         raise PreflightError(problems)
     tables = [table for _, table in found if table]
     ((name, can_replicate),) = await (await connection.execute(_ROLE, (role,))).fetchall()
-    grantee, statements = sql.Identifier(name), list[sql.Composed]()
+    grantee = sql.Identifier(name)
+    statements = list[sql.Composed]()
     if any(table.config.where for table in tables):  # These settings determine the constants of a filter.
         statements += (sql.SQL("SET {} = {}").format(sql.SQL(key), value) for key, value in SESSION_SETTINGS.items())
     if not can_replicate:

@@ -60,9 +60,15 @@ class Snapshotter:
         writer: StreamWriter,
         status: SyncStatus,
     ) -> None:
-        self._client, self._config, self._control, self._status = client, config, control, status
-        self._tables, self._replicator, self._writer = tables, replicator, writer
-        self._type, self._generation = "", 0
+        self._client = client
+        self._config = config
+        self._control = control
+        self._status = status
+        self._tables = tables
+        self._replicator = replicator
+        self._writer = writer
+        self._type = ""
+        self._generation = 0
         """The event type of the current snapshot, and its generation at the start."""
 
     async def run(self) -> None:
@@ -78,8 +84,10 @@ class Snapshotter:
             await self._tables.has_work.wait()
 
     async def _try_snapshot(self, event_type: str) -> None:
-        status, problem = self._status, None
-        status.phase, status.snapshot_table = "snapshot", event_type
+        status = self._status
+        problem = None
+        status.phase = "snapshot"
+        status.snapshot_table = event_type
         status.snapshot_rows = status.snapshot_estimated_rows = 0
         try:
             await self._snapshot(event_type)
@@ -93,7 +101,8 @@ class Snapshotter:
 
     async def _snapshot(self, event_type: str) -> None:
         await self._tables.refresh()
-        self._type, self._generation = event_type, self._tables.generations[event_type]
+        self._type = event_type
+        self._generation = self._tables.generations[event_type]
         table = self._tables.ready.get(event_type)
         if (table.version if table else None) != self._control.tables[event_type].version:
             raise _PostponedError
@@ -132,7 +141,9 @@ class Snapshotter:
 
     def _copy_row(self, encoder: RowEncoder, row: Values, index: RowIndex) -> None:
         try:
-            path, key, value = encoder.route(row), encoder.key(row), encoder.encode_value(row)
+            path = encoder.route(row)
+            key = encoder.key(row)
+            value = encoder.encode_value(row)
         except ValueError as error:
             self._status.report_skipped_row(self._type, encoder.describe(row), str(error))
             return
@@ -164,7 +175,8 @@ class Snapshotter:
         self._writer.write(path, RowChange(data))
 
     async def _finish(self, table: Table | None) -> None:
-        event_type, control = self._type, self._control
+        event_type = self._type
+        control = self._control
         self._check_generation()
         if control.tables[event_type].needs_compaction:
             if self._config.compact:

@@ -54,7 +54,9 @@ class Source:
     """
 
     def __init__(self, connection: Connection, config: SyncConfig, status: SyncStatus) -> None:
-        self.connection, self._config, self._status = connection, config, status
+        self.connection = connection
+        self._config = config
+        self._status = status
         self._name = config.slot_name
         self.poll_interval_s = min(1.0, config.takeover_timeout_s / 5)
 
@@ -73,7 +75,8 @@ class Source:
             PostgresSyncError: The active connector has another configuration, whose rows a takeover would delete.
         """
         # Each connector announces its configuration with a shared lock.
-        key, config_key = lock_key(self._name), lock_key(f"{self._name} {self._config.fingerprint}")
+        key = lock_key(self._name)
+        config_key = lock_key(f"{self._name} {self._config.fingerprint}")
         await self._fetch("SELECT pg_advisory_lock_shared(%s)", config_key)
         while not (await self._fetch("SELECT pg_try_advisory_lock(%s)", key))[0]:
             if (await self._fetch(_HOLDER_HAS_LOCK, config_key, key))[0] is False:
@@ -83,7 +86,9 @@ class Source:
                 )
             if self._status.phase != "standby":
                 log.info("another connector is active; waiting as a standby", extra={"fields": {"slot": self._name}})
-                self._status.phase, self._status.acknowledged_lsn, self._status.behind_since_s = "standby", 0, None
+                self._status.phase = "standby"
+                self._status.acknowledged_lsn = 0
+                self._status.behind_since_s = None
             await asyncio.sleep(self.poll_interval_s)
         self._status.phase = "connecting"
 

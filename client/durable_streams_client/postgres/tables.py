@@ -49,7 +49,10 @@ class TableTracker:
     """
 
     def __init__(self, connection: Connection, config: SyncConfig, control: ControlStream, status: SyncStatus) -> None:
-        self._connection, self._config, self._control, self._status = connection, config, control, status
+        self._connection = connection
+        self._config = config
+        self._control = control
+        self._status = status
         self._publication = Publication(connection, config.slot_name)
         self._lock = asyncio.Lock()
         self.by_oid: dict[int, Table] = {}
@@ -64,7 +67,8 @@ class TableTracker:
         Raises:
             PreflightError: The publication, or a table that has never been synced, has a problem.
         """
-        publication, control = self._publication, self._control
+        publication = self._publication
+        control = self._control
         if problems := await publication.execute([*publication.plan_options(await publication.read_state([]))]):
             raise PreflightError(problems)
         self.publication_oid = (await publication.read_state([])).oid
@@ -132,7 +136,8 @@ class TableTracker:
 
     async def _prepare(self, table: Table, problems: list[Problem], failures: list[Problem]) -> bool:
         """Publish a table, or add the reasons that prevent it to ``problems``. Return whether it ran a statement."""
-        publication, statements = self._publication, []
+        publication = self._publication
+        statements = []
         problems += failures
         if table.has_published_ancestor:
             problems.append(_HIDDEN_BY_ANCESTOR)
@@ -178,7 +183,8 @@ class TableTracker:
 
     async def _compare(self, table: Table) -> None:
         """Store the version of a table, and invalidate it if its rows may have changed."""
-        event_type, version = table.config.event_type, table.version
+        event_type = table.config.event_type
+        version = table.version
         old = self._control.tables.get(event_type, TableState(None, ())).version
         is_intact = old is not None and version.preserves_rows_of(old)
         new_partitions = [each.oid for each in table.members[1:] if old and each.version not in old.partitions]

@@ -132,7 +132,8 @@ async def _compare(client: Client, config: SyncConfig, control: ControlStream, t
 
 
 async def _scan(scanner: TableScanner, index: RowIndex, event_type: str) -> list[RowDifference]:
-    encoder, differences = scanner.encoder, list[RowDifference]()
+    encoder = scanner.encoder
+    differences = list[RowDifference]()
 
     def add_invalid(key: str, _reason: str) -> None:
         differences.append(RowDifference(event_type, "", key, "invalid"))

@@ -96,8 +96,12 @@ class StreamWriter:
         wal_lsn: int,
         on_gap: Callable[[str], None],
     ) -> None:
-        self._client, self._config, self._control, self._status = client, config, control, status
-        self._wal_lsn, self._on_gap = wal_lsn, on_gap
+        self._client = client
+        self._config = config
+        self._control = control
+        self._status = status
+        self._wal_lsn = wal_lsn
+        self._on_gap = on_gap
         self._end_lsn = wal_lsn
         """An upper bound for the positions of this session. A position from there on is forged."""
         self._key = position_key(config.path)
@@ -213,16 +217,19 @@ class StreamWriter:
         else:
             self._status.report(f"stream {path}", f"the stream does not accept changes: {error}")
             self._control.set_stream(path, has_gap=True)
-            outbox.offset, outbox.in_doubt = "", None
+            outbox.offset = ""
+            outbox.in_doubt = None
             self._remove(outbox, len(outbox.queue))
 
     async def _open(self, outbox: _Outbox) -> None:
         """Create the stream if necessary, and read its tail offset and its position."""
-        stream, control = outbox.stream, self._control
+        stream = outbox.stream
+        control = self._control
         offset, position = await self._read_tail(stream)
         if position is not None and position.epoch > control.epoch:
             await control.check()  # Either another connector has taken over, or the position is not genuine.
-        in_doubt, outbox.in_doubt = outbox.in_doubt, None
+        in_doubt = outbox.in_doubt
+        outbox.in_doubt = None
         if in_doubt is not None and position == in_doubt[0]:
             self._complete(outbox, *in_doubt)
         elif outbox.position is None or position != outbox.position:
@@ -230,7 +237,8 @@ class StreamWriter:
             has_gap = control.streams.get(stream.path, False)
             if not is_expected and not has_gap:
                 self._on_gap(stream.path)
-            outbox.position, outbox.written = position, self._get_written(position)
+            outbox.position = position
+            outbox.written = self._get_written(position)
             control.set_stream(stream.path, has_gap=has_gap)
             await control.save()  # After a restart, the connector must know every stream that may have rows.
         outbox.offset = offset
@@ -250,7 +258,8 @@ class StreamWriter:
 
     def _get_written(self, position: Position | None) -> tuple[int, int]:
         """Return the last change that a stream contains, unless its position is forged or refers to another WAL."""
-        checkpoint, epoch = self._control.checkpoint, self._control.epoch
+        checkpoint = self._control.checkpoint
+        epoch = self._control.epoch
         assert checkpoint is not None
         if position is None or not checkpoint.min_epoch <= position.epoch <= epoch:
             return 0, 0
@@ -281,13 +290,16 @@ class StreamWriter:
             outbox.in_doubt = None
             self._reduce(batch, len(body))
             return
-        outbox.offset, outbox.in_doubt = result.next_offset, None
+        outbox.offset = result.next_offset
+        outbox.in_doubt = None
         self._complete(outbox, position, size)
         if self._control.streams[path := outbox.stream.path]:
             self._on_gap(path)
             self._control.set_stream(path, has_gap=False)
             self._status.report(f"stream {path}", None)
-            outbox.offset, outbox.position = "", None  # Opening the stream saves these records before the next append.
+            # Opening the stream saves these records before the next append.
+            outbox.offset = ""
+            outbox.position = None
 
     def _reduce(self, batch: list[RowChange], body_bytes: int) -> None:
         """Handle an append that exceeds the server's limit: use smaller batches, or replace the row by its deletion."""
@@ -306,7 +318,8 @@ class StreamWriter:
 
     def _complete(self, outbox: _Outbox, position: Position, size: int) -> None:
         self._status.changes += sum((each.lsn, each.number) > outbox.written for each in islice(outbox.queue, size))
-        outbox.position, outbox.written = position, (position.lsn, position.change)
+        outbox.position = position
+        outbox.written = (position.lsn, position.change)
         self._remove(outbox, size)
 
     def _remove(self, outbox: _Outbox, size: int) -> None:

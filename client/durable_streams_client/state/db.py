@@ -162,7 +162,9 @@ class StreamDB:
 
     async def _load(self) -> None:
         """Read up to the tail, and then apply all changes atomically."""
-        batch, offset, stream_id = self._new_batch(), self.offset, self._stream_id
+        batch = self._new_batch()
+        offset = self.offset
+        stream_id = self._stream_id
         next_page = self._prefetch(offset)
         try:
             while True:
@@ -173,10 +175,13 @@ class StreamDB:
                         raise
                     page = None
                 if page is None or (stream_id and page.stream_id and page.stream_id != stream_id):
-                    batch, offset, stream_id = self._new_batch(reset=True), START, ""
+                    batch = self._new_batch(reset=True)
+                    offset = START
+                    stream_id = ""
                     next_page = self._prefetch(offset)
                     continue
-                offset, stream_id = page.next_offset, page.stream_id or stream_id
+                offset = page.next_offset
+                stream_id = page.stream_id or stream_id
                 if not page.up_to_date:
                     next_page = self._prefetch(offset)
                     await asyncio.sleep(PREFETCH_DELAY_S)
@@ -213,7 +218,8 @@ class StreamDB:
 
     def _commit(self, batch: ChangeBatch, page: Page) -> None:
         """Apply the changes staged up to the end of ``page``, and then wake the waiters of their transactions."""
-        self.offset, self._stream_id = page.next_offset, page.stream_id or self._stream_id
+        self.offset = page.next_offset
+        self._stream_id = page.stream_id or self._stream_id
         for type_, rows in self._rows.items():
             rows.apply_committed(batch.changed[type_], reset=batch.is_reset)
         if self._optimistic_events:
@@ -406,7 +412,8 @@ class StreamDB:
             for type_, rows in state["rows"].items():
                 parse_row = self._collections[type_].parse_row
                 self._rows[type_].apply_committed({key: parse_row(value) for key, value in rows.items()})
-            self.offset, self._stream_id = state["offset"], state["stream"]
+            self.offset = state["offset"]
+            self._stream_id = state["stream"]
             self._observed_txids.update(dict.fromkeys(state["txids"]))
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"invalid checkpoint for this schema: {error!r}") from None

@@ -197,7 +197,8 @@ class Rows(Mapping[str, T]):
                 index.put(key, new)
             value, previous = (None if row is MISSING else row for row in (new, old))
             changes.append(RowChange(_change_kind(old, new), key, value, previous))
-        self._previous, self._skip_if_equal = {}, set()
+        self._previous = {}
+        self._skip_if_equal = set()
         return changes
 
     def notify(self, changes: Sequence[RowChange[T]]) -> None:
@@ -222,7 +223,8 @@ class Watch:
 
     def close(self) -> None:
         """Unregister the callback. Further calls have no effect."""
-        unregister, self._unregister = self._unregister, lambda: None
+        unregister = self._unregister
+        self._unregister = lambda: None
         unregister()
 
     def __enter__(self) -> Self:

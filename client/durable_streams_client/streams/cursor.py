@@ -45,7 +45,8 @@ class DeliveryCursor:
     def add(self, page: Page) -> None:
         """Hold the next page, which may be empty, for delivery."""
         assert self._page is None, "the previous page must be delivered first"
-        self._page, self.up_to_date = page, False
+        self._page = page
+        self.up_to_date = False
         if not self._partial_character():
             self.offset = page.offset
 
@@ -60,7 +61,8 @@ class DeliveryCursor:
         """Deliver the complete characters of the page, if it has any. Raises UnicodeDecodeError."""
         if self._decoder is None or encoding != self._encoding:
             self._finish_text()
-            self._decoder, self._encoding = codecs.getincrementaldecoder(encoding)(), encoding
+            self._decoder = codecs.getincrementaldecoder(encoding)()
+            self._encoding = encoding
         page = self._page
         assert page is not None
         text = self._decoder.decode(page.data if page.bodies else b"", final=page.closed)
@@ -98,6 +100,8 @@ class DeliveryCursor:
     def _advance(self, page: Page) -> None:
         self._page = None
         self._messages.clear()
-        self.up_to_date, self.lag_bytes, self.closed = page.up_to_date, page.lag_bytes, page.closed
+        self.up_to_date = page.up_to_date
+        self.lag_bytes = page.lag_bytes
+        self.closed = page.closed
         if not self._partial_character():  # Otherwise a restart would begin in the middle of a character.
             self.offset = page.next_offset

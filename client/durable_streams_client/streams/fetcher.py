@@ -106,7 +106,8 @@ class PageFetcher:
             raise StreamNotFoundError(f"stream {self._stream.path!r} was deleted and recreated")
         self._stream_id = page.stream_id or self._stream_id
         self._stream.content_type = page.content_type or self._stream.content_type
-        self._offset, self._closed = page.next_offset, page.closed
+        self._offset = page.next_offset
+        self._closed = page.closed
 
     async def aclose(self) -> None:
         """Cancel the underlying request and end any iteration in progress."""
@@ -118,7 +119,8 @@ class PageFetcher:
         await self._disconnect()
 
     async def _disconnect(self) -> None:
-        pages, self._pages = self._pages, None
+        pages = self._pages
+        self._pages = None
         if pages is not None:
             with contextlib.suppress(DurableStreamError):
                 await pages.aclose()

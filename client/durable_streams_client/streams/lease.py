@@ -28,7 +28,8 @@ from durable_streams_client.types import LeaseHolder, RenewLeaseRequest, WriterL
 HEARTBEATS_PER_DURATION = 3
 ATTEMPTS_PER_DURATION = 5
 """A heartbeat times out after this fraction of the duration, which leaves time to try three nodes."""
-MIN_ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S = 0.5, 5.0
+MIN_ATTEMPT_TIMEOUT_S = 0.5
+MAX_ATTEMPT_TIMEOUT_S = 5.0
 RETRY_DELAY_FRACTION = 0.2
 """The pause after a failed heartbeat, as a fraction of its timeout."""
 TIMER_RESOLUTION_S = 0.001
@@ -67,8 +68,10 @@ class LeaseKeeper:
             on_rejected: Called when the acquisition has failed, or a heartbeat was rejected. Heartbeats continue unless
                 it calls ``stop``.
         """
-        self._session, self._stream = session, stream
-        self._on_acquired, self._on_rejected = on_acquired, on_rejected
+        self._session = session
+        self._stream = stream
+        self._on_acquired = on_acquired
+        self._on_rejected = on_rejected
         self.holder: LeaseHolder | None = None
         self.is_held = False
         self._duration_s, self._renewed_at_s = StreamLease()
@@ -85,7 +88,9 @@ class LeaseKeeper:
 
     def acquire(self, holder: LeaseHolder, lease: WriterLease, timeout_s: float, *, auto_claim: bool) -> None:
         """Start acquiring and then renewing a producer lease. ``auto_claim`` skips the epochs of earlier runs."""
-        self.holder, self._duration_s, self._final_message = holder, lease.duration_s, lease.final_message
+        self.holder = holder
+        self._duration_s = lease.duration_s
+        self._final_message = lease.final_message
         self._start(partial(self._hold, holder, timeout_s, auto_claim=auto_claim))
 
     def claim(self, holder: LeaseHolder, timeout_s: float) -> None:
@@ -142,7 +147,8 @@ class LeaseKeeper:
                     raise
                 holder = LeaseHolder(holder.producer_id, epoch)
             else:
-                self.holder, self.is_held = holder, True
+                self.holder = holder
+                self.is_held = True
         self._on_acquired(holder)
         await self._send_heartbeats()
 

@@ -122,7 +122,8 @@ class PrefixFollower:
         async def resolve_start() -> Offset:
             return created.offset
 
-        stream, bounds = Stream(self._session, created.path, None), ReadBounds(window_bytes=PAGE_BYTES)
+        stream = Stream(self._session, created.path, None)
+        bounds = ReadBounds(window_bytes=PAGE_BYTES)
         try:
             async with aclosing(PageFetcher(self._session, stream, resolve_start, PAGE_BYTES, bounds, None)) as pages:
                 async for page in pages:

@@ -75,7 +75,8 @@ class Accumulator:
     """The records of the next batch, in order. It performs no I/O."""
 
     def __init__(self, config: ProducerConfig) -> None:
-        self._max_bytes, self._max_records = config.batch_bytes, config.batch_records
+        self._max_bytes = config.batch_bytes
+        self._max_records = config.batch_records
         self._records: list[bytes] = []
         self._bytes = 0
 
@@ -102,7 +103,9 @@ class Accumulator:
 
     def drain(self) -> list[bytes]:
         """Remove and return all records."""
-        records, self._records, self._bytes = self._records, [], 0
+        records = self._records
+        self._records = []
+        self._bytes = 0
         return records
 
 
@@ -458,12 +461,14 @@ class Producer:
                 self._seal_batch()
             if self._failure is not None:
                 raise self._failure
-            self._closed, self._closes_stream = True, close_stream
+            self._closed = True
+            self._closes_stream = close_stream
             self._last_ack = asyncio.get_running_loop().create_future()
             self._buffered_bytes += sum(map(len, encoded)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(encoded)
             self._acks.append(self._last_ack)
             batch = self._queue_batch([*self._accumulator.drain(), *encoded])
-            batch.closes_stream, batch.releases_lease = close_stream, self._has_producer_lease
+            batch.closes_stream = close_stream
+            batch.releases_lease = self._has_producer_lease
             self._send_queued()
         elif encoded or (close_stream and not self._closes_stream):
             self._check_open()
@@ -537,7 +542,8 @@ class Producer:
         is_array = bool(records) and is_json(self._stream.content_type or "")
         body = b"[%b]" % b",".join(records) if is_array else b"".join(records)
         cost = sum(map(len, records)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(records)
-        batch, self._acks = _Batch(self._seq, body, self._acks, cost), []
+        batch = _Batch(self._seq, body, self._acks, cost)
+        self._acks = []
         self._unacknowledged.append(batch)
         self._seq += 1
         return batch
@@ -571,7 +577,8 @@ class Producer:
         except Exception as error:
             self._fail(_as_stream_error(error))
             return
-        batch.is_sent, batch.needs_resend = True, False
+        batch.is_sent = True
+        batch.needs_resend = False
         self._in_flight += 1
         response.add_done_callback(partial(self._on_response, batch))
 
@@ -604,7 +611,8 @@ class Producer:
     def _on_committed(self, batch: _Batch, result: AppendResult) -> None:
         if result.duplicate and not self._has_committed and not self._check_own_duplicate(batch, result):
             return
-        self._has_committed, self._has_gap = True, False
+        self._has_committed = True
+        self._has_gap = False
         self._unacknowledged.remove(batch)
         self._buffered_bytes -= batch.buffered_bytes
         for ack in batch.acks:
@@ -691,7 +699,8 @@ class Producer:
         failures += [(ack, error) for ack in self._acks]
         self._unacknowledged.clear()
         self._accumulator.drain()
-        self._acks, self._buffered_bytes = [], 0
+        self._acks = []
+        self._buffered_bytes = 0
         for ack, failure in failures:
             if not ack.done():
                 ack.set_exception(failure)

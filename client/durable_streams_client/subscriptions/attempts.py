@@ -84,11 +84,14 @@ class StreamAttempts:
     """The attempts on one stream under one lease. ``succeed``, ``fail`` or ``cancel`` ends each attempt."""
 
     def __init__(self, session: Session, lease: SubscriptionLeaseKeeper, path: str, policy: RetryPolicy) -> None:
-        self._session, self._lease, self._policy = session, lease, policy
+        self._session = session
+        self._lease = lease
+        self._policy = policy
         self.path = path
         self._page: Page | None = None
         """The current append, with one body per message."""
-        self._offset, self._checkpoint = lease.remaining[path].offset, lease.remaining[path].checkpoint
+        self._offset = lease.remaining[path].offset
+        self._checkpoint = lease.remaining[path].checkpoint
         if self._checkpoint.running:
             failures = self._checkpoint.failures + 1
             self._record(replace(self._checkpoint, running=False, failures=failures, error=WORKER_LOST))
@@ -111,7 +114,9 @@ class StreamAttempts:
     async def start(self) -> WorkItem | None:
         """Start an attempt on the next message. Return None if there is none, or if it needs no attempt."""
         if self.path in self._lease.remaining and (page := self._page or await self._read_append()):
-            index, failures, ref = self._checkpoint.processed, self._checkpoint.failures, self._lease.ref
+            index = self._checkpoint.processed
+            failures = self._checkpoint.failures
+            ref = self._lease.ref
             message = replace(page, bodies=page.bodies[index : index + 1])
             work = WorkItem(ref.subscription, self.path, message, ref.generation, index, failures + 1)
             if not message.bodies:  # An operator has skipped the append's last message.
@@ -125,9 +130,13 @@ class StreamAttempts:
     def succeed(self) -> None:
         """Move past the current message."""
         assert self._page is not None
-        checksum, processed = self._checkpoint.checksum, self._checkpoint.processed + 1
+        checksum = self._checkpoint.checksum
+        processed = self._checkpoint.processed + 1
         if processed >= len(self._page.bodies):
-            self._offset, self._page, checksum, processed = self._page.next_offset, None, 0, 0
+            self._offset = self._page.next_offset
+            self._page = None
+            checksum = 0
+            processed = 0
         self._record(Checkpoint(checksum, processed, dead_letters=self._checkpoint.dead_letters))
 
     def fail(self, error: BaseException) -> None:
@@ -183,7 +192,8 @@ class StreamAttempts:
             self.succeed()
 
     def _record(self, checkpoint: Checkpoint, *, backs_off: bool = False) -> None:
-        self._checkpoint, delay_s = checkpoint, 0.0
+        self._checkpoint = checkpoint
+        delay_s = 0.0
         if backs_off:
             delay_s = min(self._policy.delay_s * 2 ** min(checkpoint.failures - 1, 32), MAX_DELAY_S)
             self._lease.retry_at_s[self._lease.ref.subscription, self.path, self._offset] = loop_time() + delay_s

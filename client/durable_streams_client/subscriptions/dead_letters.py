@@ -57,8 +57,10 @@ async def write(session: Session, subscription: str, path: str, message: Page, c
 
 async def replay(session: Session, subscription: str, path: str) -> int:
     """Append the dead letters that are not replayed yet to their source, and return their number."""
-    source, letters = Stream(session, path), Stream(session, path + DEAD_LETTER_INFIX + subscription)
-    head, count = await letters.head(), 0
+    source = Stream(session, path)
+    letters = Stream(session, path + DEAD_LETTER_INFIX + subscription)
+    head = await letters.head()
+    count = 0
     offset = max(head.metadata.get("replayed_offset", START), head.first_offset)
     while offset < head.offset:  # Stop at this tail, because a replayed message may be dead-lettered again.
         page = await letters.read(offset, limit=1)

@@ -46,7 +46,8 @@ class SubscriptionLeaseKeeper:
     def __init__(self, session: Session, grant: SubscriptionLeaseGrant, unsent: dict[str, StreamAck]) -> None:
         """Start the heartbeats. ``unsent`` holds the unconfirmed acknowledgements by path, and outlives the lease."""
         self._session = session
-        self.ref, self._lease_s = grant.lease, grant.lease_s
+        self.ref = grant.lease
+        self._lease_s = grant.lease_s
         self._claimed: set[str] = set()
         self.remaining: dict[str, PendingStream] = {}
         self._unsent = unsent
@@ -130,7 +131,8 @@ class SubscriptionLeaseKeeper:
         return None
 
     async def _read_retained(self, path: str) -> Page | None:
-        stream, offset = Stream(self._session, path), self.remaining[path].offset
+        stream = Stream(self._session, path)
+        offset = self.remaining[path].offset
         try:
             return await stream.read(offset, limit=1)
         except RetentionGoneError as error:
@@ -220,7 +222,8 @@ class SubscriptionLeaseKeeper:
         self.remaining.clear()
 
     async def _send_ack(self, acks: list[StreamAck], *, done: bool, timeout_s: float | None = None) -> bool:
-        sent_s, timeout_s = loop_time(), self._session.timeout(timeout_s)
+        sent_s = loop_time()
+        timeout_s = self._session.timeout(timeout_s)
         has_pending = await self._session.transport.subscriptions.ack(self.ref, acks, timeout_s, done=done)
         self._renewed_s = max(self._renewed_s, sent_s)
         for ack in acks:

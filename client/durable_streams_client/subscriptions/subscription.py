@@ -187,7 +187,8 @@ class Subscription:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
         """
-        key, timeout_s = idempotency_key or uuid4().hex, self._session.timeout(timeout_s)
+        key = idempotency_key or uuid4().hex
+        timeout_s = self._session.timeout(timeout_s)
         return Claim(self._session, await self._session.transport.subscriptions.claim(self.id, worker, key, timeout_s))
 
     def worker(self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None) -> Worker:

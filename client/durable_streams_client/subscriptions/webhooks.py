@@ -163,7 +163,8 @@ class WebhookReceiver:
         """
         signature = headers.get("webhook-signature", "")
         parts = dict(part.partition("=")[::2] for part in signature.split(","))
-        timestamp, key_id = parts.get("t", ""), parts.get("kid", "")
+        timestamp = parts.get("t", "")
+        key_id = parts.get("kid", "")
         if not _TIMESTAMP.fullmatch(timestamp) or abs(self._now_s() - int(timestamp)) > TIMESTAMP_TOLERANCE_S:
             raise WebhookVerificationError(
                 "the signature timestamp is missing or out of range; check that clocks are in sync"

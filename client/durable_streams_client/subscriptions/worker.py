@@ -284,7 +284,8 @@ class Worker:
         return self._rotation.choose(self._candidates)
 
     async def _claim(self, name: str, idempotency_key: str) -> SubscriptionLeaseGrant | None:
-        subscriptions, timeout_s = self._session.transport.subscriptions, self._session.timeout()
+        subscriptions = self._session.transport.subscriptions
+        timeout_s = self._session.timeout()
         try:
             claim = await subscriptions.claim(name, self.name, idempotency_key, timeout_s)
         except (NoWorkError, ClaimedError):
@@ -344,7 +345,8 @@ class Worker:
             self._next_event = asyncio.ensure_future(anext(events))
         if not (await asyncio.wait({self._next_event}, timeout=timeout_s))[0]:
             return False
-        received, self._next_event = self._next_event, None
+        received = self._next_event
+        self._next_event = None
         try:
             page = received.result()
         except (RetentionGoneError, StreamNotFoundError):  # The events expired, or the wake stream was replaced.

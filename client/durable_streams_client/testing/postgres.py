@@ -103,7 +103,8 @@ class LocalPostgres:
         Args:
             immediate: Skip the shutdown checkpoint, as in a crash. The next start replays the write-ahead log.
         """
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is None:
             return
         child.send_signal(signal.SIGQUIT if immediate else signal.SIGINT)

@@ -41,6 +41,8 @@ class FlushTimer:
         """Call the waiting callbacks now."""
         if self._timer is not None:
             self._timer.cancel()
-        callbacks, self._callbacks, self._timer = self._callbacks, {}, None
+        callbacks = self._callbacks
+        self._callbacks = {}
+        self._timer = None
         for callback, context in callbacks.items():
             context.run(callback)

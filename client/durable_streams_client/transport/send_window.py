@@ -52,7 +52,8 @@ class SendWindow:
     def _grant(self) -> None:
         self._is_grant_scheduled = False
         loop = asyncio.get_running_loop()
-        now_s, expires_at_s = loop.time(), self._expires_at_s
+        now_s = loop.time()
+        expires_at_s = self._expires_at_s
         while expires_at_s and next(iter(expires_at_s.values())) <= now_s:
             expires_at_s.popitem(last=False)
         for _ in range(min(len(self._waiting), WINDOW_BATCHES - len(expires_at_s), GRANT_BATCHES)):

@@ -65,7 +65,8 @@ class AwarenessSync:
 
     async def _leave(self) -> None:
         """Announce the departure and remove the remote states. The local state is kept for a later connection."""
-        awareness, state = self._awareness, self._awareness.get_local_state()
+        awareness = self._awareness
+        state = self._awareness.get_local_state()
         self._apply_safely(lambda: awareness.set_local_state(None))
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):

@@ -22,7 +22,8 @@ from durable_streams_proto import lib0
 
 BINARY_TYPE = "application/octet-stream"
 RETRY_DELAY_S = 0.5
-ATTEMPT_TIMEOUT_S, RETRY_TIMEOUT_S = 10.0, 20.0
+ATTEMPT_TIMEOUT_S = 10.0
+RETRY_TIMEOUT_S = 20.0
 """The timeout of one attempt, and the time after which no further attempt is started."""
 MAX_BATCH_BYTES = 1 << 20
 """The maximum total size of the updates in one append. A larger update is sent alone."""
@@ -80,7 +81,8 @@ class YjsDocument:
     async def _download(self) -> tuple[Doc[Any], str]:
         """Return the current document and its stream ID."""
         doc: Doc[Any] = Doc()
-        applier, stream_id = UpdateApplier(doc), ""
+        applier = UpdateApplier(doc)
+        stream_id = ""
         async for page in read_all_pages(self._stream, RETRY_TIMEOUT_S):
             applier.apply(lib0.split(page.data))
             stream_id = page.stream_id
@@ -153,11 +155,13 @@ async def ensure_document(stream: Stream, retry_timeout_s: float = inf) -> None:
 
 async def read_all_pages(stream: Stream, retry_timeout_s: float = inf) -> AsyncIterator[Page]:
     """Yield the pages from the start to the current tail. An empty document yields one empty page."""
-    offset, has_more = START, True
+    offset = START
+    has_more = True
     while has_more:
         page = await call_with_retries(partial(stream.read, offset), retry_timeout_s)
         yield page
-        offset, has_more = page.next_offset, not page.up_to_date
+        offset = page.next_offset
+        has_more = not page.up_to_date
 
 
 def split_batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
@@ -166,7 +170,8 @@ def split_batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     for index, update in enumerate(updates):
         if index > start and size + len(update) > MAX_BATCH_BYTES:
             yield updates[start:index]
-            start, size = index, 0
+            start = index
+            size = 0
         size += len(update)
     if updates:
         yield updates[start:]
@@ -195,7 +200,9 @@ async def call_with_retries(
         DurableStreamError: The failure is permanent, or ``retry_timeout_s`` seconds have passed.
     """
     loop = asyncio.get_running_loop()
-    deadline_s, has_logged, maybe_applied = loop.time() + retry_timeout_s, False, False
+    deadline_s = loop.time() + retry_timeout_s
+    has_logged = False
+    maybe_applied = False
     while True:
         try:
             return await operation()

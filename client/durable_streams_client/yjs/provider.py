@@ -172,7 +172,8 @@ class YjsProvider:
         except TimeoutError:
             raise UnavailableError(f"timed out while storing local changes of document {self._stream.path!r}") from None
         finally:
-            task, self._task = self._task, None
+            task = self._task
+            self._task = None
             if task is not None:
                 self._doc.unobserve(self._subscription)
                 task.cancel()

@@ -288,7 +288,8 @@ class _Stager:
     def _check_space(self, pending: Mapping[int, Sequence[int]]) -> None:
         """Raise StorageError unless the pending shards fit on the disk, with the reserve that a node needs."""
         staging_dirs = [self._staging_dir(shard) for shards in pending.values() for shard in shards]
-        sizes, disk = [self._store_bytes(parent) for parent in pending], stat_disk(staging_dirs[0])
+        sizes = [self._store_bytes(parent) for parent in pending]
+        disk = stat_disk(staging_dirs[0])
         needed_bytes = self._required_bytes(sizes, disk.total_bytes)
         needed_bytes -= sum(file.stat().st_size for path in staging_dirs for file in path.rglob("*"))
         if disk.free_bytes < needed_bytes:

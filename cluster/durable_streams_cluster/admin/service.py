@@ -136,7 +136,9 @@ class AdminService:
 
     async def _add_member(self, peers: PeerEndpoint, request: MemberChangeRequest) -> MemberChangeResponse:
         """Add a node that is waiting to join: fetch its instance ID, add it, and send it the new membership."""
-        node, address, local_info = request.join.node, request.join.address, peers.bootstrap_info
+        node = request.join.node
+        address = request.join.address
+        local_info = peers.bootstrap_info
         try:
             peer_info = await peers.rpc.exchange_bootstrap_info(address, local_info)
         except ConnectionError as error:

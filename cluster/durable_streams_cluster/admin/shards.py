@@ -44,7 +44,8 @@ class RemoteShard(NamedTuple):
 
 def describe_remote_shard(node: ShardedNode, shard: int) -> RemoteShard:
     """Return what ``node`` knows about another shard."""
-    client, directory = node.clients[shard], node.directory.current
+    client = node.clients[shard]
+    directory = node.directory.current
     return RemoteShard(
         cluster=directory.shards[shard].cluster if directory is not None else "",
         members=[
@@ -155,7 +156,8 @@ class ShardAdmin:
             response.CopyFrom(await self._reporter.cluster_status(members_only=members_only))
         else:
             response.CopyFrom(await self._remote_status(shard, members_only))
-        response.shard, response.node = shard, self._reporter.node
+        response.shard = shard
+        response.node = self._reporter.node
         return response
 
     async def _remote_status(self, shard: int, members_only: bool) -> StatusResponse:

@@ -117,7 +117,8 @@ def copy_shard(
 
 def _apply(kv: Kv, store: StreamStore, command: Command) -> None:
     """Apply a command as if it were part of the last applied entry."""
-    batch, last = WriteBatch(), store.applied
+    batch = WriteBatch()
+    last = store.applied
     store.stage(batch, state_machine.apply(store, command, Stamp(last.cluster_ms, wall_ms=0)).writes)
     store.finish(batch, last.index, last.term, last.cluster_ms, feature_level=last.feature_level)
     write_blocking(kv, batch)

@@ -99,7 +99,8 @@ class StatusReporter:
 
     def local_status(self) -> NodeStatusResponse:
         """Return this node's status without contacting other nodes."""
-        status, readiness = self._driver.status(), self._readiness()
+        status = self._driver.status()
+        readiness = self._readiness()
         followers = status.followers if status.role is Role.LEADER else {}
         state = self._driver.group.view.group_state()
         return NodeStatusResponse(
@@ -137,7 +138,8 @@ class StatusReporter:
         return self._summarize(cluster, rows)
 
     async def _collect(self, *, members_only: bool) -> StatusResponse:
-        cluster, is_confirmed = self._stored_identity.cluster, await self._confirm_with_leader()
+        cluster = self._stored_identity.cluster
+        is_confirmed = await self._confirm_with_leader()
         members = self._driver.status().membership.members
         if members_only:
             response = self._summarize(cluster, [MemberStatus(member=member) for member in members_to_wire(members)])

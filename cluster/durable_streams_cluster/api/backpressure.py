@@ -82,7 +82,8 @@ class ResponseBudget:
         That is the case if the principal's other responses exceed the threshold, or if all principals together exceed
         twice the threshold. Each adds at most the threshold to that sum, so no principal can cause it alone.
         """
-        threshold, principal = SHED_FACTOR * self._limits.max_unsent_bytes, current_principal.get()
+        threshold = SHED_FACTOR * self._limits.max_unsent_bytes
+        principal = current_principal.get()
         if self.unsent_bytes - size <= threshold:
             return False
         if principal is None or self._unsent_by_principal.get(principal, 0) - size > threshold:
@@ -99,7 +100,8 @@ class ResponseBudget:
 
     def can_send(self, size: int) -> bool:
         """Return whether the current principal may be sent ``size`` bytes now. A small size is always allowed."""
-        limits, unsent = self._limits, self.unsent_bytes
+        limits = self._limits
+        unsent = self.unsent_bytes
         if unsent < limits.max_unsent_bytes // 2:
             return True
         if size <= limits.backpressure_read_bytes or unsent + size <= limits.max_unsent_bytes:

@@ -113,7 +113,8 @@ class LiveCursor:
     def __exit__(self, *exc: object) -> None:
         # A notification that is being delivered may still arrive. The callbacks may also form a reference cycle.
         self._on_stale = self._push = self._notified_page = None
-        self.is_cancelled, self.is_parked = True, False
+        self.is_cancelled = True
+        self.is_parked = False
         self._watch.__exit__(*exc)
 
     @property
@@ -134,8 +135,10 @@ class LiveCursor:
         Raises:
             ClusterError: The node cannot serve the read.
         """
-        page, self._notified_page = self._notified_page, None
-        has_timed_out, self._is_behind = self._has_timed_out, True
+        page = self._notified_page
+        self._notified_page = None
+        has_timed_out = self._has_timed_out
+        self._is_behind = True
         self.is_parked = self._has_timed_out = self._watch.has_changed = False
         if page is not None:
             return page
@@ -157,7 +160,9 @@ class LiveCursor:
     def advance(self, page: Page) -> bool:
         """Move past the page that ``read`` returned. Return whether the page tells the client anything new."""
         is_new = bool(page.records) or page.closed or page.up_to_date != self._was_up_to_date
-        self.position, self._was_up_to_date, self._is_behind = page.next, page.up_to_date, not page.up_to_date
+        self.position = page.next
+        self._was_up_to_date = page.up_to_date
+        self._is_behind = not page.up_to_date
         return is_new
 
     def park(self, push: PushPage | None) -> bool:
@@ -188,7 +193,8 @@ class LiveCursor:
 
     def mark_stale(self) -> None:
         """Stop pushing, and make the reader read again."""
-        self.is_parked, self._notified_page = False, None
+        self.is_parked = False
+        self._notified_page = None
         self._watch.wake()
         if self._on_stale is not None:
             self._on_stale()

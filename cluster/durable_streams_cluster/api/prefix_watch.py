@@ -116,7 +116,8 @@ class PrefixWatch:
         raise AssertionError("the watch of a shard has returned")
 
     async def _watch_shard(self, shard: PrefixShard, emit: Emit) -> NoReturn:
-        index, has_failed = None, False
+        index = None
+        has_failed = False
         while True:
             try:
                 changes = await shard.wait_for_changes(index)
@@ -131,10 +132,12 @@ class PrefixWatch:
                 self._lagging.add(shard)
                 if not has_failed:
                     await emit(Interrupted(error))
-                index, has_failed = None, True
+                index = None
+                has_failed = True
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
-            index, has_failed = changes.index, False
+            index = changes.index
+            has_failed = False
             if shard in self._lagging:
                 self._lagging.remove(shard)
                 if not self._lagging:

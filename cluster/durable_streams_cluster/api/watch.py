@@ -86,7 +86,8 @@ class PathWatch:
             finally:
                 timer.cancel()
                 self._future = None
-        changed, self.has_changed = self.has_changed, False
+        changed = self.has_changed
+        self.has_changed = False
         return changed
 
 
@@ -125,7 +126,8 @@ class NotificationQueue:
             page = _concatenate(earlier, page)
         size = page.next.position - page.start.position if page is not None else 0
         if size > MAX_PAGE_BYTES or self._queued_bytes + size > MAX_QUEUED_BYTES:
-            page, size = None, 0
+            page = None
+            size = 0
         self._queued_bytes += size
         if (sampler := self._sampler) is not None and watches:
             if sampler.skip:

@@ -40,9 +40,11 @@ class WriteShares:
         if principal is None:
             return self._submit(command)
         if type(command) is not Append and validate_write_command(command).is_urgent(command):
-            capacity, cost = self._heartbeats, 1
+            capacity = self._heartbeats
+            cost = 1
         else:
-            capacity, cost = self._bytes, max(estimate_size(command), self._min_cost)
+            capacity = self._bytes
+            cost = max(estimate_size(command), self._min_cost)
         limit_bytes = self._overload_limit_bytes()
         capacity.reserve(principal, cost)
         try:

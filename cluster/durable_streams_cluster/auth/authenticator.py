@@ -132,7 +132,8 @@ class Authenticator:
 
     def invalidate_principals(self) -> None:
         """Invalidate all authenticated principals, so that each has to authenticate again."""
-        self._epoch.has_ended, self._epoch = True, PolicyEpoch()
+        self._epoch.has_ended = True
+        self._epoch = PolicyEpoch()
         self._end_subject_epochs(ALL_SUBJECTS)
         self._clear_cache()
         self.revocations.on_policy_change()
@@ -197,7 +198,8 @@ class Authenticator:
         principal = self._principals.get(credential)
         if principal is not None and not principal.is_stale:
             return principal
-        epoch, entry = self._epoch, self._policy.entries.get(credential)
+        epoch = self._epoch
+        entry = self._policy.entries.get(credential)
         principal = self._make_principal(entry) if entry is not None else await self._resolve_jwt(credential)
         if epoch.has_ended:
             return await self.resolve(credential)  # The policy or keys changed during a JWKS fetch.
@@ -277,7 +279,8 @@ class Authenticator:
     def _make_jwt_principal(
         self, issuer: Issuer, credential: CredentialRef, scopes: Scopes, expires_at_ms: float
     ) -> Principal:
-        name, counters = credential.principal, self.counters[issuer.name]
+        name = credential.principal
+        counters = self.counters[issuer.name]
         limiter = self._get_rate_limiter(name, issuer.limits, scopes)
         key = credential.revocation_key
         epoch = self._subject_epochs.setdefault(key, PolicyEpoch()) if key else self._epoch
@@ -293,7 +296,8 @@ class Authenticator:
             return verify(token, issuer, await self._jwks.get(issuer), self._clock.wall_ms())
 
     def _make_principal(self, entry: PolicyEntry) -> Principal:
-        name, scopes = entry.name, entry.scopes
+        name = entry.name
+        scopes = entry.scopes
         limiter = self._get_rate_limiter(name, entry.limits, scopes)
         return Principal(
             scopes, self._epoch, self.counters[name], NO_EXPIRY, limiter, name=name, credential=entry.credential

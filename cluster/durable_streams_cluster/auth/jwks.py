@@ -110,7 +110,8 @@ class JwksCache:
     async def _load(self, issuer: Issuer) -> None:
         try:
             text = await self._loader(issuer.jwks)
-            previous, loaded = self._cache.get(issuer.jwks), (text, parse_jwks(text, issuer.algorithms))
+            previous = self._cache.get(issuer.jwks)
+            loaded = (text, parse_jwks(text, issuer.algorithms))
             if previous is not None and previous[0] != text:
                 self._changed.add(issuer.jwks)
             self._cache[issuer.jwks] = loaded

@@ -128,7 +128,9 @@ def verify(token: str, issuer: Issuer, keys: Sequence[PublicKey], now_ms: int) -
         raise InvalidTokenError(f"tokens of this issuer must be signed with {' or '.join(issuer.algorithms)}")
     claims, key_fingerprint = _verify_signature(token, issuer, keys, header)
     expires_at_s = _check_validity_period(claims, now_ms / 1000)
-    subject, claimed, audience = claims.get("sub", ""), tuple(_claimed_scopes(claims, issuer)), claims.get("aud")
+    subject = claims.get("sub", "")
+    claimed = tuple(_claimed_scopes(claims, issuer))
+    audience = claims.get("aud")
     audiences = tuple(
         name for name in issuer.audience if name in (audience if isinstance(audience, list) else [audience])
     )
@@ -179,7 +181,8 @@ def _verify_signature(
 
 def _check_validity_period(claims: dict[str, Any], now_s: float) -> int:
     """Validate ``exp`` and ``nbf``, and return the expiry time plus leeway in Unix seconds."""
-    expires_at, not_before = _numeric_date(claims.get("exp")), _numeric_date(claims.get("nbf", 0))
+    expires_at = _numeric_date(claims.get("exp"))
+    not_before = _numeric_date(claims.get("nbf", 0))
     if expires_at is None:
         raise InvalidTokenError("token has no valid expiration time (exp)")
     if not_before is None or not_before > now_s + LEEWAY_S:

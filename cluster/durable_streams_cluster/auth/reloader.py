@@ -32,7 +32,8 @@ class AuthFileReloader:
         Raises:
             ConfigError: The file is unreadable or invalid.
         """
-        self._path, self._clock = Path(path), clock
+        self._path = Path(path)
+        self._clock = clock
         try:
             self._text = _read(self._path, MAX_FILE_BYTES)
             self.policy = _parse(self._text)
@@ -51,7 +52,8 @@ class AuthFileReloader:
             text = await asyncio.to_thread(_read, self._path, MAX_FILE_BYTES)
             if text != self._text:
                 policy = _parse(text)
-                self._text, self.policy = text, policy
+                self._text = text
+                self.policy = policy
                 self.authenticator.set_policy(policy)
                 log.info("reloaded auth file", extra={"fields": {"path": str(self._path)}})
             self._set_error("")
@@ -108,7 +110,8 @@ def _fetch(url: str, clock: Clock) -> bytes:
     request = urllib.request.Request(url, headers={"accept": "application/json"})  # noqa: S310  # policy.parse checks it
     try:
         with urllib.request.urlopen(request, timeout=JWKS_FETCH_TIMEOUT_S) as response:  # noqa: S310
-            body, deadline_ms = b"", clock.monotonic_ms() + JWKS_FETCH_TIMEOUT_S * 1000
+            body = b""
+            deadline_ms = clock.monotonic_ms() + JWKS_FETCH_TIMEOUT_S * 1000
             while len(body) < MAX_JWKS_BYTES and (chunk := response.read1(MAX_JWKS_BYTES - len(body))):
                 body += chunk
                 if clock.monotonic_ms() > deadline_ms:  # The socket timeout applies only to each read.

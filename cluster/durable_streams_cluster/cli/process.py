@@ -24,7 +24,9 @@ from durable_streams_cluster.config.server import LogConfig, ServerConfig
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.tracing import exporting_spans
 
-EXIT_OK, EXIT_FAULT, EXIT_USAGE = 0, 1, 2
+EXIT_OK = 0
+EXIT_FAULT = 1
+EXIT_USAGE = 2
 SWITCH_INTERVAL_S = 0.0005
 """The interpreter's thread switch interval: how long a thread may wait for the GIL while another one computes.
 
@@ -39,7 +41,8 @@ MMAP_THRESHOLD_BYTES = 2 * MIB
 By default, glibc raises this threshold to up to 32 MiB. Large appends and pages then fragment the heap of each thread:
 a gateway with a budget of 256 MiB peaked at 410 MiB, and at 247 MiB with this value.
 """
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 """Parameters of mallopt(3)."""
 
 _LINUX_OPEN_MAX = 1_048_576

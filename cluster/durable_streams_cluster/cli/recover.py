@@ -135,7 +135,8 @@ def _format_table(reports: Sequence[DataDirInfo], plan: RecoveryPlan) -> str:
 
 
 def _format_result(recovered: RecoveryResult) -> str:
-    node, cluster = recovered.identity.node, recovered.identity.cluster
+    node = recovered.identity.node
+    cluster = recovered.identity.cluster
     note = "This shard accepts writes once it has reached all other shards.\n" if _is_shard(recovered.before) else ""
     if prefixes := ", ".join(sorted({row.prefix for row in recovered.before.objects})):
         note += (

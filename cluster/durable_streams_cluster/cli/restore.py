@@ -173,7 +173,8 @@ def _restore(options: argparse.Namespace) -> int:
     if result.lost:
         _print_lost_objects(result.lost)
         _warn("reads of the lost data get 424, and backups can fail, until you delete these streams")
-    shard_count, is_final = options.split_into or len(backup.shards), split is not None and backup.is_final
+    shard_count = options.split_into or len(backup.shards)
+    is_final = split is not None and backup.is_final
     if options.output == "json":
         document = {
             "backup": backup.id,
@@ -218,7 +219,8 @@ def _print_lost_objects(lost: Sequence[LostObject]) -> None:
 
 
 def _describe_start(backup: Manifest, identity: StoredIdentity, shard_count: int, shard: int | None) -> str:
-    node, cluster = identity.node, identity.cluster
+    node = identity.node
+    cluster = identity.cluster
     if shard_count == 1:
         return f"It now belongs to cluster {cluster}, with {node} as its only member. Start it with --node {node}."
     if shard is None:
@@ -232,7 +234,8 @@ def _describe_start(backup: Manifest, identity: StoredIdentity, shard_count: int
 
 def _plan_split(repository: Repository, backup: Manifest, options: argparse.Namespace, bar: ProgressBar) -> Split:
     """Validate ``--split-into``, and warn if the result cannot replace the deployment that was backed up."""
-    old_count, shard_count = len(backup.shards), options.split_into
+    old_count = len(backup.shards)
+    shard_count = options.split_into
     if shard_count % old_count or not old_count < shard_count <= MAX_SHARDS:
         raise ConfigError(
             f"--split-into is {shard_count}, but must be a larger multiple of the backup's shard count, which is "
@@ -345,7 +348,9 @@ def _verify(options: argparse.Namespace) -> int:
 
 async def _find_damaged(url: str, rows: Sequence[ObjectRow]) -> list[str]:
     """Return the paths of the objects that are missing from the bucket or do not match their checksums."""
-    bucket, total, damaged = open_bucket(url, Metrics()), sum(row.size for row in rows), []
+    bucket = open_bucket(url, Metrics())
+    total = sum(row.size for row in rows)
+    damaged = []
     with ProgressBar(sys.stderr.isatty()) as bar:
         for row in rows:
             if not await is_object_intact(bucket, row):

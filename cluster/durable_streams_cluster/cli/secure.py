@@ -16,7 +16,8 @@ from durable_streams_common.parsing import parse_host
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 WILDCARD_PREFIX = "*."
-CA_VALIDITY_DAYS, CERT_VALIDITY_DAYS = 3650, 825
+CA_VALIDITY_DAYS = 3650
+CERT_VALIDITY_DAYS = 825
 """Validity periods. 825 days is the maximum that browsers and operating systems accept from a private CA."""
 
 _DESCRIPTION = """\

@@ -40,7 +40,8 @@ def add_settings(parser: argparse.ArgumentParser, config_type: type[ServerConfig
         group = parser.add_argument_group(title)
         for setting in (setting for setting in flags if setting.group == title):
             default = f" (default {setting.default})" if setting.default not in ("", "false") else ""
-            flag, text = f"--{setting.key}", (setting.help + default).replace("%", "%%")
+            flag = f"--{setting.key}"
+            text = (setting.help + default).replace("%", "%%")
             if setting.type.kind == "switch":
                 group.add_argument(flag, action="store_const", const="true", dest=setting.key, help=text)
             else:
@@ -60,9 +61,11 @@ def load_config(
     if unknown:
         _reject_argument(unknown[0], settings)
     flags = {key: value for key, value in vars(options).items() if key in settings and value is not None}
-    path, source = options.config, "flag --config"
+    path = options.config
+    source = "flag --config"
     if path is None:
-        path, source = environ.get(ENV_PREFIX + "CONFIG") or None, f"environment {ENV_PREFIX}CONFIG"
+        path = environ.get(ENV_PREFIX + "CONFIG") or None
+        source = f"environment {ENV_PREFIX}CONFIG"
     try:
         text = None if path is None else Path(path).read_text(encoding="utf-8")
     except (OSError, ValueError) as error:

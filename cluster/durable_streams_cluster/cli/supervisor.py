@@ -39,7 +39,9 @@ class ProcessSupervisor(Generic[K]):
             on_log: Called with each line of a child's standard error. If None, the children inherit it.
         """
         self._commands = commands
-        self._on_kill, self._on_exit, self._on_log = on_kill, on_exit, on_log
+        self._on_kill = on_kill
+        self._on_exit = on_exit
+        self._on_log = on_log
         self._runs: dict[K, asyncio.Task[int]] = {}
         """The task that owns each child's latest process. Cancelling one during the spawn would leak the process."""
         self._processes: dict[K, Process] = {}
@@ -163,7 +165,8 @@ async def _read_lines(stream: asyncio.StreamReader) -> AsyncIterator[str]:
     while chunk := await stream.read(MAX_LINE_BYTES):
         *lines, rest = (rest + chunk).split(b"\n")
         if len(rest) >= MAX_LINE_BYTES:
-            lines, rest = [*lines, rest], b""
+            lines = [*lines, rest]
+            rest = b""
         for line in lines:
             yield line.decode(errors="replace").rstrip("\r")
     if rest:

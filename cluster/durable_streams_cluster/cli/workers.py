@@ -128,7 +128,8 @@ class WorkerPool:
 
     async def _keep_running(self, number: int) -> None:
         """Restart a ready worker whenever it exits."""
-        loop, delays_s = asyncio.get_running_loop(), _restart_delays_s()
+        loop = asyncio.get_running_loop()
+        delays_s = _restart_delays_s()
         while True:
             ready_at_s = loop.time()
             code = await self._supervisor.wait(number)

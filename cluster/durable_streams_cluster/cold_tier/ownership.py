@@ -128,7 +128,8 @@ class PrefixOwner:
         """
         await self.check_url()
         async with self._lock:
-            claim, placement = self._group.view.bucket_state().claim, self._placement()
+            claim = self._group.view.bucket_state().claim
+            placement = self._placement()
             if claim.cluster != self._cluster:
                 return await self.replace_prefix("the cluster ID is new")
             if claim.locations and not any(map(placement.has_member_at, claim.locations)):

@@ -114,7 +114,8 @@ class Sweeper:
         self._losses.needs_sweep = False
         newest = await self._add_heartbeat()  # This may claim a new prefix.
         was_inheriting = self._view.bucket_state().inherited_objects > 0
-        prefix, candidates = self._view.bucket_state().claim.prefix, []
+        prefix = self._view.bucket_state().claim.prefix
+        candidates = []
         is_complete = True
         has_moved_blocks = False
         cut: list[ColdExtent] = []
@@ -146,7 +147,8 @@ class Sweeper:
 
     async def finish_purge(self) -> None:
         """Rewrite all cut blocks if a purge has been requested. Without cut blocks, this does not need the bucket."""
-        purge, state = self._view.group_state().last_purge, self._view.bucket_state()
+        purge = self._view.group_state().last_purge
+        state = self._view.bucket_state()
         if purge <= state.rewritten_purge:
             return
         started_wall_ms = self._group.wall_ms()
@@ -229,7 +231,9 @@ class Sweeper:
         """List the prefix, and return its garbage. If another cluster uses it, claim a new one and return None."""
         unknown = set(await self._bucket.list_paths(prefix))
         await self._group.read_barrier()  # Every listed object of this cluster now has a row.
-        now_ms, garbage, forgotten = self._group.cluster_time_ms(), [], []
+        now_ms = self._group.cluster_time_ms()
+        garbage = []
+        forgotten = []
         forget_delay_ms = max(MIN_FORGET_DELAY_MS, FORGET_DELAY_FACTOR * self._deletion_delay_ms)
         async for row in scan_rows(self._view):
             age_ms = now_ms - row.retired_ms if row.retired_ms is not None else -1

@@ -154,7 +154,8 @@ class ColdTier:
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the cold tier's metric families."""
-        state, sweeper = self._group.view.bucket_state(), self.sweeper
+        state = self._group.view.bucket_state()
+        sweeper = self.sweeper
         yield gauge("bucket_objects", "Objects that hold data of this shard.", state.live_objects)
         yield gauge("bucket_bytes", "Size of the objects that hold data of this shard.", state.live_bytes)
         inherited_help = "Objects under another prefix whose blocks this shard has yet to copy."

@@ -119,8 +119,11 @@ class Uploader:
             return False
         ref, block = found
         encoded = yield from packing.encode_and_verify(block)
-        start, end, pending = block.edges[0], block.edges[-1], self._pending
-        block_id, key = BlockId(ref, start, end), self._rng.randbytes(KEY_BYTES)
+        start = block.edges[0]
+        end = block.edges[-1]
+        pending = self._pending
+        block_id = BlockId(ref, start, end)
+        key = self._rng.randbytes(KEY_BYTES)
         encrypted = encrypt_block(key, block_id, encoded)
         extent = ColdExtent(
             start=start,
@@ -136,7 +139,8 @@ class Uploader:
             ends_with_cr=block.body.endswith(b"\r"),
         )
         if not pending.parts:
-            pending.started_s, pending.last_purge = asyncio.get_running_loop().time(), last_purge
+            pending.started_s = asyncio.get_running_loop().time()
+            pending.last_purge = last_purge
         pending.ends[ref] = max(end, pending.ends.get(ref, 0))
         pending.parts.append(encrypted)
         pending.digest.update(encrypted)
@@ -145,8 +149,10 @@ class Uploader:
         return True
 
     async def _upload_pending(self) -> None:
-        pending, self._pending = self._pending, _PendingObject()
-        content, extents = b"".join(pending.parts), pending.extents
+        pending = self._pending
+        self._pending = _PendingObject()
+        content = b"".join(pending.parts)
+        extents = pending.extents
         pending.parts.clear()
         row = await self._add_row(len(content), tuple(extent.block for extent in extents), pending.digest.digest())
         await self._put(row, content, extents)
@@ -199,7 +205,8 @@ class Uploader:
 
     async def _put(self, row: ObjectRow, content: bytes, extents: list[ColdExtent]) -> None:
         """Upload an object until all its blocks can be read back, or until this node is no longer the leader."""
-        self._upload_started_s, delay_s = asyncio.get_running_loop().time(), 0.5
+        self._upload_started_s = asyncio.get_running_loop().time()
+        delay_s = 0.5
         try:
             while True:
                 try:
@@ -217,7 +224,8 @@ class Uploader:
                 delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
                 self._check_newest(row)
         finally:
-            self._upload_started_s, self.is_failing = None, False
+            self._upload_started_s = None
+            self.is_failing = False
 
 
 def parse_object_number(path: str) -> int:

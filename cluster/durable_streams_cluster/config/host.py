@@ -34,7 +34,8 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
         ConfigError: The ports of the host's shards are invalid or overlap, or its memory budget is too small.
     """
     _check_ports(host)
-    listen, limits = host.listen, host.limits
+    listen = host.listen
+    limits = host.limits
     ports = shard_ports(listen.peer.port, listen.ops.port, shard)
 
     def shard_peer(host_peer: Address) -> Address:
@@ -71,13 +72,15 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
 
 
 def _check_ports(host: Config) -> None:
-    listen, reject = host.listen, host.values.reject
+    listen = host.listen
+    reject = host.values.reject
     if not listen.peer.port:
         reject("peer", "port 0 cannot be used with --shards, because the shards' ports derive from it")
     users = {listen.http: "--http", listen.grpc: "--grpc"}
     for shard in range(host.shards):
         for name, port in shard_ports(listen.peer.port, listen.ops.port, shard).items():
-            address, user = replace(getattr(listen, name), port=port), f"the {name} listener of shard {shard}"
+            address = replace(getattr(listen, name), port=port)
+            user = f"the {name} listener of shard {shard}"
             key = "ops" if name == "ops" else "peer"
             if port > _MAX_PORT:
                 reject(key, f"{user} would use port {port}, but the maximum is {_MAX_PORT}; choose a lower port")

@@ -62,7 +62,8 @@ class LimitSettings:
 
         The in-flight limit derives from the memory budget and must fit the largest append.
         """
-        append, budget = self.max_append_bytes, self.memory_budget
+        append = self.max_append_bytes
+        budget = self.memory_budget
         if append > MAX_APPEND_BYTES:
             bound = f"{MAX_APPEND_BYTES // MIB}MiB ({MAX_APPEND_BYTES} bytes)"
             values.reject("max-append-bytes", f"{append} bytes exceeds the maximum of {bound}")

@@ -277,7 +277,8 @@ class Config(ServerConfig):
         return replace(config, advertise=host, values=values)
 
     def _check_membership(self) -> None:
-        reject, names = self.values.reject, [member.node for member in self.initial_cluster]
+        reject = self.values.reject
+        names = [member.node for member in self.initial_cluster]
         if self.in_memory and (len(names) > 1 or self.join):
             key = "initial-cluster" if len(names) > 1 else "join"
             reject(key, "--in-memory supports only a single node: Raft needs durable state to replicate safely")
@@ -289,7 +290,8 @@ class Config(ServerConfig):
             )
 
     def _check_sharding(self) -> None:
-        reject, shard = self.values.reject, self.shard
+        reject = self.values.reject
+        shard = self.shard
         if shard >= self.shards:
             reject("shard", f"{shard} must be below --shards, which is {self.shards}; shards are numbered from 0")
         if self.shards > 1 and self.in_memory:

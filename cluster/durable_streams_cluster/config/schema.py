@@ -71,8 +71,12 @@ class Group:
         return self.setting(key, value_type, default, help_text, has_flag=True)
 
 
-GENERAL, LISTEN, CLUSTER = Group("general"), Group("listeners"), Group("cluster")
-LIMITS, GATEWAY, PROXY = Group("limits"), Group("gateway"), Group("proxy")
+GENERAL = Group("general")
+LISTEN = Group("listeners")
+CLUSTER = Group("cluster")
+LIMITS = Group("limits")
+GATEWAY = Group("gateway")
+PROXY = Group("proxy")
 
 
 def section(struct: type, convert: Callable[..., object] | None = None) -> Any:

@@ -57,7 +57,8 @@ class Values:
 
     def get(self, key: str) -> Any:
         """Parse one setting. Raises ConfigError."""
-        text, value_type = self._values[key].text, self._settings[key].type
+        text = self._values[key].text
+        value_type = self._settings[key].type
         if not text.isprintable() and not value_type.is_secret:
             self.reject(key, f"{text!r} has control characters")
         try:
@@ -72,7 +73,8 @@ class Values:
             if declared := attribute.metadata.get("setting"):
                 parsed[attribute.name] = self.get(declared.key)
             elif inner := attribute.metadata.get("section"):
-                value, convert = self.build(inner), attribute.metadata["convert"]
+                value = self.build(inner)
+                convert = attribute.metadata["convert"]
                 parsed[attribute.name] = value if convert is None else convert(value, self)
         return struct(**parsed, **other_fields)
 
@@ -98,7 +100,8 @@ class Values:
 
     def _to_native(self, key: str) -> object:
         """Return a setting's value as the TOML type of its kind."""
-        text, kind = self._values[key].text, self._settings[key].type.kind
+        text = self._values[key].text
+        kind = self._settings[key].type.kind
         if kind in ("switch", "integer"):
             return self.get(key)
         return split_list(text) if kind == "list" else text

@@ -185,8 +185,10 @@ class SyncScheduler:
 
     def start(self, *, flush: bool) -> None:
         """Start a sync, and with ``flush`` also a flush of the memtables. No sync may be in flight."""
-        work, self._quiesced_work = self._quiesced_work, None
-        self.in_flight, self.blocks_writes = True, flush or work is not None
+        work = self._quiesced_work
+        self._quiesced_work = None
+        self.in_flight = True
+        self.blocks_writes = flush or work is not None
         done = partial(self._on_sync_done, self._requested_seq, self._clock.monotonic_ns())
         self._disk.sync(done, then_flush=flush, after=work)
 
@@ -201,7 +203,9 @@ class SyncScheduler:
         if failure is not None:
             self._on_error(failure)
             return
-        blocked_writes, self.in_flight, self.blocks_writes = self.blocks_writes, False, False
+        blocked_writes = self.blocks_writes
+        self.in_flight = False
+        self.blocks_writes = False
         self._metrics.wal_syncs += 1
         self._metrics.wal_sync_seconds.observe((self._clock.monotonic_ns() - started_ns) / 1e9)
         has_advanced = ready_seq != self._durable_seq

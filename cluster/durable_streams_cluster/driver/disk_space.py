@@ -178,7 +178,8 @@ class DiskSpace:
     def __str__(self) -> str:
         if self._measured is None:
             return "in memory"
-        free_mib, size_mib = max(0, self.free_bytes) // MIB, self._measured.total_bytes // MIB
+        free_mib = max(0, self.free_bytes) // MIB
+        size_mib = self._measured.total_bytes // MIB
         return f"{free_mib} of {size_mib} MiB free, {self._measured.reserve_bytes // MIB} MiB reserve"
 
     def metrics(self) -> Mapping[str, int]:
@@ -186,7 +187,8 @@ class DiskSpace:
         if self._measured is None:
             return {}
         free = max(0, self.free_bytes)
-        reserve, size = self._measured.reserve_bytes, self._measured.total_bytes
+        reserve = self._measured.reserve_bytes
+        size = self._measured.total_bytes
         return {
             "free_bytes": free,
             "size_bytes": size,

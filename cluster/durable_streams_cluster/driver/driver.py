@@ -243,7 +243,8 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return a snapshot of the replica's state."""
-        replica, core = self.replica, self.replica.core
+        replica = self.replica
+        core = self.replica.core
         raft = core.status()
         return DriverStatus(
             role=raft.role,

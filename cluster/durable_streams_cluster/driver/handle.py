@@ -97,7 +97,8 @@ class GroupHandle:
             command = self._admission.admit(command, size)
         except StorageError as error:
             raise self.fail(error) from error
-        future, sampler = WriteFuture(), self.metrics.commit_sampler
+        future = WriteFuture()
+        sampler = self.metrics.commit_sampler
         if sampler.skip:
             sampler.skip -= 1
         else:

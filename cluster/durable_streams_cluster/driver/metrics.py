@@ -91,7 +91,8 @@ class DriverCollector:
 
     def _raft(self) -> Iterator[Metric]:
         replica = self._driver.replica
-        core, log = replica.core, replica.core.log
+        core = replica.core
+        log = replica.core.log
         yield gauge("raft_is_leader", "1 while this node is the leader.", core.is_leader)
         yield gauge("raft_has_leader", "1 while this node has a leader.", core.leader is not None)
         yield gauge("raft_is_voter", "1 while this node is a voter.", replica.identity.node in core.membership.voters)

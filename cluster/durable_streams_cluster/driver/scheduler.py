@@ -38,7 +38,8 @@ class StepScheduler:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self.has_deadline, self._deadline_s = True, deadline_s
+        self.has_deadline = True
+        self._deadline_s = deadline_s
         self._timer = self._loop.call_later(delay_ms / 1000, self._on_deadline)
 
     def _run_if_due(self) -> None:

@@ -44,7 +44,8 @@ class WallClock:
                 self._backward_since_ms = None
             return wall_ms
         if self._untrusted_since_ms is None or abs(jump_ms - self._untrusted_jump_ms) > JUMP_THRESHOLD_MS:
-            self._untrusted_since_ms, self._untrusted_jump_ms = monotonic_ms, jump_ms
+            self._untrusted_since_ms = monotonic_ms
+            self._untrusted_jump_ms = jump_ms
             log.warning(
                 "wall clock jumped forward; ignoring the jump for Stream-Expires-At, check the system's time service",
                 extra={"fields": {"jump_s": jump_ms // 1000, "grace_period_s": GRACE_PERIOD_MS // 1000}},

@@ -64,7 +64,8 @@ class WriteTracer:
     def after_step(self) -> None:
         """Advance the spans of all traced writes after a replica step."""
         if self._proposed:
-            proposed, self._proposed = self._proposed, []
+            proposed = self._proposed
+            self._proposed = []
             # The replica does not report which writes are unsent, so every unresolved write stays in ``propose``.
             if self._replica.has_unsent_writes:
                 self._proposed = [write for write in proposed if write.stages]

@@ -111,7 +111,8 @@ class HttpUpstreamClient:
 
     async def aclose(self) -> None:
         """Close all connections."""
-        sessions, self._sessions = self._sessions, {}
+        sessions = self._sessions
+        self._sessions = {}
         for session in sessions.values():
             await session.close()
 

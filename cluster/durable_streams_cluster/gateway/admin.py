@@ -85,7 +85,8 @@ class RemoteAdmin:
             RpcFailure: The member rejected the client's token or request.
             Unavailable: No member created a checkpoint, or the transfer broke off.
         """
-        topology, failures = self._topology, []
+        topology = self._topology
+        failures = []
         if shard >= topology.shard_count:
             raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {topology.shard_count}")
         for address in topology.replicas(shard):

@@ -53,7 +53,8 @@ class ControlClient:
     ) -> Response:
         """Call a method. See ``ControlCalls.call`` for the arguments and the errors."""
         now_s = asyncio.get_running_loop().time
-        deadline_s, attempts = now_s() + timeout_s, 0
+        deadline_s = now_s() + timeout_s
+        attempts = 0
         lost: OutcomeUnknown | None = None
         while True:
             attempts += 1

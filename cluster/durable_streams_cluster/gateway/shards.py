@@ -71,7 +71,8 @@ class ShardConnections:
 
         A shard that is down is down for all gateways, so taking them out of service would only fail the other shards.
         """
-        topology, targets = self._topology, ", ".join(self._topology.targets)
+        topology = self._topology
+        targets = ", ".join(self._topology.targets)
         problems = [client.problem for client in self.clients if not client.is_connected]
         if asyncio.get_running_loop().time() - self._connected_at_s < OUTAGE_AFTER_S:
             return True, "; ".join([f"reachable at {targets}", *problems[:1]])
@@ -98,7 +99,8 @@ class ShardConnections:
             yield from collect_routing_metrics(dict(enumerate(clients)))
 
     def _create_clients(self, count: int) -> list[ShardClient]:
-        members, dial = self._topology.members, self._dial
+        members = self._topology.members
+        dial = self._dial
         new_client = partial(self._new_client, is_only_shard=count == 1, cache_bytes=self._cache_bytes // count)
         return [new_client(shard, partial(members, shard), partial(dial, shard)) for shard in range(count)]
 
@@ -106,7 +108,8 @@ class ShardConnections:
         # The map changes with the first report, after a split, and when a split is rolled back.
         slots = decode_slots(report.shards)
         if slots != self.router.slots:
-            previous, self.clients = self.clients, self._create_clients(slots.shard_count)
+            previous = self.clients
+            self.clients = self._create_clients(slots.shard_count)
             self.router.assign(slots, self.clients)
             for client in previous:
                 client.tailers.hand_over(lambda path: self.clients[self.router.slots.shard_of(path)].tailers)

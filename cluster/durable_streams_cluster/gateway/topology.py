@@ -121,8 +121,10 @@ class TopologyWatcher:
                         self.deployment = deployment
                         self.origin = report.origin
                         self.pinned_id = pinned_id_of(report)
-                        self._reports, self._nodes = {}, {}
-                    self._reports[address], self.shard_count = report, len(report.shards) or 1
+                        self._reports = {}
+                        self._nodes = {}
+                    self._reports[address] = report
+                    self.shard_count = len(report.shards) or 1
                     self._update_nodes()
                     for listener in self.on_report:
                         listener(report)

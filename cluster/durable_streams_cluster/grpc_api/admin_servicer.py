@@ -104,7 +104,8 @@ def add_gateway_methods(server: grpc.aio.Server, operations: GatewayOperations, 
     """Register only the methods that ``admin status``, ``owners``, ``purge``, ``read-only`` and ``backup`` need."""
 
     async def checkpoint(context: Context) -> None:
-        shard, authorization = requested_shard(context), read_metadata(context, AUTHORIZATION)
+        shard = requested_shard(context)
+        authorization = read_metadata(context, AUTHORIZATION)
         await operations.relay_checkpoint(shard, authorization, context.read, context.write)
 
     _add_handlers(server, runner, _common_handlers(operations), checkpoint)

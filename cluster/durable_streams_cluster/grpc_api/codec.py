@@ -183,7 +183,9 @@ def _decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetad
 
 def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
     """Validate an append request and convert it to a command (PROTOCOL 5.2, 5.3)."""
-    body, content_type, producer = request.body, None, None
+    body = request.body
+    content_type = None
+    producer = None
     if body:
         validation.check_body_size(len(body), limits)
         content_type = _decode_content_type(request, limits)

@@ -122,19 +122,26 @@ def _encode_cluster_error(error: ClusterError) -> Error:
     code: Error.Code.ValueType = Error.UNAVAILABLE
     retry_after_s = 1
     if isinstance(error, Overloaded):
-        code, retry_after_s = Error.OVERLOADED, error.retry_after_s
+        code = Error.OVERLOADED
+        retry_after_s = error.retry_after_s
     elif isinstance(error, StorageFull):
-        code, retry_after_s = Error.STORAGE_FULL, error.retry_after_s
+        code = Error.STORAGE_FULL
+        retry_after_s = error.retry_after_s
     elif isinstance(error, OverQuota):
-        code, retry_after_s = Error.QUOTA_EXCEEDED, 0
+        code = Error.QUOTA_EXCEEDED
+        retry_after_s = 0
     elif isinstance(error, OutcomeUnknown):
-        code, retry_after_s = Error.OUTCOME_UNKNOWN, 0
+        code = Error.OUTCOME_UNKNOWN
+        retry_after_s = 0
     elif isinstance(error, DataLoss):
-        code, retry_after_s = Error.DATA_LOSS, 0
+        code = Error.DATA_LOSS
+        retry_after_s = 0
     elif isinstance(error, Unauthenticated):
-        code, retry_after_s = Error.UNAUTHENTICATED, 0
+        code = Error.UNAUTHENTICATED
+        retry_after_s = 0
     elif isinstance(error, Forbidden):
-        code, retry_after_s = Error.PERMISSION_DENIED, 0
+        code = Error.PERMISSION_DENIED
+        retry_after_s = 0
     return Error(
         code=code,
         message=str(error),

@@ -42,7 +42,8 @@ def add_feature_service(
         return await handlers.value[method.full_name](caller.principal, request)
 
     async def serve(method: MethodDescriptor, request: Message, context: Context) -> Message:
-        label, handler = f"{service.name}.{method.name}", partial(dispatch, method, request)
+        label = f"{service.name}.{method.name}"
+        handler = partial(dispatch, method, request)
         return await runner.run(label, context, allow_any_principal, handler, append_bytes=request.ByteSize())
 
     add_methods(server, service, {method.name: partial(serve, method) for method in service.methods})
@@ -58,6 +59,7 @@ def add_methods(
         create = (
             grpc.stream_stream_rpc_method_handler if method.client_streaming else grpc.unary_unary_rpc_method_handler
         )
-        request_type, response_type = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+        request_type = GetMessageClass(method.input_type)
+        response_type = GetMessageClass(method.output_type)
         handlers[name] = create(serve, request_type.FromString, response_type.SerializeToString)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, handlers),))

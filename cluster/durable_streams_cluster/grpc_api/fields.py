@@ -31,7 +31,8 @@ An empty submessage takes 2 bytes on the wire and about 50 when parsed, so 16 Mi
 PARSED_REQUEST_BYTES = 256
 """Estimated memory of one request in a parsed batch, in addition to its size on the wire, which can be 2 bytes."""
 
-_VARINT, _LENGTH_DELIMITED = 0, 2
+_VARINT = 0
+_LENGTH_DELIMITED = 2
 _FIXED_SIZES = {1: 8, 5: 4}
 _MAX_VARINT_BITS = 70
 _SIZED_TYPES = (FieldDescriptor.TYPE_STRING, FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE)
@@ -122,7 +123,8 @@ def _read_varint(data: bytes, position: int) -> tuple[int, int]:
     value = shift = 0
     while (byte := data[position]) & 0x80:
         value |= (byte & 0x7F) << shift
-        position, shift = position + 1, shift + 7
+        position = position + 1
+        shift = shift + 7
         if shift >= _MAX_VARINT_BITS:
             raise DecodeError("varint is too long")
     return value | byte << shift, position + 1

@@ -37,7 +37,8 @@ MAX_QUEUE_BYTES = MIB
 """A queue adds no page while this many of its bytes are unsent."""
 MAX_MESSAGE_BYTES = MIB
 """Maximum cost of the responses in one message. A larger page is sent alone."""
-RESPONSE_OVERHEAD_BYTES, APPEND_OVERHEAD_BYTES = 512, 32
+RESPONSE_OVERHEAD_BYTES = 512
+APPEND_OVERHEAD_BYTES = 32
 """Estimated memory of a response and of each append in it, in addition to the data."""
 YIELD_INTERVAL = 100
 """Number of requests, or of reads from the store, after which a call yields to the event loop."""
@@ -127,7 +128,8 @@ class _Read:
         on_stale: Callable[["_Read"], None],
     ) -> None:
         self.id = read_id
-        position, limit = decode_read_start(start), decode_read_limit(start)
+        position = decode_read_start(start)
+        limit = decode_read_limit(start)
         self.cursor = LiveCursor(streams, start.path, position, limit, lambda: on_stale(self))
         self.max_bytes = start.max_bytes
         self.window_bytes = self.credit_bytes = start.window_bytes or DEFAULT_WINDOW_BYTES
@@ -177,7 +179,8 @@ class FollowCall:
         self._caller = caller
         self._authorize = authorize
         self._reads: dict[int, _Read] = {}
-        self._live_queue, self._catch_up_queue = _ReadQueue(), _ReadQueue()
+        self._live_queue = _ReadQueue()
+        self._catch_up_queue = _ReadQueue()
         self._messages: deque[_Message] = deque()
         """The unsent messages. Both queues share them, so a read's responses stay in order if it changes queues."""
         self._tasks = asyncio.TaskGroup()
@@ -317,7 +320,8 @@ class FollowCall:
         A lookup may wait for the leader, so it runs outside the queues. It reads no data, so any number can run at
         once.
         """
-        cursor, is_first = read.cursor, True
+        cursor = read.cursor
+        is_first = True
         while (tail := await self._await_page(read, cursor.renew())) is not None:
             if is_first and cursor.position == tail.next:
                 read.queue = self._live_queue
@@ -326,7 +330,8 @@ class FollowCall:
             await asyncio.sleep(cursor.renewal_delay_s)
 
     def _try_push(self, read: _Read, page: Page) -> bool:
-        size, unsent_bytes = page.next.position - page.start.position, self._live_queue.unsent_bytes
+        size = page.next.position - page.start.position
+        unsent_bytes = self._live_queue.unsent_bytes
         if read.credit_bytes <= 0 or 0 < read.max_bytes < size:
             return False
         if unsent_bytes >= MAX_QUEUE_BYTES or not self._budget.can_send(unsent_bytes + size):
@@ -353,7 +358,8 @@ class FollowCall:
 
     async def _read_loop(self, queue: _ReadQueue) -> None:
         """Serve a queue until a read stalls. Another worker then takes over, and this one only finishes that read."""
-        loop, worker = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        worker = asyncio.current_task()
         while True:
             await queue.has_reads.wait()
             for _ in range(YIELD_INTERVAL):
@@ -380,7 +386,8 @@ class FollowCall:
                 await self._wait_for_send()
 
     async def _read_next_page(self, read: _Read, queue: _ReadQueue) -> None:
-        cursor, max_bytes = read.cursor, self._budget.capped_page_bytes(read.max_bytes)
+        cursor = read.cursor
+        max_bytes = self._budget.capped_page_bytes(read.max_bytes)
         page = await self._await_page(read, cursor.read(max_bytes, may_renew=False))
         if page is None:
             return

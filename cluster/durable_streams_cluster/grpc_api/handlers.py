@@ -244,7 +244,8 @@ class StreamsHandlers:
     async def read(self, request: pb.ReadRequest) -> pb.Page:
         """Return one page of a stream."""
         max_bytes = self.budget.capped_page_bytes(request.max_bytes)
-        at, limit = codec.decode_read_start(request), codec.decode_read_limit(request)
+        at = codec.decode_read_start(request)
+        limit = codec.decode_read_limit(request)
         result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
             raise RpcFailure(encode_rejection(result, at))
@@ -348,7 +349,8 @@ class StreamsHandlers:
 
     async def decode(self, principal: Principal, request: WriteOperation) -> WriteCommand | Lookup:
         """Validate an authorized request without waiting for any shard. Raises BadRequest."""
-        path, limits = request.path, self._limits
+        path = request.path
+        limits = self._limits
         match request:
             case pb.AppendRequest():
                 try:
@@ -360,7 +362,8 @@ class StreamsHandlers:
             case pb.CreateRequest() if not principal.scopes.allows("create", path):
                 return partial(self._confirm_existing, principal, request)
             case pb.CreateRequest():
-                fork, owner = codec.decode_fork(request, limits), principal.owner()
+                fork = codec.decode_fork(request, limits)
+                owner = principal.owner()
                 if fork is not None and (request.body or request.lease.final_message):
                     return partial(self._decode_fork_with_data, request, fork, owner)
                 return await self._decode_create(request, fork, None, owner)

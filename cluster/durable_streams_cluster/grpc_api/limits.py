@@ -105,7 +105,8 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler:
         """Return the method's handler, wrapped in the limits."""
-        path, guard = handler_call_details.method, self._disconnects.serve
+        path = handler_call_details.method
+        guard = self._disconnects.serve
         if path not in self._handlers:
             handler = await continuation(handler_call_details)
             if handler is None:
@@ -174,7 +175,8 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             self._unauthenticated_calls -= 1
 
     async def _write_unauthenticated(self, context: Context, connection: RelayedConnection, message: Message) -> None:
-        size, unsent = message.ByteSize(), self._unauthenticated_unsent_bytes
+        size = message.ByteSize()
+        unsent = self._unauthenticated_unsent_bytes
         is_droppable = size > SMALL_RESPONSE_BYTES and not isinstance(message, WriteResponseBatch)
         if is_droppable and unsent and unsent + size > UNAUTHENTICATED_UNSENT_BYTES:
             raise Overloaded(Limit.UNAUTHENTICATED_RESPONSE_BYTES)

@@ -84,7 +84,8 @@ class LinkGuard:
         if type(command) is not Append:
             self._check_other(command)
             return self._streams.submit(command)
-        limits, body = self._limits, command.body
+        limits = self._limits
+        body = command.body
         if command.is_quota_exempt or command.quota is not None or command.reject_unless_noop:
             raise BadRequest("command", _NODE_ONLY)
         self._validate_path(command.path)
@@ -114,7 +115,8 @@ class LinkGuard:
         return await self._streams.close_session(command)
 
     def _check_other(self, command: WriteCommand) -> None:
-        properties, check = validation.validate_write_command(command), self._checks.get(type(command))
+        properties = validation.validate_write_command(command)
+        check = self._checks.get(type(command))
         if check is None:
             raise BadRequest("command", f"is {type(command).__name__}, which only a node may send")
         node_values = (getattr(command, field) for field in properties.node_only_fields)

@@ -361,7 +361,8 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     def add_unfinished_bytes(self, change: int) -> None:
         """Adjust ``unfinished_bytes``, and enforce the budget that applies to the connection."""
-        relay, change = self._relay, max(change, -self.unfinished_bytes)
+        relay = self._relay
+        change = max(change, -self.unfinished_bytes)
         self.unfinished_bytes += change
         if self.is_authenticated:
             relay.add_unfinished_bytes(self, change)

@@ -71,7 +71,8 @@ class RpcRunner:
             is_streaming: Whether the client decides how long the call lasts. Such a call has no latency.
         """
         metrics = self._metrics
-        code, started_ns = grpc.StatusCode.CANCELLED, metrics.monotonic_ns()
+        code = grpc.StatusCode.CANCELLED
+        started_ns = metrics.monotonic_ns()
         try:
             caller = self.read_caller(context)
             await caller.admit(authorize, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)

@@ -258,7 +258,8 @@ class GrpcServer:
         self.health.shutdown()
         if self._health_task is not None:
             self._health_task.cancel()
-        servers, self._servers = self._servers, []
+        servers = self._servers
+        self._servers = []
         if self._relay is not None:
             self._relay.close_port()
         if servers:

@@ -149,7 +149,8 @@ class WriteCall:
         invalid_batch: BadRequest | None = None
         try:
             async with self._tasks as tasks:
-                read_task, send_task = tasks.create_task(self._read_loop(read)), tasks.create_task(self._send_loop())
+                read_task = tasks.create_task(self._read_loop(read))
+                send_task = tasks.create_task(self._send_loop())
                 await asyncio.wait({read_task, send_task}, return_when=asyncio.FIRST_COMPLETED)
                 if read_task.done():
                     invalid_batch = read_task.result()  # Raises CancelledError if the client has disconnected.
@@ -167,7 +168,8 @@ class WriteCall:
             while isinstance(batch := await read(), pb.WriteRequestBatch):
                 self._is_submitting = True
                 await self._submit_batch(batch)
-                self._is_submitting, self._paused_batch_bytes = False, 0
+                self._is_submitting = False
+                self._paused_batch_bytes = 0
                 self._update_charge()
                 del batch  # Release it, because the wait for the next one may be long.
                 if self._is_stopped:
@@ -180,7 +182,10 @@ class WriteCall:
         return None
 
     async def _submit_batch(self, batch: pb.WriteRequestBatch) -> None:
-        handler, caller, sampler, order = self._handler, self._caller, self._sampler, self._order
+        handler = self._handler
+        caller = self._caller
+        sampler = self._sampler
+        order = self._order
         for count, request in enumerate(batch.requests, 1):
             if self._is_discarding:
                 return
@@ -235,7 +240,9 @@ class WriteCall:
         self, request: pb.WriteRequest, operation: WriteOperation, command: WriteCommand | Lookup
     ) -> WriteFuture:
         """Submit a request outside the read loop, and return the future of its outcome."""
-        future, size, traceparent = WriteFuture(), request.ByteSize(), request.traceparent
+        future = WriteFuture()
+        size = request.ByteSize()
+        traceparent = request.traceparent
 
         async def submit(outage: Unavailable | None) -> Unavailable | None:
             try:

@@ -399,7 +399,8 @@ class HttpApp:
         return responses.stream_exists() if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
 
     async def _append(self, request: Request, path: str, principal: Principal) -> Response:
-        headers, body = request.headers, await self.read_body(request, principal)
+        headers = request.headers
+        body = await self.read_body(request, principal)
         try:
             command = await self._decode(requests.decode_append, principal, body, path, headers, body, self._limits)
         except BadRequest as error:
@@ -439,7 +440,8 @@ class HttpApp:
         return requests.decode_fork(request.headers, roots, self._limits)
 
     async def _create(self, request: Request, path: str, principal: Principal) -> Response:
-        headers, body = request.headers, await self.read_body(request, principal)
+        headers = request.headers
+        body = await self.read_body(request, principal)
         fork = self._decode_fork(request)
         source_type = None
         if fork is not None and requests.has_data(headers, body):
@@ -522,7 +524,8 @@ class HttpApp:
                 validation.check_body_size(len(body), self._limits)
                 return body
         chunks = []
-        principal, reserved_bytes = current_principal.get(), 0
+        principal = current_principal.get()
+        reserved_bytes = 0
         try:
             async with asyncio.timeout(self._limits.body_timeout_s) as timeout:
                 if message is None:

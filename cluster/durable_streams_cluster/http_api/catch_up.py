@@ -68,7 +68,8 @@ class CatchUpReads:
             return None
         self.budget.check(size)
         self.metrics.read_bytes += size
-        body, wall_ms = page.content, self.clock.wall_ms()
+        body = page.content
+        wall_ms = self.clock.wall_ms()
         return pages.serialize_head(page, read, wall_ms, len(body), cache_all_pages=self._cache_all_pages), body
 
     async def response(self, path: str, read: ReadRequest, page: Page | ReadRejected | None = None) -> Response:
@@ -182,10 +183,12 @@ class _StreamedBody:
 
     async def _read_page(self) -> Page:
         """Return the page at the current position, without the appends after the end of the response."""
-        first, self._first = self._first, None
+        first = self._first
+        self._first = None
         if first is not None:
             return first
-        reads, end = self._reads, self._end.position
+        reads = self._reads
+        end = self._end.position
         max_bytes = reads.budget.capped_page_bytes(min(end - self._position.position, reads.limits.max_read_bytes))
         # The read is linearizable, because the tail cache of a gateway may not have reached the end yet.
         page = await reads.streams.read(self._path, self._position, max_bytes)
@@ -204,7 +207,8 @@ class _StreamedBody:
 
     async def _encode(self, page: Page) -> bytes:
         """Return the page's part of the body, and move past the page. Raises Overloaded without moving."""
-        reads, self._unsent_page_bytes = self._reads, page.size
+        reads = self._reads
+        self._unsent_page_bytes = page.size
         if _is_slow_to_render(page):
             await reads.renderer.render(page)
         reads.budget.admit(page)
@@ -218,7 +222,8 @@ class _StreamedBody:
             self._gzip = gzip
         if self._is_json and page.records:
             self._separator = b","
-        self._position, self._unsent_page_bytes = page.next, 0
+        self._position = page.next
+        self._unsent_page_bytes = 0
         reads.metrics.read_bytes += page.size
         return prefix + part.body
 

@@ -62,7 +62,8 @@ class ResponseCompressor:
         """
         cached = None if source is None else source.encoded.get(variant + selection.coding)
         if cached:
-            response.body, is_compressed = cached, True
+            response.body = cached
+            is_compressed = True
         elif cached == _INCOMPRESSIBLE and not selection.is_required:
             is_compressed = False
         else:

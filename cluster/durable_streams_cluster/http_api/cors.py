@@ -48,7 +48,8 @@ def is_forbidden_write(method: str, headers: Headers, origins: frozenset[bytes])
 
 def is_cross_origin(headers: Headers) -> bool:
     """Return whether the headers show that a page of another origin sent the request."""
-    origin, site = headers.get(b"origin"), headers.get(b"sec-fetch-site")
+    origin = headers.get(b"origin")
+    site = headers.get(b"sec-fetch-site")
     if site is not None:  # Unlike Host, a reverse proxy does not rewrite it.
         is_typed_url = site == b"none" and origin is None
         return site != b"same-origin" and not is_typed_url

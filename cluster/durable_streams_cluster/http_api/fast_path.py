@@ -137,7 +137,8 @@ class FastPath:
     # ------------------------------------------------------------------------------------------------------- appends
 
     def _begin_append(self, request: FastRequest) -> bool:
-        headers, body = request.headers, request.body
+        headers = request.headers
+        body = request.body
         if len(body) > self._max_body_bytes:
             return False
         try:
@@ -213,7 +214,9 @@ class FastPath:
             return False
         try:
             self._auth.charge(principal, requests=1)
-            at, result, response = read.at, None, None
+            at = read.at
+            result = None
+            response = None
             if read.limit is None and (type(at) is Offset or at is OffsetSentinel.START):
                 result = self._streams.read_nowait(path, at, self._budget.page_bytes())
             if type(result) is Page:

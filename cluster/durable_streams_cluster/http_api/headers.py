@@ -215,7 +215,8 @@ def expected_tail(headers: Headers) -> Offset | None:
     Raises:
         BadRequest: A value is not an offset, or both headers name one.
     """
-    offset, value = if_match(headers), headers.get(b"stream-expected-offset")
+    offset = if_match(headers)
+    value = headers.get(b"stream-expected-offset")
     if value is None:
         return offset
     if offset is not None:
@@ -265,7 +266,8 @@ def final_message(headers: Headers) -> bytes | None:
 
 def lease_holder(headers: Headers, limits: Limits) -> LeaseHolder | None:
     """Parse Producer-Id and Producer-Epoch, which select a producer lease. Return None if both are absent."""
-    producer_id, epoch = headers.get(b"producer-id"), integer(headers, b"producer-epoch", "Producer-Epoch")
+    producer_id = headers.get(b"producer-id")
+    epoch = integer(headers, b"producer-epoch", "Producer-Epoch")
     if producer_id is None and epoch is None:
         return None
     if producer_id is None or epoch is None:

@@ -238,7 +238,8 @@ class LiveReads:
                         if reader.is_disconnected:
                             return None
                     await send(message.pop())
-                    reports_start, retry = False, b""
+                    reports_start = False
+                    retry = b""
                     pusher.sent_ms = now_ms
                     if done:
                         return None
@@ -248,7 +249,8 @@ class LiveReads:
                 position_before_wait = reader.position
                 until_ms = min(deadline_ms, pusher.sent_ms + keep_alive_ms)
                 while not await reader.wait((until_ms - self._clock.monotonic_ms()) / 1000, pusher.push_page):
-                    previous_until_ms, until_ms = until_ms, min(deadline_ms, pusher.sent_ms + keep_alive_ms)
+                    previous_until_ms = until_ms
+                    until_ms = min(deadline_ms, pusher.sent_ms + keep_alive_ms)
                     if until_ms <= previous_until_ms:  # No push has postponed the keep-alive, or the lifetime is over.
                         break
                     pusher.advance_cursor()

@@ -117,7 +117,8 @@ class MountedApp:
             await self(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        origins, target = self._origins, self._target
+        origins = self._origins
+        target = self._target
         if origins is not None and cors.is_forbidden_write(scope["method"], dict(scope["headers"]), origins):
             if isinstance(target, _Target):
                 target.metrics.count_cors_rejection(scope["method"])
@@ -204,7 +205,8 @@ class _Exchange:
 
 
 def _split_body(message: Message) -> Iterator[Message]:
-    body, more_body = message["body"], message.get("more_body", False)
+    body = message["body"]
+    more_body = message.get("more_body", False)
     for start in range(0, len(body), MAX_SEND_BYTES):
         end = start + MAX_SEND_BYTES
         yield {"type": "http.response.body", "body": body[start:end], "more_body": more_body or end < len(body)}

@@ -33,5 +33,6 @@ def _decode(request: Request) -> prefixes.PrefixRequest:
     params = requests.decode_parameters(request.query, _DELETE_PARAMETERS if is_deletion else ("prefix", "after"))
     if params.get("all", "true") != "true":
         raise BadRequest("all", "must be true, or be omitted")
-    prefix, after = params.get("prefix", ""), params.get("after", "")
+    prefix = params.get("prefix", "")
+    after = params.get("after", "")
     return prefixes.PrefixRequest(prefix=prefix, after=after, is_deletion=is_deletion, confirms_all="all" in params)

@@ -142,7 +142,8 @@ def decode_create(
         owner: The owner of the new stream.
         limits: The request limits.
     """
-    ttl_s, expires_at_ms = h.ttl(headers), h.expires_at(headers)
+    ttl_s = h.ttl(headers)
+    expires_at_ms = h.expires_at(headers)
     validation.check_single_expiry(ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
     content_type = h.content_type(headers, limits)
     if has_data(headers, body) and content_type is None and fork is not None:
@@ -194,18 +195,23 @@ def decode_renew_lease(path: str, headers: Headers, body: bytes, limits: Limits)
     """Decode a PATCH request with Stream-Lease (a protocol extension). The body is the new final message."""
     unsupported = (*_UNSUPPORTED_PATCH_HEADERS, "Stream-Metadata")
     _reject_headers(headers, unsupported, "cannot be combined with Stream-Lease on PATCH")
-    action, holder, duration_ms = headers[b"stream-lease"], h.lease_holder(headers, limits), h.lease_duration(headers)
+    action = headers[b"stream-lease"]
+    holder = h.lease_holder(headers, limits)
+    duration_ms = h.lease_duration(headers)
     if action not in (b"acquire", b"renew"):
         raise BadRequest("Stream-Lease", "must be acquire or renew on PATCH; release a lease with POST")
     if action == b"acquire" and holder is None:
         raise BadRequest("Producer-Id", "is required to acquire a lease; create a stream lease with PUT")
     if (action == b"acquire") != (duration_ms is not None):
         raise BadRequest("Stream-Lease-Duration", "is required with Stream-Lease: acquire, and not allowed with renew")
-    message, field, content_type = h.final_message(headers), "Stream-Lease-Final-Message", None
+    message = h.final_message(headers)
+    field = "Stream-Lease-Final-Message"
+    content_type = None
     if body:
         if message is not None:
             raise BadRequest(field, "and a body are mutually exclusive")
-        message, field = body, "body"
+        message = body
+        field = "body"
     if message:
         content_type = h.content_type(headers, limits)
         if content_type is None:
@@ -246,7 +252,8 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
     producer = h.producer(headers, limits)
     if body and _RARE_APPEND_HEADERS.isdisjoint(headers) and (content_type := h.content_type(headers, limits)):
         return Append(path, content_type, validation.encode_append_body(body, content_type), False, None, producer)
-    close, release_lease = h.is_closed(headers), b"stream-lease" in headers
+    close = h.is_closed(headers)
+    release_lease = b"stream-lease" in headers
     if release_lease and headers[b"stream-lease"] != b"release":
         raise BadRequest("Stream-Lease", "must be release on POST; acquire or renew a lease with PATCH")
     if release_lease and producer is None:
@@ -277,7 +284,8 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
     for parameter in query.decode("latin-1").split("&"):
         name, _, value = parameter.partition("=")
         if "%" in parameter or "+" in parameter:  # Rare, which makes this loop several times faster than parse_qsl.
-            name, value = unquote_plus(name), unquote_plus(value)
+            name = unquote_plus(name)
+            value = unquote_plus(value)
         if name in _READ_PARAMETERS:
             if name in params:
                 raise BadRequest(name, "may be given only once")

@@ -239,7 +239,9 @@ def serialize_stored(outcome: Appended) -> tuple[int, bytes]:
     Returns:
         The status, and the serialized headers other than ``COMMON``.
     """
-    offset, epoch, seq = outcome.next_offset.__bytes__(), outcome.producer_epoch, outcome.producer_seq
+    offset = outcome.next_offset.__bytes__()
+    epoch = outcome.producer_epoch
+    seq = outcome.producer_seq
     if epoch is None or seq is None:
         return 204, b"stream-next-offset: %b\r\n" % offset
     template = b"stream-next-offset: %b\r\nproducer-epoch: %d\r\nproducer-seq: %d\r\ncontent-length: 0\r\n"

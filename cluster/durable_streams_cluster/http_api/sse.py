@@ -76,7 +76,8 @@ def encode_slices(data: bytes, *, is_binary: bool) -> Generator[bytes, None, Non
     """
     if data:
         yield b"event: data\ndata:"
-    start, at_line_start = 0, True
+    start = 0
+    at_line_start = True
     while start < len(data):
         end = start + SLICE_BYTES
         if not is_binary and data[end - 1 : end + 1] == b"\r\n":

@@ -20,7 +20,8 @@ def build_whoami_routes(host: ExtensionHost, *, server_kind: Literal["node", "ga
     """Declare the route. It needs no scope, because it describes only the caller."""
 
     async def describe_caller(_request: Request, _target: None, principal: Principal) -> Response:
-        scopes, expires_at_ms = principal.scopes, principal.expires_at_ms
+        scopes = principal.scopes
+        expires_at_ms = principal.expires_at_ms
         return responses.json_document(
             {
                 "authEnabled": host.auth.is_enabled,

@@ -180,14 +180,16 @@ class SlowReaderDetector:
         Under memory pressure, a stall is tolerated only for ``PRESSURE_STALL_TIMEOUT_MS``.
         """
         if unsent != self._unsent_bytes:
-            self._unsent_bytes, self._last_progress_ms = unsent, now_ms
+            self._unsent_bytes = unsent
+            self._last_progress_ms = now_ms
         elif now_ms - self._last_progress_ms >= (PRESSURE_STALL_TIMEOUT_MS if under_pressure else self._timeout_ms):
             return True
         window_ms = now_ms - self._window_start_ms
         if window_ms < self._timeout_ms:
             return False
         read_bytes = self._window_unsent_bytes - unsent
-        self._window_unsent_bytes, self._window_start_ms = unsent, now_ms
+        self._window_unsent_bytes = unsent
+        self._window_start_ms = now_ms
         return read_bytes * 1000 < self._min_bytes_s * window_ms
 
 
@@ -415,7 +417,8 @@ class Connection(asyncio.Protocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a header or a trailer, without the whitespace around its value (RFC 9110 5.5)."""
-        name, headers = name.lower(), self.headers
+        name = name.lower()
+        headers = self.headers
         if len(headers) + len(self.repeated_headers) == MAX_HEADERS:
             raise _RejectedError(431)  # Checked per header: 6,000 four-byte headers would take a megabyte.
         if name in headers:
@@ -425,7 +428,9 @@ class Connection(asyncio.Protocol):
 
     def on_headers_complete(self) -> None:
         """Create the exchange, and queue it if an earlier one is still being answered."""
-        headers, parser, state = self.headers, self.parser, self.server_state
+        headers = self.headers
+        parser = self.parser
+        state = self.server_state
         if self.pipeline and (len(self.pipeline) >= MAX_PIPELINED or self.queued_headers > MAX_PIPELINED_HEADERS):
             raise _RejectedError(431)
         if parser.should_upgrade():
@@ -454,7 +459,9 @@ class Connection(asyncio.Protocol):
         )
         self.in_head = False
         self.unparsed_bytes = 0
-        self.headers, self.repeated_headers = {}, ()  # Trailers must not pose as headers of this request.
+        # Trailers must not pose as headers of this request.
+        self.headers = {}
+        self.repeated_headers = ()
         if self.active_exchange is None or self.active_exchange.response_complete:
             self.active_exchange = self.pending_exchange = exchange
         else:
@@ -489,7 +496,9 @@ class Connection(asyncio.Protocol):
         self.unparsed_bytes = 0
         self.url = b""
         if self.headers:
-            self.headers, self.repeated_headers = {}, ()  # Trailers must not pose as headers of the next request.
+            # Trailers must not pose as headers of the next request.
+            self.headers = {}
+            self.repeated_headers = ()
         exchange = self.last_exchange
         if not exchange.response_complete:
             exchange.more_body = False
@@ -540,7 +549,8 @@ class Connection(asyncio.Protocol):
     def check_timeouts(self, now_ms: int) -> None:
         """Enforce the timeouts; called by the sweep."""
         if self.pending_exchange is not None:  # Its body is late. The application enforces the body timeout.
-            exchange, self.pending_exchange = self.pending_exchange, None
+            exchange = self.pending_exchange
+            self.pending_exchange = None
             self._begin(exchange)
         limits = self.server_state.limits
         waited_s = (now_ms - self.since_ms) / 1000
@@ -822,7 +832,9 @@ class Connection(asyncio.Protocol):
         """
         line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
         head = without_upgrade(line, [*self.headers.items(), *self.repeated_headers])
-        self.url, self.headers, self.repeated_headers = b"", {}, ()
+        self.url = b""
+        self.headers = {}
+        self.repeated_headers = ()
         self.has_upgrade_offer = False
         self.unparsed_bytes = len(rest)
         self.parser = self._create_parser()

@@ -44,7 +44,8 @@ _CONTROLS = bytes({*range(32), 127} - {9})
 _REQUEST_ID = re.compile(rb"[!-~]{1,128}")
 _random = SystemRandom()
 
-_COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
+_COMMON_FIRST = COMMON[0]
+_COMMON_COUNT = len(COMMON)
 _VARY_BY_ORIGIN = b"vary: origin\r\n"
 _VARY_LINE = re.compile(rb"\nvary: [^\r]*")
 
@@ -73,7 +74,8 @@ class WriteCoalescer:
     def flush(self) -> None:
         """Send all queued data now."""
         if self._pending:
-            pending, self._pending = self._pending, []
+            pending = self._pending
+            self._pending = []
             for transport, data in pending:
                 if not transport.is_closing():
                     transport.write(data)
@@ -180,7 +182,8 @@ class Exchange(msgspec.Struct, eq=False):
             self.receiver.clear()
         if self.disconnected or self.response_complete:
             return {"type": "http.disconnect"}
-        body, self.body = bytes(self.body), b""
+        body = bytes(self.body)
+        self.body = b""
         return {"type": "http.request", "body": body, "more_body": self.more_body}
 
     async def run_asgi(self, app: App) -> None:
@@ -226,8 +229,10 @@ class Exchange(msgspec.Struct, eq=False):
         if self.response_started and not self.head:
             self._close_incomplete()
             return
-        self.response_started, self.head = False, b""
-        self.chunked_encoding, self.expected_content_length = None, 0
+        self.response_started = False
+        self.head = b""
+        self.chunked_encoding = None
+        self.expected_content_length = 0
         body = b"Internal Server Error"
         headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body))]
         self._start(500, [*headers, (b"x-request-id", request_id), (b"connection", b"close")])
@@ -259,7 +264,8 @@ class Exchange(msgspec.Struct, eq=False):
             return
         self._start(status, headers)
         if self.keep_alive and not self.chunked_encoding and len(body) <= MAX_COALESCED_BYTES:
-            data, self.head = self.head + self._check_length(body, more_body=False), b""
+            data = self.head + self._check_length(body, more_body=False)
+            self.head = b""
             self.state.coalescer.write(self.transport, data)
             self._complete()
         else:
@@ -316,7 +322,8 @@ class Exchange(msgspec.Struct, eq=False):
         headers = headers if isinstance(headers, list) else list(headers)
         common = b""
         if headers and headers[0] is _COMMON_FIRST:  # The list starts with the preserialized ``COMMON`` headers.
-            common, headers = self._common_headers(), headers[_COMMON_COUNT:]
+            common = self._common_headers()
+            headers = headers[_COMMON_COUNT:]
         if common and self.state.varies_by_origin:
             common = common.replace(_VARY_BY_ORIGIN, b"")
             add_vary(headers, b"origin")
@@ -337,10 +344,13 @@ class Exchange(msgspec.Struct, eq=False):
             if self.chunked_encoding:
                 extra_lines = b"transfer-encoding: chunked\r\n"
             else:
-                self.keep_alive, self.expected_content_length = False, _UNTIL_CLOSE
+                self.keep_alive = False
+                self.expected_content_length = _UNTIL_CLOSE
                 self._set_reset_on_close(is_enabled=True)
         if self.waiting_for_100_continue and self.more_body and not self.body:
-            self.is_body_declined, self.keep_alive = True, False  # The next bytes could be a body or a request.
+            # The next bytes could be a body or a request.
+            self.is_body_declined = True
+            self.keep_alive = False
         if not self.keep_alive and not closing:
             extra_lines += b"connection: close\r\n"
         self.head = b"".join((STATUS_LINE[status], self.state.date_line, common, header_lines, extra_lines, b"\r\n"))
@@ -368,7 +378,8 @@ class Exchange(msgspec.Struct, eq=False):
             prefix = b"%s%x\r\n" % (self.head, len(body)) if body else self.head
             suffix = (b"\r\n" if body else b"") if more_body else (b"\r\n0\r\n\r\n" if body else b"0\r\n\r\n")
         else:
-            prefix, suffix = self.head, b""
+            prefix = self.head
+            suffix = b""
             body = self._check_length(body, more_body=more_body)
         self.head = b""
         if len(body) <= MAX_JOIN_BYTES:

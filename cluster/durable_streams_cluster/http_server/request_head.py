@@ -22,7 +22,8 @@ def split_target(target: bytes) -> tuple[bytes, bytes]:
         raw_path, _, query = target.partition(b"?")
     else:
         url = httptools.parse_url(target)  # Handles the absolute form and rejects invalid targets.
-        raw_path, query = url.path or b"/", url.query or b""
+        raw_path = url.path or b"/"
+        query = url.query or b""
     if not raw_path.isascii():
         raise httptools.HttpParserInvalidURLError("the path is not ASCII")
     return raw_path, query

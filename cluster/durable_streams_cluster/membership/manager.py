@@ -233,7 +233,8 @@ class MembershipManager:
             self._propose_address_updates()
         elif isinstance(event, MembershipChanged) and event.membership.members:
             # An empty membership is ignored: the log of a new member was truncated, and the known addresses still hold.
-            before, self._configured = self._configured, _member_addresses(event.membership)
+            before = self._configured
+            self._configured = _member_addresses(event.membership)
             # Keep the address that a peer reported unless this change updates that peer's address. After any other
             # change, the membership still holds the outdated address.
             self._reported = {
@@ -260,7 +261,8 @@ class MembershipManager:
         """Confirm a pending relocation if the stored addresses can no longer lead to another deployment."""
         if not self._relocation.is_pending:
             return
-        transport, stored = self._transport, self._stored_addresses()
+        transport = self._transport
+        stored = self._stored_addresses()
         connected = {node: str(at) for node, at in transport.addresses.items() if transport.is_connected(node)}
         others = [node for node in self._membership.nodes or stored if node != self._stored_identity.node]
         # The identity file keeps the addresses from before the relocation, but the membership may have changed since.
@@ -335,7 +337,8 @@ class MembershipManager:
                 "A node from another cluster needs a new --data-dir to join"
             )
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
-        node, instance_id = self._stored_identity.node, self._stored_identity.instance_id
+        node = self._stored_identity.node
+        instance_id = self._stored_identity.instance_id
         if self._driver.status().is_leader and request in (Remove(node), Remove(node, instance_id)):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
             await self._driver.transfer_leadership()

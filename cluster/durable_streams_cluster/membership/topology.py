@@ -82,7 +82,8 @@ class TopologyPublisher:
         """Send the topology now and after every change. Raises ShuttingDown after :meth:`close`."""
         last_sent: pb.TopologyResponse | None = None
         while not self._is_closed:
-            changed, topology = self._changed, self.current()
+            changed = self._changed
+            topology = self.current()
             if topology != last_sent:
                 await send(topology)
                 last_sent = topology

@@ -144,7 +144,8 @@ class Acceptor:
         self._connecting: set[asyncio.Task[None]] = set()
         self._handshakes: OrderedDict[asyncio.Task[None], socket.socket] = OrderedDict()
         """The connections that are in a TLS handshake, oldest first."""
-        self._tls_accepted, self._had_burst = 0, False
+        self._tls_accepted = 0
+        self._had_burst = False
         """TLS connections since the last trim, and whether they included a burst."""
 
     def start(self) -> None:
@@ -219,7 +220,8 @@ class Acceptor:
             self._trim()
 
     def _trim(self) -> None:
-        self._tls_accepted, self._had_burst = 0, False
+        self._tls_accepted = 0
+        self._had_burst = False
         trim_heap()
 
     def _abort_handshake(self, task: asyncio.Task[None]) -> None:

@@ -24,7 +24,8 @@ class ClockSkewDetector:
 
     def record_local(self, monotonic_ms: int, wall_ms: int) -> None:
         """Record this node's clock readings at the start of a step."""
-        self._monotonic_ms, self.local_wall_ms = monotonic_ms, wall_ms
+        self._monotonic_ms = monotonic_ms
+        self.local_wall_ms = wall_ms
 
     def record_peer(self, node: NodeId, wall_ms: int) -> None:
         """Record a peer's wall time. 0 means that the peer has not read its clock yet, and counts as agreement."""

@@ -349,7 +349,8 @@ class RaftCore:
         return entry_id
 
     def _append(self, kind: EntryKind, data: bytes, cluster_ms: int, wall_ms: int) -> EntryId:
-        term, index = self._state.hard_state.term, Index(self.log.last + 1)
+        term = self._state.hard_state.term
+        index = Index(self.log.last + 1)
         unsealed = Entry(term, index, kind, self.feature_level, cluster_ms, wall_ms, data)
         self.log.append(Entry(term, index, kind, self.feature_level, cluster_ms, wall_ms, data, entry_crc(unsealed)))
         return EntryId(term, index)
@@ -404,15 +405,18 @@ class RaftCore:
             leader.send_entries(state)
         hard_state = state.hard_state if state.hard_state != self._submitted_hard_state else None
         entries = self.log.take_unstable(self._ready_seq + 1)
-        snapshot, self._snapshot = self._snapshot, None
+        snapshot = self._snapshot
+        self._snapshot = None
         if hard_state is not None or entries or snapshot is not None:
             self._ready_seq += 1
             self._submitted_hard_state = state.hard_state
             self._pending_writes.append(_PendingWrite(self._ready_seq, state.hard_state, self._ticks))
         committed = self.log.take_committed(state.config.max_apply_bytes)
-        now, later = state.send_now, state.send_once_durable
+        now = state.send_now
+        later = state.send_once_durable
         if later and not self._pending_writes:
-            now, later = now + later, []
+            now = now + later
+            later = []
         has_work = hard_state or entries or snapshot or now or later or committed or reads or state.failed_reads
         if not has_work and not state.events:
             return None
@@ -429,7 +433,10 @@ class RaftCore:
             tuple(state.failed_reads),
             tuple(state.events),
         )
-        state.send_now, state.send_once_durable, state.failed_reads, state.events = [], [], [], []
+        state.send_now = []
+        state.send_once_durable = []
+        state.failed_reads = []
+        state.events = []
         return ready
 
     def take_urgent_messages(self) -> tuple[Outgoing, ...]:
@@ -437,7 +444,8 @@ class RaftCore:
 
         The caller uses this instead of ``ready`` while the store cannot accept writes.
         """
-        urgent, self._state.send_now = tuple(self._state.send_now), []
+        urgent = tuple(self._state.send_now)
+        self._state.send_now = []
         return urgent
 
     def persisted(self, ready_seq: int) -> None:
@@ -463,7 +471,8 @@ class RaftCore:
     @property
     def has_ready(self) -> bool:
         """Whether ``ready`` may return work. False positives are possible."""
-        state, log = self._state, self.log
+        state = self._state
+        log = self.log
         if state.send_now or state.send_once_durable or state.failed_reads or state.events or log.has_entries_to_apply:
             return True
         if log.submitted < log.last or self._snapshot is not None or state.hard_state != self._submitted_hard_state:

@@ -79,7 +79,8 @@ def on_heartbeat(state: RaftState, sender: NodeId, message: Heartbeat) -> None:
 def on_snapshot(state: RaftState, sender: NodeId, message: InstallSnapshot) -> SnapshotMeta | None:
     """Restore from a snapshot and return its metadata, or return None if the log already covers the snapshot."""
     accept_leader(state, sender)
-    log, last = state.log, message.meta.last
+    log = state.log
+    last = message.meta.last
     restored = None
     if last.index > log.committed:
         if log.contains(last):

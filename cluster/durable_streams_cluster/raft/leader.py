@@ -71,7 +71,8 @@ def _check_quorum(state: RaftState) -> bool:
     """Return whether a majority responded since the last check, and start a new interval (thesis 6.2)."""
     active = [state.node, *(peer for peer, progress in state.progress.items() if progress.recent_active)]
     for progress in state.progress.values():
-        progress.recent_active, progress.previously_active = False, progress.recent_active
+        progress.previously_active = progress.recent_active
+        progress.recent_active = False
     return quorum.is_majority(active, state.voters)
 
 
@@ -100,7 +101,8 @@ def send_entries(state: RaftState) -> None:
 
 def may_send(state: RaftState) -> bool:
     """Return whether ``send_entries`` may have entries or a new commit index to send."""
-    last, committed = state.log.last, state.log.committed
+    last = state.log.last
+    committed = state.log.committed
     for progress in state.progress.values():
         if progress.needs_empty_append or (progress.state is ProgressState.PROBE and not progress.probe_sent):
             return True
@@ -183,7 +185,9 @@ def _maybe_send_append(state: RaftState, peer: NodeId, progress: Progress) -> bo
     if progress.must_drain_before(size):
         if not progress.needs_empty_append:
             return False
-        entries, size = [], 0  # The in-flight messages may be lost, which would block the large one forever.
+        # The in-flight messages may be lost, which would block the large one forever.
+        entries = []
+        size = 0
     needs_reply = bool(entries) or progress.state is not ProgressState.REPLICATE or progress.needs_empty_append
     message = AppendEntries(state.term, EntryId(term, previous), tuple(entries), log.committed, needs_reply)
     state.send(peer, message)
@@ -197,7 +201,8 @@ def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> N
     progress = state.progress.get(sender)
     if progress is None:
         return  # Acknowledgements from non-members never count.
-    progress.recent_active, progress.idle_ticks = True, 0
+    progress.recent_active = True
+    progress.idle_ticks = 0
     if message.rejected:
         progress.on_reject(message.match, state.log.find_conflict_by_term(message.hint))
         return

@@ -92,7 +92,8 @@ class RaftLog:
     @property
     def first(self) -> Index:
         """The index of the oldest readable entry, in memory or on disk."""
-        in_memory, on_disk = self._first_in_memory, self._reader.first
+        in_memory = self._first_in_memory
+        on_disk = self._reader.first
         is_contiguous = on_disk <= self._reader.last and self._reader.last + 1 >= in_memory
         return Index(max(on_disk, self._restored.index + 1)) if is_contiguous and on_disk < in_memory else in_memory
 
@@ -224,7 +225,8 @@ class RaftLog:
         self._cached_bytes = self.backlog_bytes = 0
         # Committed entries stay durable, as entries or in the snapshot. Everything after them is replaced.
         self.durable = min(self.durable, self.committed)
-        self.last, self.last_term = last.index, last.term
+        self.last = last.index
+        self.last_term = last.term
         self.committed = self.applied = self.submitted = self._applying = last.index
         self._applied_term = last.term
         self._restored = last

@@ -9,7 +9,8 @@ from durable_streams_cluster.raft.messages import DiskPressure, EntryId
 
 LARGE_MESSAGE_BYTES = MIB
 """A message above this size holds a single large entry and is sent on a separate transport stream."""
-LARGE_MESSAGE_TICKS, BYTES_PER_TICK = 40, 256 * KIB
+LARGE_MESSAGE_TICKS = 40
+BYTES_PER_TICK = 256 * KIB
 """A large message counts as in flight for a base timeout plus one tick per ``BYTES_PER_TICK`` bytes, plus the duration
 of a slow transfer.
 
@@ -158,16 +159,19 @@ class Progress:
         if self.state is ProgressState.SNAPSHOT or rejected_index != self.next - 1:
             return False
         self.next = max(Index(self.match + 1), min(rejected_index, Index(match_hint + 1)))
-        self.probe_sent, self._large_message_ticks = False, 0
+        self.probe_sent = False
+        self._large_message_ticks = 0
         return True
 
     def on_heartbeat_reply(self, leader_last: EntryId, disk_pressure: DiskPressure = DiskPressure.NORMAL) -> None:
         """Handle a heartbeat reply. Suspect message loss if a lagging follower's match index has not advanced."""
-        self.recent_active, self.idle_ticks = True, 0
+        self.recent_active = True
+        self.idle_ticks = 0
         self.disk_pressure = disk_pressure
         if disk_pressure is DiskPressure.FULL:
             # The follower drops the in-flight entries. Probe with what it can accept, one message at a time.
-            self.needs_empty_append, self._large_message_ticks = False, 0
+            self.needs_empty_append = False
+            self._large_message_ticks = 0
             if self.state is ProgressState.REPLICATE:
                 self.become_probe(Index(self.match + 1))
             return

@@ -245,5 +245,6 @@ class RaftState:
         """Record the leader of the current term, or None if it is unknown, and emit an event if it changed."""
         self.is_leader_suspected = self.is_leader_suspected and leader == self.leader
         if leader != self.leader or (leader is not None and self._leader_term != self.term):
-            self.leader, self._leader_term = leader, self.term
+            self.leader = leader
+            self._leader_term = self.term
             self.events.append(LeaderChanged(leader, self.term))

@@ -108,7 +108,8 @@ class Applier(Generic[W]):
     def _apply_commands(self, effects: Effects[W], entry: Entry, proposals: list[Proposal]) -> int:
         """Apply an entry's commands, and return how many of them may have walked a fork chain."""
         expensive_count = 0
-        store, stamp = self._store, Stamp(entry.cluster_ms, entry.wall_ms)
+        store = self._store
+        stamp = Stamp(entry.cluster_ms, entry.wall_ms)
         proposals = self.sessions.deduplicate(proposals, entry.index)
         proposals, fenced = self.sessions.fence(proposals)
         outcomes: list[Outcome | RetryableRejection] = []
@@ -173,6 +174,7 @@ def _group_appends(proposals: list[Proposal]) -> list[Command | list[Append]]:
         elif command.path == run_path:
             run.append(command)
         else:
-            run, run_path = [command], command.path
+            run = [command]
+            run_path = command.path
             groups.append(run)
     return groups

@@ -41,7 +41,8 @@ class ClusterTime:
 
     def reset(self, base_ms: int, now: Now) -> None:
         """Set the cluster time at ``now`` to ``base_ms``."""
-        self._base_ms, self._monotonic_ms = base_ms, now.monotonic_ms
+        self._base_ms = base_ms
+        self._monotonic_ms = now.monotonic_ms
 
     def observe(self, cluster_ms: int, now: Now) -> None:
         """Adopt a time reported by a leader, if it is newer than all earlier reports."""

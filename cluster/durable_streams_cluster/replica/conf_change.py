@@ -154,7 +154,8 @@ class ConfChangeQueue:
     def on_applied(self, entry: EntryId, membership: Membership) -> None:
         """Complete the change in flight if ``entry``, which was just applied, contains it."""
         if self._in_flight is not None and self._in_flight[0] == entry:
-            token, self._in_flight = self._in_flight[1], None
+            token = self._in_flight[1]
+            self._in_flight = None
             if token is not None:
                 self.completions.append(ConfChangeCompletion(token, membership))
 
@@ -167,7 +168,9 @@ class ConfChangeQueue:
         self._requests.clear()
         self._recent_last_indexes.clear()
         self._caught_up_ticks.clear()
-        self._quorum_wait_ticks, self._is_deferred, self._leader_ticks = 0, False, 0
+        self._quorum_wait_ticks = 0
+        self._is_deferred = False
+        self._leader_ticks = 0
 
     # Processing of a single request
 
@@ -175,7 +178,8 @@ class ConfChangeQueue:
         change, is_final = self._next_change(request)
         rejection = self._propose(change, token if is_final else None, cluster_ms, now)
         if rejection is ConfChangeRejection.QUORUM_AT_RISK and self._quorum_wait_ticks < QUORUM_WAIT_TICKS:
-            self._quorum_wait_ticks, self._is_deferred = self._quorum_wait_ticks + 1, True
+            self._quorum_wait_ticks = self._quorum_wait_ticks + 1
+            self._is_deferred = True
             return
         self._quorum_wait_ticks = 0
         if is_final or rejection is not None:

@@ -23,7 +23,8 @@ class ConsistencyChecker:
 
     def check(self, hashes: StateHasher, effects: Effects[W]) -> None:
         """Compare and broadcast new hashes. Raises ``CorruptData`` if a majority disagrees with this node."""
-        core, members = self._core, self._core.membership
+        core = self._core
+        members = self._core.membership
         for window_hash in hashes.compare(members.voters, is_leader=core.is_leader):
             message = StateHash(self._build, window_hash)
             effects.outbox += [Envelope(node, message) for node in members.nodes if node != core.node]

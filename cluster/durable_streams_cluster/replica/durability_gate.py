@@ -23,5 +23,6 @@ class DurabilityGate:
 
     def take_released(self) -> list[Envelope]:
         """Remove and return the messages that may be sent."""
-        released, self._released = self._released, []
+        released = self._released
+        self._released = []
         return released

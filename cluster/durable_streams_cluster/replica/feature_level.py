@@ -62,7 +62,8 @@ class FeatureLevels:
         """Choose the level for a new leader. ``last_entry_level`` is None in a new cluster, whose log is empty."""
         if last_entry_level is None:
             last_entry_level = min([self.supported, *self._peer_levels.values()])
-        self.active, self._since_ms = min(self.supported, max(last_entry_level, self.applied)), None
+        self.active = min(self.supported, max(last_entry_level, self.applied))
+        self._since_ms = None
 
     def maybe_raise(self, peers: Iterable[NodeId], now_ms: int) -> None:
         """Raise the active level if this node and all ``peers`` have supported a higher one for long enough.
@@ -77,4 +78,5 @@ class FeatureLevels:
         if self._since_ms is None:
             self._since_ms = now_ms
         if now_ms - self._since_ms >= ROLLBACK_WINDOW_MS:
-            self.active, self._since_ms = common_level, None
+            self.active = common_level
+            self._since_ms = None

@@ -43,7 +43,8 @@ class FollowerAdmission:
         return True
 
     def _admit_entries(self, message: AppendEntries, policy: AdmissionPolicy) -> DiskPressure:
-        size, rejected = data_bytes(message.entries), self._rejected_bytes(message.term)
+        size = data_bytes(message.entries)
+        rejected = self._rejected_bytes(message.term)
         # Small entries that follow a rejected large one cannot be appended without it.
         pressure = policy.disk_pressure(self._accepted_bytes + max(size, rejected))
         if pressure is DiskPressure.FULL and not (

@@ -64,7 +64,8 @@ class ProposalForwarder(Generic[W, R]):
         """The term and leader to which the open requests were sent."""
         self._is_paused = False
         """The presumed leader rejected or lost a request, so nothing is sent until the next tick."""
-        self._write, self._read = _OldestRequest(), _OldestRequest()
+        self._write = _OldestRequest()
+        self._read = _OldestRequest()
         self._lost_after: Index | None = None
         """The oldest write is lost if it is not in the log up to this index; None unless it is overdue."""
 
@@ -80,7 +81,8 @@ class ProposalForwarder(Generic[W, R]):
         """
         self._is_paused = False
         if is_leader:
-            self._write, self._read = _OldestRequest(), _OldestRequest()
+            self._write = _OldestRequest()
+            self._read = _OldestRequest()
             return
         if is_transferring:
             return
@@ -102,7 +104,8 @@ class ProposalForwarder(Generic[W, R]):
     def report_unreachable(self, peer: NodeId) -> None:
         """Report that messages to ``peer`` may have been lost."""
         if peer == self._target[1]:
-            self._target, self._is_paused = _NO_LEADER, True
+            self._target = _NO_LEADER
+            self._is_paused = True
 
     def set_leader(self, term: Term, leader: NodeId | None) -> None:
         """Set the current leader, which may be this node. After a change or a loss, requeue all open requests."""

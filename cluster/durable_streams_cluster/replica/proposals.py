@@ -44,7 +44,8 @@ class ProposalQueue(Generic[W]):
         self._last_sequence = 0
         self._open: OrderedDict[int, PendingProposal[W]] = OrderedDict()
         self._unsent: deque[PendingProposal[W]] = deque()
-        self.attempt, self.batches_sent = 1, 0
+        self.attempt = 1
+        self.batches_sent = 0
         """The current forwarding attempt (see ``ForwardedBatch``), and the number of batches sent in it."""
         self._inflight_bytes = 0
         """Total size of the writes that were sent and are not queued for resending."""
@@ -87,7 +88,8 @@ class ProposalQueue(Generic[W]):
             self._unsent.popleft()
         if not self._unsent:
             return False
-        oldest, next_unsent = self._open[self.oldest_sequence], self._unsent[0]
+        oldest = self._open[self.oldest_sequence]
+        next_unsent = self._unsent[0]
         if self._inflight_bytes and self._inflight_bytes + next_unsent.size > WINDOW_BYTES:
             return True
         return oldest is not next_unsent and max(oldest.size, next_unsent.size) > max_bytes
@@ -121,7 +123,8 @@ class ProposalQueue(Generic[W]):
             first = min(first, self._unsent[0].proposal.origin.sequence)
         self._unsent = deque(pending for sequence, pending in self._open.items() if sequence >= first)
         self._inflight_bytes = sum(pending.size for sequence, pending in self._open.items() if sequence < first)
-        self.attempt, self.batches_sent = self.attempt + 1, 0
+        self.attempt = self.attempt + 1
+        self.batches_sent = 0
 
     def on_applied(self, sequence: int) -> PendingProposal[W] | None:
         """Remove and return a write that was applied. Return None if it was already abandoned."""

@@ -107,7 +107,8 @@ class Proposer(Generic[W]):
         last = self._log.entry(self._log.last) if self._log.last else None
         newest = max(self._time.at(now), self._core.cluster_ms, last.cluster_ms + 1 if last is not None else 0)
         self._time.reset(newest, now)
-        self._term, self.leader_since_ms = self._core.term, newest
+        self._term = self._core.term
+        self.leader_since_ms = newest
         # The stored log can be empty after a snapshot. The cluster is not new then, so the level must not jump.
         fallback_level = MIN_FEATURE_LEVEL if self._core.log.last else None
         self._levels.begin_term(last.feature_level if last is not None else fallback_level)
@@ -155,7 +156,8 @@ class Proposer(Generic[W]):
         Returns:
             How many more milliseconds the writes may be delayed; 0 if none are delayed or they wait for the fsync.
         """
-        local, self._is_throttled = self._local, False
+        local = self._local
+        self._is_throttled = False
         delay_ms = self.delay_ms(now.monotonic_ms, syncing=syncing)
         if delay_ms is not None:
             return delay_ms
@@ -204,7 +206,8 @@ class Proposer(Generic[W]):
                 new_expensive_count = len(expiries) + is_expensive_to_apply(command)
                 if expensive_count + new_expensive_count > MAX_EXPENSIVE_COMMANDS_PER_ENTRY:
                     self._append_entry(prepared, cluster_ms, now)
-                    prepared, expensive_count = [], 0
+                    prepared = []
+                    expensive_count = 0
                 expensive_count += new_expensive_count
                 prepared += [Proposal(_NO_ORIGIN, expiry) for expiry in expiries]
             prepared.append(proposal if command is proposal.command else Proposal(proposal.origin, command))

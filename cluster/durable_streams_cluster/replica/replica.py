@@ -318,9 +318,11 @@ class Replica(Generic[W, R]):
         """
         core = self.core
         effects: Effects[W] = Effects(WriteBatch())
-        deferred, snapshot = self._deferred, self._snapshots.complete
+        deferred = self._deferred
+        snapshot = self._snapshots.complete
         if deferred:
-            self._deferred, snapshot = (), None
+            self._deferred = ()
+            snapshot = None
             self._apply(effects, deferred, count_ready)
         elif snapshot is not None:
             self._snapshots.complete = None
@@ -351,7 +353,8 @@ class Replica(Generic[W, R]):
         if self._applier.hashes.has_pending:
             self._consistency.check(self._applier.hashes, effects)
         if self.conf_changes.completions:
-            effects.conf_changes, self.conf_changes.completions = self.conf_changes.completions, []
+            effects.conf_changes = self.conf_changes.completions
+            self.conf_changes.completions = []
         effects.outbox += self._gate.take_released()
         has_snapshot_work = self._snapshots.advance(effects)
         can_send = self.proposer.has_more if is_leader else leader is not None and self._forwarder.has_more

@@ -83,7 +83,8 @@ class Sessions:
         """Return the proposals of log entry ``index`` that have not been applied yet, and mark them as applied."""
         new = []
         for proposal in proposals:
-            origin, sequence = proposal.origin.run_id, proposal.origin.sequence
+            origin = proposal.origin.run_id
+            sequence = proposal.origin.sequence
             session = self._sessions.get(origin)
             if session is not None and session.index == index and sequence == session.max_sequence + 1:
                 session.max_sequence = sequence  # The common case: an entry holds consecutive writes of an origin.

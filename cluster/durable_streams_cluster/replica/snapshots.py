@@ -392,7 +392,8 @@ class SnapshotReceiver:
 
         The current epoch and the incoming one are retained.
         """
-        staged_chunk, self._staged_chunk = self._staged_chunk, False
+        staged_chunk = self._staged_chunk
+        self._staged_chunk = False
         if self._sweep is None:
             return False
         if staged_chunk and self._incoming is None:
@@ -401,7 +402,8 @@ class SnapshotReceiver:
         if self._sweep.step(batch, frozenset(keep), SWEEP_KEYS):
             self._sweep = None
             if self._incoming is None:
-                current, newest = self._installs.current, self._installs.latest
+                current = self._installs.current
+                newest = self._installs.latest
                 self._stage_installs(batch, InstallEpochs(current, newest, is_gc_done=True))
         return self._sweep is not None
 

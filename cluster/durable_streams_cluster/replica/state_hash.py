@@ -80,7 +80,8 @@ class StateHasher:
         """Mark an entry as applied, and finish the window if this was its last entry."""
         if index % WINDOW_ENTRIES:
             return
-        crc, self._crc = self._crc, None if self.is_disabled else 0
+        crc = self._crc
+        self._crc = None if self.is_disabled else 0
         if crc is not None:
             self._local.append(WindowHash(index, crc))
             self._pending.append(self._local[-1])
@@ -105,7 +106,8 @@ class StateHasher:
             CorruptData: A majority of ``voters`` agrees on a different hash.
         """
         to_broadcast: list[WindowHash] = []
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         for local in pending:
             mismatched = {
                 node: remote.crc

@@ -77,9 +77,12 @@ def inspect_log(kv: KvView, initial_membership: Membership) -> LogSummary:
         CorruptData: An entry is corrupt or missing.
         NewerBuildRequired: An entry needs a newer build.
     """
-    log, store = RaftLogStore(kv), StreamStore(kv)
+    log = RaftLogStore(kv)
+    store = StreamStore(kv)
     applied = EntryId(Term(store.applied.term), Index(store.applied.index))
-    membership, last, expected = store.membership() or initial_membership, applied, log.first
+    membership = store.membership() or initial_membership
+    last = applied
+    expected = log.first
     for entry in _scan_entries(kv, Index(0)):
         if entry.index != expected or (entry.index > last.index + 1 and entry.index > applied.index):
             raise CorruptData(f"the log has a gap: expected entry {expected}, found entry {entry.index}")

@@ -58,7 +58,8 @@ class LeaderBalancer:
 
     async def plan(self) -> None:
         """Request transfers whenever this node leads shard 0, until cancelled. On other shards, return at once."""
-        incomplete_rounds, shard_count = 0, self._shards.slots.shard_count
+        incomplete_rounds = 0
+        shard_count = self._shards.slots.shard_count
         while self._shards.shard == 0:
             await asyncio.sleep(INTERVAL_S)
             if not self._group.is_active_leader:
@@ -76,7 +77,8 @@ class LeaderBalancer:
         return None
 
     def _observe(self) -> None:
-        status, now_ms = self._driver.status(), self._group.cluster_time_ms()
+        status = self._driver.status()
+        now_ms = self._group.cluster_time_ms()
         if self._tracker is None or status.term != self._tracked_term:
             # Observe nothing yet: the voters may not have had the time to respond in this term.
             self._tracker = TransfereeTracker(now_ms, was_transferred=status.was_leadership_transferred)
@@ -89,7 +91,8 @@ class LeaderBalancer:
     def _classify_voters(self) -> tuple[list[NodeId], list[NodeId]]:
         """Return the other voters that are in sync, and those that are unreachable or low on disk space."""
         status = self._driver.status()
-        in_sync, impaired = [], []
+        in_sync = []
+        impaired = []
         for node, follower in status.followers.items():
             if node not in status.membership.voters:
                 continue

@@ -55,7 +55,9 @@ class Outbox:
         """Wait for a message, and return it together with those that follow within ``LINGER_S``."""
         await self._has_messages.wait()
         await asyncio.sleep(LINGER_S)
-        messages, self._messages, self._size_bytes = self._messages, [], 0
+        messages = self._messages
+        self._messages = []
+        self._size_bytes = 0
         self._has_messages.clear()
         return messages
 
@@ -116,7 +118,8 @@ class GatewayBroadcasts:
     async def _listen(self, _: bool) -> AsyncGenerator[Messages, None]:
         if self._is_listening:
             raise BadRequest("method", f"{LISTEN.name} is already open on this link")
-        self._is_listening, outbox = True, Outbox(GATEWAY_QUEUE_BYTES)
+        self._is_listening = True
+        outbox = Outbox(GATEWAY_QUEUE_BYTES)
         self._broadcaster.subscribe(self, outbox.add)
         try:
             while True:

@@ -35,7 +35,8 @@ class CallTable:
 
     def restricted_to(self, *methods: Method[Any, Any]) -> "CallTable":
         """Return a table that has only the current handlers of ``methods``."""
-        table, names = CallTable(), {method.name for method in methods}
+        table = CallTable()
+        names = {method.name for method in methods}
         table._handlers = {name: entry for name, entry in self._handlers.items() if name in names}
         table._stream_handlers = {name: entry for name, entry in self._stream_handlers.items() if name in names}
         return table

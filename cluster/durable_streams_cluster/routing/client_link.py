@@ -233,7 +233,8 @@ class ClientLink(Endpoint[ServerMessage]):
     def on_flushed(self, backlog_bytes: int) -> None:
         """Note that a batch of appends was sent."""
         if self._has_queued_appends:
-            self._has_queued_appends, self._awaits_write_result = False, True
+            self._has_queued_appends = False
+            self._awaits_write_result = True
 
     def on_tick(self) -> None:
         """Send the appends that wait for a slow result, and report a member that has become silent."""
@@ -247,7 +248,8 @@ class ClientLink(Endpoint[ServerMessage]):
         self._handshake_ended.set()
         self._observer.on_link_changed(self)
         self.interrupt(reason, streaming_calls=True)
-        requests, self._requests = self._requests, {}
+        requests = self._requests
+        self._requests = {}
         for request in requests.values():
             problem = f"lost the link to {self._name} at {self.address}: {reason}"
             request.on_reply(OutcomeUnknown(f"{problem}; the call may or may not have taken effect"))

@@ -17,7 +17,8 @@ log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 2.5
 """Time from dialing until the member's first status must have arrived."""
-MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
+MIN_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
 """Bounds of the exponential backoff between the attempts on one address."""
 MAX_LEADER_BACKOFF_S = 30.0
 """Replaces ``MAX_BACKOFF_S`` while a follower serves the client. The leader's address may be unreachable by design."""
@@ -67,7 +68,9 @@ class Connector:
 
     def improve(self) -> None:
         """Start an attempt if a better link may exist and a backoff has passed. Call it on every tick and change."""
-        link, rank, now_s = self.link, _rank(self.link), asyncio.get_running_loop().time()
+        link = self.link
+        rank = _rank(self.link)
+        now_s = asyncio.get_running_loop().time()
         if link is not None and rank >= _Rank.FOLLOWER:
             self._note_hint(link)
             self._history[link.address] = now_s, MIN_BACKOFF_S

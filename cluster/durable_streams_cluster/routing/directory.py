@@ -96,7 +96,9 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
             another shard, or it is registered at other addresses.
         Unavailable: Only members that the leader is not connected to have registered addresses.
     """
-    shard, entry, shards = registration.shard, registration.entry, directory.shards
+    shard = registration.shard
+    entry = registration.entry
+    shards = directory.shards
     refusal = f"cannot register cluster {entry.cluster} as shard {shard} of deployment {directory.deployment}"
     if registration.shard_count != len(shards):
         raise ConfigError(
@@ -139,7 +141,8 @@ def _describe_origin(restored_from: str) -> str:
 def build_mismatch_error(stored_shard: int, stored_count: int, shard: int, shard_count: int) -> ConfigError:
     """Return the error for data of one shard on a node that is configured as another."""
     stored_flags = f"with --shards {stored_count} --shard {stored_shard}"
-    stored, configured = _describe(stored_shard, stored_count), _describe(shard, shard_count)
+    stored = _describe(stored_shard, stored_count)
+    configured = _describe(shard, shard_count)
     return ConfigError(
         f"this node's data was created as {stored}, but the node is configured as {configured}. Next step: start the "
         f"node {stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "

@@ -97,7 +97,9 @@ class DirectoryClient:
             return
         entry = cached.shards[self._shards.shard]
         if entry.cluster == self._cluster:
-            self.current, self.registered_in, self._predecessor = cached, cached.deployment, entry.predecessor
+            self.current = cached
+            self.registered_in = cached.deployment
+            self._predecessor = entry.predecessor
             self._on_change()
         elif self._group_state().highest_lost_generation:
             # Without a recovery, the store was wiped and would issue the old cluster's offsets again.
@@ -138,7 +140,8 @@ class DirectoryClient:
                 continue
             try:
                 await self._cache.store(directory)
-                self._cached, last_error = directory, ""
+                self._cached = directory
+                last_error = ""
             except OSError as error:
                 if str(error) != last_error:
                     log.warning("failed to store the copy of the directory", extra={"fields": {"error": str(error)}})
@@ -147,7 +150,8 @@ class DirectoryClient:
 
     async def keep_registered(self) -> None:
         """Whenever this node leads and its shard's entry is out of date, register it. Return after a refusal."""
-        shard, shard_count = self._shards.shard, self._shards.slots.shard_count
+        shard = self._shards.shard
+        shard_count = self._shards.slots.shard_count
         while True:
             if (members := self._members()) is not None:
                 entry = ShardEntry(self._cluster, tuple(members), self._predecessor)
@@ -169,7 +173,8 @@ class DirectoryClient:
             await asyncio.sleep(CHECK_INTERVAL_S if self.is_confirmed else RETRY_INTERVAL_S)
 
     def _observe(self, directory: Directory) -> None:
-        self._latest, shard = directory, self._shards.shard
+        self._latest = directory
+        shard = self._shards.shard
         if len(directory.shards) != self._shards.slots.shard_count:
             self.problem = f"deployment {directory.deployment} has {len(directory.shards)} shards"
             return
@@ -177,7 +182,8 @@ class DirectoryClient:
         if (deployment := self._group_state().deployment) not in ("", directory.deployment):
             self.problem = f"shard 0 belongs to deployment {directory.deployment}, but this shard to {deployment}"
         elif lists_cluster(directory, shard, self._cluster):
-            self._predecessor, self.registered_in = entry.predecessor, directory.deployment
+            self._predecessor = entry.predecessor
+            self.registered_in = directory.deployment
             if self._address not in entry.peer_addresses:
                 self.problem = (
                     f"the shard is registered at {','.join(entry.peer_addresses)}, but not at {self._address}, so this "
@@ -187,7 +193,8 @@ class DirectoryClient:
                 self.problem = f"these shards have not registered in the new deployment: {', '.join(map(str, missing))}"
                 self._on_change()
             elif directory != self.current or not self.is_confirmed:
-                self.current, self.is_confirmed = directory, True
+                self.current = directory
+                self.is_confirmed = True
                 self._has_changed.set()
                 self._on_change()
         elif entry.predecessor == self._cluster:

@@ -180,7 +180,8 @@ class Endpoint(Generic[MessageT]):
         self._urgent_bytes += len(message)
         if self._urgent_bytes >= FRAME_BYTES:
             self._send_batch(self._urgent)
-            self._urgent, self._urgent_bytes = [], 0
+            self._urgent = []
+            self._urgent_bytes = 0
         elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
@@ -221,9 +222,12 @@ class Endpoint(Generic[MessageT]):
 
     def _flush(self) -> None:
         self._is_flush_scheduled = False
-        queue, turns = self._queue, self._turns
-        batch, size = self._urgent, self._urgent_bytes
-        self._urgent, self._urgent_bytes = [], 0
+        queue = self._queue
+        turns = self._turns
+        batch = self._urgent
+        size = self._urgent_bytes
+        self._urgent = []
+        self._urgent_bytes = 0
         while self.close_reason is None:
             while queue and size < FRAME_BYTES and self._unacknowledged_bytes < 2 * WINDOW_BYTES:
                 message, key = queue.popleft()
@@ -242,7 +246,8 @@ class Endpoint(Generic[MessageT]):
             elif not (batch and queue):
                 self.on_flushed(self._small_bytes + self._bulk.backlog_bytes + self._huge.backlog_bytes)
                 return
-            batch, size = [], 0
+            batch = []
+            size = 0
 
     def _send_batch(self, messages: list[bytes]) -> None:
         self._send_frame(_BATCH, _ARRAY_HEADER.pack(_MSGPACK_ARRAY16, len(messages)) + b"".join(messages))

@@ -15,7 +15,8 @@ READER_MODE = "follow"
 
 async def follow_stream(request: Follow, streams: StreamService, throttle: ReplyThrottle) -> ReadRejected | None:
     """Send a stream's pages until it is closed, or return why it cannot be read."""
-    live_readers, push = throttle.metrics.live_readers, partial(_push, throttle, request.id)
+    live_readers = throttle.metrics.live_readers
+    push = partial(_push, throttle, request.id)
     live_readers[READER_MODE] = live_readers.get(READER_MODE, 0) + 1
     try:
         with LiveCursor(streams, request.path, request.at or OffsetSentinel.NOW) as cursor:

@@ -45,7 +45,8 @@ class ReplyThrottle:
 
     async def send(self, message: bytes, request_id: int) -> None:
         """Send a message once the link has capacity for it. Messages that have to wait are sent in turn."""
-        link, size = self.link, len(message)
+        link = self.link
+        size = len(message)
         if not link.has_capacity(size, request_id):
             async with self._queues[link.classify(size, request_id)].permit(size):
                 await self.wait_for_capacity(size, request_id)
@@ -60,7 +61,8 @@ class ReplyThrottle:
         each size class reads at a time, which bounds their memory. A page that fits does not queue after them:
         otherwise a busy link would never return to concurrent reads, and one slow read would delay all others.
         """
-        link, budget = self.link, self.budget
+        link = self.link
+        budget = self.budget
         result = await read(budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):
             size = result.size

@@ -14,7 +14,8 @@ def member_status(
     group: GroupHandle, local: StreamService, address_of: Callable[[NodeId], str], *, ignores_slots: bool = False
 ) -> ShardStatus:
     """Return a node's status for its own shard. ``address_of`` returns a member's address, or an empty string."""
-    leader, is_starting = group.leader, group.is_awaiting_slots and not ignores_slots
+    leader = group.leader
+    is_starting = group.is_awaiting_slots and not ignores_slots
     return ShardStatus(
         is_leader=group.is_leader,
         leader=address_of(leader) if leader is not None else "",

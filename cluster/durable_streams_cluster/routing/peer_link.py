@@ -108,7 +108,8 @@ class PeerLinkDialer:
 
     async def __call__(self, address: str) -> PeerChannel:
         """Connect and complete the handshake. Raises ConnectionError."""
-        deployment_id, timeout_s = self._deployment_id(), self._limits.handshake_timeout_s
+        deployment_id = self._deployment_id()
+        timeout_s = self._limits.handshake_timeout_s
         connection = _LinkConnection(self._limits, self._shard, deployment_id)
         await connection.open(address, self._certificates, _build_hello(self._shard, deployment_id), timeout_s)
         assert connection.channel is not None

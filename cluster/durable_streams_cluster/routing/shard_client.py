@@ -297,7 +297,8 @@ class ShardClient:
 
     async def call(self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout_s: float) -> ResponseT:
         """Send a call once, and return its response. See ``ShardCalls.call`` for the errors."""
-        now_s, body = _now_s(), encode(request)
+        now_s = _now_s()
+        body = encode(request)
         link = await self._wait_for_link(now_s + min(timeout_s, QUEUE_TIMEOUT_S))
         try:
             async with asyncio.timeout_at(now_s + timeout_s):
@@ -322,7 +323,8 @@ class ShardClient:
             self._links[link] = None
         elif link not in self._links:
             return
-        previous, self._link = self._link, best if best is not None and best.is_usable else None
+        previous = self._link
+        self._link = best if best is not None and best.is_usable else None
         self._writes.set_link(self._link if self._link is not None and not self._link.is_suspect else None)
         if link.have_writes_ended:
             self._writes.resend_writes_of(link)

@@ -339,10 +339,12 @@ class ShardedNode:
 
     def describe(self) -> pb.TopologyResponse:
         """Return the fields of the topology that describe the deployment."""
-        topology, state = pb.TopologyResponse(shard=self.shard), self._group.view.group_state()
+        topology = pb.TopologyResponse(shard=self.shard)
+        state = self._group.view.group_state()
         # A joining member learns the origin only with its shard's state. Without it, it would reject pinned clients.
         if state.shard_count > 1 and self.deployment_id:
-            topology.deployment, topology.origin = self.deployment_id, state.origin
+            topology.deployment = self.deployment_id
+            topology.origin = state.origin
         directory = self.directory.current
         for number in range(self._slots.shard_count):
             members = self._members() if number == self.shard else self.directory.members_of(number)

@@ -28,7 +28,8 @@ Each tailer holds an upstream read, and a link allows a limited number of them.
 """
 UNREACHABLE_TIMEOUT_S = 15.0
 """Live reads fail when no member has been reachable for this long."""
-MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
+MIN_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
 """Bounds of the exponential backoff between attempts."""
 MAX_CACHE_BYTES = 2 * 1024 * 1024
 """Maximum size of one stream's tail cache."""
@@ -188,7 +189,9 @@ class Tailer:
         self._pool.discard(self)
 
     def _on_page(self, page: Page) -> None:
-        self._failing_since_s, self._backoff_s, self.error = None, MIN_BACKOFF_S, None
+        self._failing_since_s = None
+        self._backoff_s = MIN_BACKOFF_S
+        self.error = None
         cache = self.cache
         old_size = cache.memory_bytes
         if cache.add(page):

@@ -88,7 +88,8 @@ async def run_gateway(
     Raises:
         ConfigError: An address is in use, or a configured file is invalid.
     """
-    clock, metrics = SystemClock(), Metrics()
+    clock = SystemClock()
+    metrics = Metrics()
     security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
     transport = GrpcTransport(config.target, token, load_target_tls(config))
@@ -144,12 +145,14 @@ class GatewayTokenProvider:
 
     def __call__(self) -> str:
         """Return the current token. If the auth file no longer has a signing key, return the last token."""
-        key, now_ms = self._security.signing_key, self._clock.monotonic_ms()
+        key = self._security.signing_key
+        now_ms = self._clock.monotonic_ms()
         if key is not None and (key != self._key or now_ms - self._issued_at_ms > TOKEN_TTL_S * 1000 / 2):
             self._token = tokens.mint(
                 key, all=["*", "__ds/"], allow=["admin"], subject=GATEWAY_SUBJECT, ttl_s=TOKEN_TTL_S
             )
-            self._key, self._issued_at_ms = key, now_ms
+            self._key = key
+            self._issued_at_ms = now_ms
         return self._token
 
 

@@ -132,7 +132,8 @@ def check_repairable(config: Config, previous: StoredIdentity, corruption: Corru
 
 def open_store(config: Config) -> tuple[Config, RocksKv]:
     """Open the store, and return it with a configuration whose in-flight byte limit fits the disk."""
-    limits, path = config.limits, Path(config.data_dir)
+    limits = config.limits
+    path = Path(config.data_dir)
     try:
         plan = DiskPlan.for_disk(limits, stat_disk(path.absolute()).total_bytes)
     except OSError as error:

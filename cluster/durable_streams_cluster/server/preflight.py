@@ -85,7 +85,8 @@ def _list_store_configs(config: Config) -> list[Config]:
         return []
     if not config.is_supervisor:
         return [config]
-    root, count = Path(config.data_dir), config.shards
+    root = Path(config.data_dir)
+    count = config.shards
     return [shard_config(config, shard, str(shard_data_dir(root, shard, count))) for shard in range(count)]
 
 
@@ -110,7 +111,8 @@ def _check_shard_number(config: Config, identity: StoredIdentity) -> None:
     cached = DirectoryFile(Path(config.data_dir)).load()
     clusters = [entry.cluster for entry in cached.shards] if cached is not None else []
     if identity.cluster in clusters:
-        shard, shard_count = clusters.index(identity.cluster), len(clusters)
+        shard = clusters.index(identity.cluster)
+        shard_count = len(clusters)
         if (shard, shard_count) != (config.shard, config.shards):
             raise build_mismatch_error(shard, shard_count, config.shard, config.shards)
 

@@ -55,7 +55,8 @@ def build_ops_server(
 ) -> HttpServer:
     """Build the listener for ``/livez``, ``/readyz`` and ``/metrics``."""
     limits = replace(limits, max_connections=OPS_CONNECTIONS)
-    app, budget = HealthApp(readiness.checks, metrics), ResponseBudget(limits)
+    app = HealthApp(readiness.checks, metrics)
+    budget = ResponseBudget(limits)
     # No client of this listener authenticates, and one scrape takes milliseconds.
     unauthenticated = UnauthenticatedLimits(connections=OPS_CONNECTIONS, permits_per_s=200, initial_permits=0)
     return HttpServer(
@@ -105,7 +106,8 @@ def check_disk(status: DriverStatus) -> tuple[bool, str]:
     A follower that is low on space still forwards writes, so it fails only when it stops accepting entries and falls
     behind. A sole voter always passes: clients must reach it to read, and to delete what fills the disk.
     """
-    space, rejects_writes = status.disk.summary, status.disk.rejects_writes
+    space = status.disk.summary
+    rejects_writes = status.disk.rejects_writes
     if status.is_leader or status.is_sole_voter:
         if rejects_writes:
             return status.is_sole_voter, f"{space}: appends are rejected"

@@ -126,8 +126,12 @@ class NodeServices(Generic[F]):
         streams_url: Callable[[F], str],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        environment, authenticator, metrics = core.environment, core.authenticator, core.metrics
-        readiness, broadcaster, admin = core.readiness, core.broadcaster, core.admin
+        environment = core.environment
+        authenticator = core.authenticator
+        metrics = core.metrics
+        readiness = core.readiness
+        broadcaster = core.broadcaster
+        admin = core.admin
         self._config = config
         clock = self._clock = environment.clock
         grpc_handlers = self._grpc_handlers = core.grpc_handlers
@@ -197,9 +201,14 @@ class NodeServices(Generic[F]):
                 span_factory=grpc_handlers.span_factory,
                 on_fatal=on_fatal,
             )
-            shards, streams, local = sharded.calls, sharded.router, sharded.local
+            shards = sharded.calls
+            streams = sharded.router
+            local = sharded.local
             readiness.checks["shard"] = sharded.check_assigned
-        self.sharded, self.shards, self.local, self.streams = sharded, shards, local, streams
+        self.sharded = sharded
+        self.shards = shards
+        self.local = local
+        self.streams = streams
         metrics.register(local.leases.collect_metrics)
         context = NodeContext(
             config=config,
@@ -447,7 +456,8 @@ class NodeServices(Generic[F]):
     def _describe_placement(self, directory: str) -> Placement:
         if self._endpoint is None:
             return Placement("", directory, (), (), ())
-        transport, members = self._endpoint.transport, self.driver.status().membership.nodes
+        transport = self._endpoint.transport
+        members = self.driver.status().membership.nodes
         return Placement(
             address=self._endpoint.address,
             directory=directory,
@@ -482,7 +492,8 @@ class NodeServices(Generic[F]):
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
             return False, "the node has failed and is stopping"
-        status, reachable = self.driver.status(), [self.driver.identity.node]
+        status = self.driver.status()
+        reachable = [self.driver.identity.node]
         if self._endpoint is not None:
             reachable += filter(self._endpoint.transport.is_connected, status.membership.voters)
         return check_leader(status, reachable)

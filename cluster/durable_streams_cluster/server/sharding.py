@@ -54,7 +54,8 @@ def build_sharded_node(
     on_fatal: Callable[[ConfigError], None],
 ) -> ShardedNode:
     """Build the node's connection to the other shards, and accept their links on the peer port."""
-    joined, transport = peering.joined, peering.endpoint.transport
+    joined = peering.joined
+    transport = peering.endpoint.transport
     own_name = joined.stored_identity.node
     own = ShardMember(own_name, joined.address, client_address, machine=config.machine)
 

@@ -127,14 +127,16 @@ class ColdReader:
         if self._bucket is None:
             raise Unavailable("cannot read old data: it is in a bucket, but this node has no bucket setting")
         row = self._view.object_row(extents[0].object_number)
-        start, end = extents[0].object_offset, extents[-1].object_offset + extents[-1].size
+        start = extents[0].object_offset
+        end = extents[-1].object_offset + extents[-1].size
         content = await self._bucket.get(row.path, start, end) if row is not None else b""
         return [decrypt_block(extent, content, start) for extent in extents]
 
     async def report_lost(self, extent: ColdExtent) -> DataLoss:
         """Report a block that is missing or damaged, mark its object, and return the error for the client."""
         self._lost_count += 1
-        meta, row = self._view.meta(extent.block.ref), self._view.object_row(extent.object_number)
+        meta = self._view.meta(extent.block.ref)
+        row = self._view.object_row(extent.object_number)
         fields = {"path": meta and meta.path, "start": extent.start, "end": extent.end, "object": row and row.path}
         log.error("block is missing from the bucket or damaged", extra={"fields": fields})
         if row is not None and not row.is_lost:
@@ -154,7 +156,8 @@ class ColdReader:
 
     def _find_window(self, first: ColdExtent, size: int, *, is_backward: bool = False) -> list[ColdExtent]:
         """Return ``first`` and its neighbors in one direction, until they cover ``size`` bytes of the stream."""
-        window, size = [first], min(size, MAX_WINDOW_BYTES, self._max_bytes // 2) - (first.end - first.start)
+        window = [first]
+        size = min(size, MAX_WINDOW_BYTES, self._max_bytes // 2) - (first.end - first.start)
         if size > 0:
             neighbors = self._view.extents(
                 first.block.ref, first.start if is_backward else first.end, is_backward=is_backward
@@ -255,7 +258,8 @@ def group_nearby(extents: Iterable[ColdExtent]) -> list[list[ColdExtent]]:
         if extent.object_number != object_number or extent.object_offset > reach:
             groups.append([])
         groups[-1].append(extent)
-        object_number, reach = extent.object_number, extent.object_offset + extent.size + MAX_GAP_BYTES
+        object_number = extent.object_number
+        reach = extent.object_offset + extent.size + MAX_GAP_BYTES
     return groups
 
 

@@ -8,7 +8,8 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
-MIN_BACKOFF_S, MAX_BACKOFF_S = 10.0, 3600.0
+MIN_BACKOFF_S = 10.0
+MAX_BACKOFF_S = 3600.0
 """Bounds on the delay before a failed compaction is retried. The delay doubles with each consecutive failure."""
 
 Compact = Callable[[str, StreamRef, StreamMeta], Awaitable[None]]

@@ -46,7 +46,8 @@ async def wait_for_intent(view: StreamView, path: str, since_s: float) -> None:
         Unavailable: The intent remains ``MAX_INTENT_WAIT_S`` after the event loop time ``since_s``.
         StorageError: The store cannot be read.
     """
-    intent, loop = view.intent(path), asyncio.get_running_loop()
+    intent = view.intent(path)
+    loop = asyncio.get_running_loop()
     deadline_s = since_s + MAX_INTENT_WAIT_S
     while intent is not None and view.intent(path) == intent:
         if loop.time() >= deadline_s:
@@ -122,7 +123,8 @@ class IntentCoordinator:
 
     async def _request_pin(self, pin: Pin) -> PinOutcome | ClusterError:
         """Return the answer of the source's shard, or the error that explains why there is none."""
-        shard, loop = self._source_shard(pin), asyncio.get_running_loop()
+        shard = self._source_shard(pin)
+        loop = asyncio.get_running_loop()
         deadline_s = loop.time() + CALL_TIMEOUT_S
         while True:
             try:
@@ -144,7 +146,8 @@ class IntentCoordinator:
         Raises:
             OutcomeUnknown: The intent may remain, in which case the leader finishes it.
         """
-        path, fork_id = pin.fork_path, pin.fork_ref.id
+        path = pin.fork_path
+        fork_id = pin.fork_ref.id
         is_pinned = isinstance(answer, Pinned)
         command = CompleteFork(path, fork_id, answer.origin) if isinstance(answer, Pinned) else AbortFork(path, fork_id)
         try:

@@ -137,7 +137,8 @@ class ForkResolver:
     async def propose_pin(self, command: Pin) -> Outcome:
         """Resolve the fork point of a ``Pin`` for a source on this shard, and return the command's final outcome."""
         shard = self._admit(command, COMMAND_OVERHEAD_BYTES, command.owner)
-        now_s, pending = asyncio.get_running_loop().time(), self._owners[command.owner]
+        now_s = asyncio.get_running_loop().time()
+        pending = self._owners[command.owner]
         try:
             return await self._propose_fork(command, COMMAND_OVERHEAD_BYTES, now_s, pending)
         finally:
@@ -165,7 +166,8 @@ class ForkResolver:
 
     def _admit(self, command: WriteCommand | Pin, size: int, owner: str | None) -> int:
         """Reserve the command's memory, and count it as a pending fork until ``_finish``. Return the awaited shard."""
-        pending, shard = self._owners.get(owner) or _OwnerForks(), self._awaited_shard(command)
+        pending = self._owners.get(owner) or _OwnerForks()
+        shard = self._awaited_shard(command)
         if pending.counts[shard] >= MAX_PENDING_FORKS:
             raise Overloaded(Limit.PENDING_FORKS)
         self._group.reserve(command, size)
@@ -181,7 +183,8 @@ class ForkResolver:
 
     async def _drain_queue(self, path: str, owner: str | None, shard: int) -> None:
         """Propose the writes queued for ``path`` in arrival order, then remove the queue."""
-        queue, pending = self.queues[path], self._owners[owner]
+        queue = self.queues[path]
+        pending = self._owners[owner]
         while queue:
             write = queue.popleft()
             try:

@@ -144,7 +144,8 @@ class InheritedReader:
             Overloaded: Other pages hold too much memory.
         """
         records: list[Record] = []
-        loaded_bytes, is_complete = 0, True
+        loaded_bytes = 0
+        is_complete = True
         try:
             for segment, low, high in _overlapping(meta, start, end):
                 if max_bytes <= 0 or max_appends <= 0:
@@ -170,10 +171,12 @@ class InheritedReader:
 
     async def find_by_count(self, meta: StreamMeta, local: CountResult, *, end: int, max_bytes: int) -> int:
         """Continue ``seek.find_by_count`` in the inherited segments, given its result for the local ones."""
-        count, size = local.remaining, local.size
+        count = local.remaining
+        size = local.size
         for segment, low, high in reversed(list(_overlapping(meta, meta.head, end))):
             answer = await self._query(meta, segment, FindByCount(high, count, max_bytes, size))
-            count, size = answer.count, answer.size
+            count = answer.count
+            size = answer.size
             if answer.position > low or count <= 0:
                 return answer.position
         return meta.head
@@ -247,7 +250,8 @@ class InheritedReader:
 def _overlapping(meta: StreamMeta, start: int, end: int) -> Iterator[tuple[InheritedSegment, int, int]]:
     """Yield each inherited segment that overlaps the byte range from ``start`` to ``end``, with the overlap."""
     for segment in meta.inherited:
-        low, high = max(segment.lo, start), min(segment.hi, end)
+        low = max(segment.lo, start)
+        high = min(segment.hi, end)
         if low < high:
             yield segment, low, high
 

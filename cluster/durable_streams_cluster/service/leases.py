@@ -162,7 +162,8 @@ class LeaseManager:
         while self._is_leading and (group.view.applied.index < last_index or not group.can_append):  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_POLL_S)
         now_ms = group.cluster_time_ms()
-        since_ms, self._confirmed_ms = self._confirmed_ms, now_ms
+        since_ms = self._confirmed_ms
+        self._confirmed_ms = now_ms
         if (length_ms := now_ms - since_ms) >= MIN_OUTAGE_MS:
             while self._outages and self._outages[-1].length_ms <= length_ms:
                 since_ms = self._outages.pop().since_ms

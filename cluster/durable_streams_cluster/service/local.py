@@ -702,7 +702,8 @@ class LocalStreamService:
                 break
         page = self._make_page(ref, meta, start, records, bounds.end)
         page.after_cr = bool(records) and records[0].body[:1] == b"\n" and self._follows_cr(ref, meta, start)
-        page.compacted_upto, page.at_start = read.compacted_upto(self._view, ref, meta), bounds.at_start
+        page.compacted_upto = read.compacted_upto(self._view, ref, meta)
+        page.at_start = bounds.at_start
         return page
 
     def _make_page(

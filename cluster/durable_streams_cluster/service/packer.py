@@ -84,7 +84,8 @@ class Pacer:
         self.work_s += work_s
         now_s = self._now_s()
         if self.has_new_writes or self._read_bytes != self._metrics.read_bytes:
-            self.has_new_writes, self._read_bytes = False, self._metrics.read_bytes
+            self.has_new_writes = False
+            self._read_bytes = self._metrics.read_bytes
             self._busy_until_s = now_s + QUIET_S
         if now_s < self._busy_until_s and not self._is_urgent():
             self._resume_at_s = max(self._resume_at_s, now_s - MAX_CREDIT_S) + work_s / BUSY_SHARE
@@ -131,7 +132,8 @@ class StreamSelector:
 
     async def next_batch(self) -> Collection[str]:
         """Return the unfinished streams and, unless they are many, the due streams of the queue and of the scan."""
-        paths, self.unfinished = self.unfinished, []
+        paths = self.unfinished
+        self.unfinished = []
         if len(paths) <= STREAMS_PER_ROUND:
             due_ms = self._group.cluster_time_ms() - self.min_age_ms // CHECKS_PER_AGE
             due = takewhile(lambda path: self._queue[path] <= due_ms, self._queue)
@@ -147,7 +149,8 @@ class StreamSelector:
         Returns:
             False if the metadata already shows that nothing is due. The caller must then skip the stream.
         """
-        view, prefetcher = self._group.view, self._group.prefetcher
+        view = self._group.view
+        prefetcher = self._group.prefetcher
         if not view.has_cached_stream(path):
             await self._pacer.charge(LOOKUP_S)
         await prefetcher.load(plan_stream(view, path))
@@ -234,7 +237,8 @@ class Packer:
 
     def _build(self, path: str) -> Generator[None, None, Pack | None]:
         """Return the stream's next ``Pack``, if one is due. Queue the stream again if it has recent appends."""
-        view, min_bytes = self._group.view, packing.MIN_PACK_BYTES
+        view = self._group.view
+        min_bytes = packing.MIN_PACK_BYTES
         stream = view.find_live(path)
         if stream is None:
             return None

@@ -97,7 +97,8 @@ class PinManager:
         await sweep(read_batch, self._fork_shard, self._audit)
 
     async def _audit(self, pin: ForkPin) -> None:
-        request, source = AuditRequest(pin.fork_ref, pin.fork_path), pin.origin.parent.path
+        request = AuditRequest(pin.fork_ref, pin.fork_path)
+        source = pin.origin.parent.path
         has_fork = await self._shards.call(self._fork_shard(pin), AUDIT, request, timeout_s=CALL_TIMEOUT_S)
         self._steps.report(ForkStep.AUDIT_ANSWERED)
         command = ConfirmPin(source, pin.fork_ref, pin.pinned_ms) if has_fork else Unpin(source, pin.fork_ref)

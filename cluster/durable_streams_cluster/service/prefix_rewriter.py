@@ -80,7 +80,8 @@ class PrefixRewriter:
                 draft_id = await self._propose(
                     ref, Compact(path, ref.id, draft_id, tuple(part), base_prefix_id=base_prefix_id), size
                 )
-                part, size = [], 0
+                part = []
+                size = 0
             part.append(record)
             size += len(record.body)
         await self._propose(

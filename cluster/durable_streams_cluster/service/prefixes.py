@@ -111,7 +111,8 @@ async def _list_page(
 
     Yjs documents come first, so that a caller without the scopes for them fails before anything is deleted.
     """
-    prefix, after = request.prefix, request.after
+    prefix = request.prefix
+    after = request.after
     document_prefix = _YJS + prefix if _WHOLE_TENANTS.fullmatch(prefix) else prefix
     stored_prefix = RESERVED_PREFIX + document_prefix
     if document_prefix.startswith(_YJS) and (not after or after.startswith(stored_prefix)):

@@ -49,7 +49,8 @@ def attach_quota(
     if isinstance(command, Create):
         if command.owner is None:
             return command
-        limits, remote = authenticator.limits_for(command.owner), remote_usage.of(command.owner)
+        limits = authenticator.limits_for(command.owner)
+        remote = remote_usage.of(command.owner)
         quota = Quota(limits.max_streams, limits.stored_bytes, remote.streams, remote.stored_bytes)
         return replace(command, quota=quota)
     if type(command) is Append and (

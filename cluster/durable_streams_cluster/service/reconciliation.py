@@ -83,7 +83,8 @@ class Reconciler:
         """Reconcile this shard if it is recovering. The leader calls this periodically."""
         if not self._group.view.group_state().is_recovering:
             return
-        this_shard, highest_floor = self._shards.shard, 0
+        this_shard = self._shards.shard
+        highest_floor = 0
         for shard in range(self._shards.slots.shard_count):
             floor = await self._pin_sources_of(shard)
             if shard != this_shard:  # This shard's own floor already allows for its lost generations.
@@ -116,7 +117,8 @@ class Reconciler:
 
     async def _list_forks(self, request: ListForks) -> ForkPage:
         await self._group.read_barrier()
-        view, forks = self._group.view, []
+        view = self._group.view
+        forks = []
         try:
             await self._group.prefetcher.load(plan_listing("", request.after))
             paths = view.paths("", request.after, PAGE_SIZE)

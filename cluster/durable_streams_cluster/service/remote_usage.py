@@ -52,8 +52,10 @@ class UsageReporter:
             Unavailable: This replica cannot confirm that it is current, or has failed.
         """
         await self._group.read_barrier()
-        view, changed = self._group.view, set[str]()
-        epoch, after = view.epoch, ""
+        view = self._group.view
+        changed = set[str]()
+        epoch = view.epoch
+        after = ""
         view.usage_watchers[token := object()] = changed
         try:
             while owners := view.list_usage(after, OWNERS_PER_REPORT):

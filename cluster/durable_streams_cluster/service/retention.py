@@ -93,7 +93,8 @@ class RetentionManager:
             Unavailable: The offset is in data that a fork inherits from a shard that does not answer.
             BlockMissing: The offset is in a block that must be downloaded first.
         """
-        view, offset = self._group.view, Offset(command.generation, command.before)
+        view = self._group.view
+        offset = Offset(command.generation, command.before)
         if find_compaction_rule(view, self._policies, ref, meta) is not None:
             raise BadRequest("path", "has compact-state enabled, so a trim would lose rows; append delete events")
         compacted_upto = read.compacted_upto(view, ref, meta)

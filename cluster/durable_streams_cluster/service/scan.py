@@ -91,7 +91,8 @@ class ProposalLimiter:
 
     async def drain(self) -> None:
         """Wait for all tracked proposals. Raise the error of any failed proposal."""
-        futures, self._in_flight = self._in_flight, []
+        futures = self._in_flight
+        self._in_flight = []
         if futures:
             await asyncio.gather(*futures)
 
@@ -121,7 +122,8 @@ class StreamScanner:
         if prefix_may_have_more:
             self._last_path = paths[-1]
         else:
-            self._prefix_index, self._last_path = (self._prefix_index + 1) % len(self._prefixes), ""
+            self._prefix_index = (self._prefix_index + 1) % len(self._prefixes)
+            self._last_path = ""
         return paths
 
 
@@ -171,7 +173,8 @@ async def scan_appends(
     view = group.view
 
     def read_batch() -> list[Record]:
-        size, batch = 0, list[Record]()
+        size = 0
+        batch = list[Record]()
         for record in read.records(view, ref, meta, start):
             batch.append(record.load())
             size += record.size

@@ -132,10 +132,12 @@ class Seeker:
         if isinstance(at, Since):
             start = yield from seek.find_by_time(self._view, ref, local, at.unix_ms)
             return _LocalResult(ref, meta, seek.CountResult(start, int(at.unix_ms <= meta.appended_wall_ms), 0))
-        count, end = at.count, meta.tail
+        count = at.count
+        end = meta.tail
         if at.before is not None:
             # A backward page must reach ``before``, so the limit removes its oldest messages and not its newest.
-            count, end = min(count, bounds.limit or count), at.before.position
+            count = min(count, bounds.limit or count)
+            end = at.before.position
             if not read.is_boundary_remote(meta, end):
                 status = read.classify_offset(self._view, ref, meta, at.before)
                 if (gone := _check_before(meta, status)) is not None:
@@ -155,9 +157,11 @@ def _check_before(meta: StreamMeta, status: read.OffsetStatus) -> OffsetGone | N
 
 
 def _build_result(ref: StreamRef, meta: StreamMeta, start: int, at: Tail | Since, bounds: PageBounds) -> SeekResult:
-    limit, end = bounds.limit, None
+    limit = bounds.limit
+    end = None
     if isinstance(at, Tail) and at.before is not None:
-        limit, end = None, at.before.position
+        limit = None
+        end = at.before.position
     return SeekResult(ref, meta, meta.offset_at(start), PageBounds(bounds.max_bytes, limit, end, start == meta.head))
 
 

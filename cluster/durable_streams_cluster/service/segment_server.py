@@ -175,7 +175,8 @@ class SegmentServer:
 
     def _find_segment(self, query: Query) -> StreamMeta | None:
         """Return the ancestor's metadata with head and tail narrowed to the segment, or None if records are missing."""
-        segment, head = query.segment, query.head
+        segment = query.segment
+        head = query.head
         if (rejection := ownership.check_slot(self._view.group_state(), segment.ref.slot)) is not None:
             raise refusal_to_error(rejection)
         meta = self._view.meta(segment.ref)
@@ -214,12 +215,16 @@ class SegmentServer:
 
     def _read_records(self, ref: StreamRef, meta: StreamMeta, request: ReadRecords) -> Generator[None, None, Answer]:
         records: list[Record] = []
-        position, count, size = request.start, 0, 0
+        position = request.start
+        count = 0
+        size = 0
         for record in limit_records(read.records(self._view, ref, meta, position, request.end), request.max_bytes):
             if record.size > request.max_bytes:
                 return Answer(position, size=record.size)
             records.append(record.load())
-            position, count, size = record.end, count + len(record.boundaries) + 1, size + record.size
+            position = record.end
+            count = count + len(record.boundaries) + 1
+            size = size + record.size
             if count >= request.max_appends:
                 break
             if type(record) is ChunkedRecord or len(records) % SLICE_RECORDS == 0:

@@ -44,7 +44,8 @@ _LIST_PAGE_BYTES = 16 * MIB
 _CREDENTIALS_LIFETIME_S = 360
 """obstore asks for credentials again 5 minutes before this time. boto3 renews them 10 minutes before they expire."""
 _MAX_CAUSE_CHARS = 1_000
-_EXIT_POLLS, _EXIT_POLL_S = 500, 0.01
+_EXIT_POLLS = 500
+_EXIT_POLL_S = 0.01
 
 # obstore reports most responses as a generic error, so only the message tells them apart.
 _REFUSED = re.compile(

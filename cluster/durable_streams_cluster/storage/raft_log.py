@@ -20,7 +20,8 @@ class RaftLogStore:
             CorruptData: The key of the first or last entry is invalid.
         """
         self._kv = kv
-        low, high = keys.entry(0), keys.entry(keys.MAX_U64)
+        low = keys.entry(0)
+        high = keys.entry(keys.MAX_U64)
         first = next(iter(kv.scan(ColumnFamily.LOG, low, high)), None)
         last = next(iter(kv.scan(ColumnFamily.LOG, low, high, reverse=True)), None)
         self.first = Index(keys.entry_index(first[0]) if first else 1)
@@ -80,7 +81,8 @@ class RaftLogStore:
             self.first = Index(self.last + 1)
         if ready.entries and ready.entries[-1].index < self.last:
             # A new leader's entries replace a longer conflicting suffix, so delete the rest of that suffix.
-            start, end = keys.entry(ready.entries[-1].index + 1), keys.entry(self.last + 1)
+            start = keys.entry(ready.entries[-1].index + 1)
+            end = keys.entry(self.last + 1)
             batch.delete_range(ColumnFamily.LOG, start, end)
             self.last = ready.entries[-1].index
         if ready.entries and self.first > self.last:

@@ -288,18 +288,21 @@ class StreamReader:
     def queued_unpins(self, after: Unpin | None, limit: int) -> list[Unpin]:
         """Return up to ``limit`` entries of the outbox, starting after ``after``."""
         slot, fork_id = (after.fork_ref.slot, after.fork_ref.id + 1) if after is not None else (0, 0)
-        start, end = keys.queued_unpin(slot, self.epoch, fork_id), keys.queued_unpin(0, self.epoch + 1, 0)
+        start = keys.queued_unpin(slot, self.epoch, fork_id)
+        end = keys.queued_unpin(0, self.epoch + 1, 0)
         return [codecs.decode_unpin(value) for _, value in islice(self._kv.scan(_DATA, start, end), limit)]
 
     def pins(self, after: ForkPin | None, limit: int) -> list[ForkPin]:
         """Return up to ``limit`` pins, starting after ``after``."""
         slot, fork_id = (after.origin.parent.ref.slot, after.fork_ref.id + 1) if after is not None else (0, 0)
-        start, end = keys.pin(slot, self.epoch, fork_id), keys.pin(0, self.epoch + 1, 0)
+        start = keys.pin(slot, self.epoch, fork_id)
+        end = keys.pin(0, self.epoch + 1, 0)
         return [codecs.decode_pin(value) for _, value in islice(self._kv.scan(_DATA, start, end), limit)]
 
     def unaudited_pins(self, before_ms: int, after: ForkPin | None, limit: int) -> list[ForkPin]:
         """Return up to ``limit`` unaudited pins from before cluster time ``before_ms``, starting after ``after``."""
-        start, end = keys.audit(0, 0, self.epoch, 0), keys.audit(max(0, before_ms), 0, self.epoch, 0)
+        start = keys.audit(0, 0, self.epoch, 0)
+        end = keys.audit(max(0, before_ms), 0, self.epoch, 0)
         if after is not None:
             start = keys.audit(after.pinned_ms, after.origin.parent.ref.slot, self.epoch, after.fork_ref.id + 1)
         pins = []
@@ -319,7 +322,8 @@ class StreamReader:
 
     def list_usage(self, after: str, limit: int) -> list[tuple[str, OwnerUsage]]:
         """Return up to ``limit`` owners with their storage usage, sorted by name and starting after ``after``."""
-        start, end = keys.usage(self.epoch, after) + (b"\0" if after else b""), keys.usage(self.epoch + 1, "")
+        start = keys.usage(self.epoch, after) + (b"\0" if after else b"")
+        end = keys.usage(self.epoch + 1, "")
         pairs = self._kv.scan(_DATA, start, end)
         return [(keys.usage_owner(key), codecs.decode_usage(value)) for key, value in islice(pairs, limit)]
 
@@ -334,7 +338,8 @@ class StreamReader:
     def object_rows(self, first: int, *, is_backward: bool = False) -> Iterator[ObjectRow]:
         """Iterate over the rows by number, starting at ``first``."""
         low, high = (0, first + 1) if is_backward else (first, keys.MAX_U64)
-        start, end = keys.object_row(self.epoch, low), keys.object_row(self.epoch, high)
+        start = keys.object_row(self.epoch, low)
+        end = keys.object_row(self.epoch, high)
         return (codecs.decode_object_row(value) for _, value in self._kv.scan(_DATA, start, end, reverse=is_backward))
 
     def object_blocks(self, number: int) -> list[BlockId]:
@@ -444,7 +449,8 @@ class StreamReader:
 
     def _read_chunks(self, ref: StreamRef, header: bytes, start: int, end: int, low: int, high: int) -> bytes:
         """Return the bytes between the positions ``low`` and ``high`` of the record from ``start`` to ``end``."""
-        key, chunk_bytes = keys.record(ref.slot, self.epoch, ref.id, end), codecs.chunk_bytes(end - start)
+        key = keys.record(ref.slot, self.epoch, ref.id, end)
+        chunk_bytes = codecs.chunk_bytes(end - start)
         if self._kv.get(_DATA, key) != header:
             return self._read_remainder(ref, low, high)
         parts = []

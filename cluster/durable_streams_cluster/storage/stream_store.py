@@ -419,7 +419,8 @@ class StreamStore:
     def switch_epoch(self, applied: AppliedState, epoch: int) -> None:
         """Switch to the snapshot installed under ``epoch``. Readers see it after the next ``commit``."""
         assert not any((self._paths, self._metas, self._producers, self._records)), "no writes may be staged"
-        self._epoch, self._applied = epoch, applied
+        self._epoch = epoch
+        self._applied = applied
 
     def _update_usage(self, owner: str, ref: StreamRef, meta: StreamMeta | None) -> None:
         """Update the owner's usage for a stream whose metadata is about to become ``meta``."""
@@ -453,7 +454,8 @@ class StreamStore:
 
         The key of a remainder is the end of a byte that was never deleted, so it is in no deleted range.
         """
-        first, last = self._find_block(ref, after), self._find_block(ref, upto - 1)
+        first = self._find_block(ref, after)
+        last = self._find_block(ref, upto - 1)
         _delete_extents(self._kv, batch, self._epoch, ref, after, upto, has_staged_records=ref in self._blocks)
         for block, low, high in ((first, first.edges[0], after), (last, upto, last.edges[-1])):
             if low < high:
@@ -466,7 +468,8 @@ class StreamStore:
 
     def _drop_cold(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
         """Like ``_drop_packed``, but only narrow the extents that straddle either end."""
-        first, last = self.extent_at(ref, after), self.extent_at(ref, upto - 1)
+        first = self.extent_at(ref, after)
+        last = self.extent_at(ref, upto - 1)
         key_range = keys.cold_extent_range(ref.slot, self._epoch, ref.id, after=after, upto=upto)
         _delete_range(self._kv, batch, *key_range, 0, has_staged_records=ref in self._extents)
         for extent, low, high in ((first, first.start, after), (last, upto, last.end)):
@@ -474,7 +477,8 @@ class StreamStore:
                 self._put_extent(batch, replace(extent, start=low, end=high))
 
     def _put_record(self, batch: WriteBatch, write: PutRecord) -> None:
-        ref, record = write.ref, write.record
+        ref = write.ref
+        record = write.record
         self._record_writes.append(write)
         key = keys.record(ref.slot, self._epoch, ref.id, record.end)
         if len(record.body) <= RECORD_CHUNK_BYTES // 2:
@@ -493,7 +497,8 @@ class StreamStore:
 
     def _drop_unpacked(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
         """Like ``_drop_packed``, but for data that is stored as records."""
-        first, last = self._find_record(ref, after), self._find_record(ref, upto - 1)
+        first = self._find_record(ref, after)
+        last = self._find_record(ref, upto - 1)
         self._delete_records(batch, ref, after, upto)
         if upto < last.record.end and last.record.size > RECORD_CHUNK_BYTES // 2:
             # The remainder has the same key, but may have fewer chunks.
@@ -547,7 +552,9 @@ def _encode_keyed_write(write: ForkWrite | BucketWrite, epoch: int) -> dict[byte
         case DropIntent(ref, path):
             return {keys.intent(ref.slot, epoch, path): None, keys.intent_request(ref.slot, epoch, ref.id): None}
         case PutPin(pin) | DropPin(pin):
-            slot, fork_id, is_kept = pin.origin.parent.ref.slot, pin.fork_ref.id, isinstance(write, PutPin)
+            slot = pin.origin.parent.ref.slot
+            fork_id = pin.fork_ref.id
+            is_kept = isinstance(write, PutPin)
             return {
                 keys.pin(slot, epoch, fork_id): codecs.encode_pin(pin) if is_kept else None,
                 keys.audit(pin.pinned_ms, slot, epoch, fork_id): b"" if is_kept and not pin.is_audited else None,
@@ -593,7 +600,9 @@ def drop_stream(
         if start < gap_start:
             size = producer_bytes + max(0, after - position)
             _delete_range(kv, batch, start, gap_start, size, has_staged_records=has_staged_records)
-        start, position, producer_bytes = max(start, gap_end), max(position, upto), 0
+        start = max(start, gap_end)
+        position = max(position, upto)
+        producer_bytes = 0
     if meta.cold_upto:
         key_range = keys.cold_extent_range(ref.slot, epoch, ref.id, after=0, upto=meta.cold_upto)
         _delete_range(kv, batch, *key_range, 0, has_staged_records=has_staged_records)

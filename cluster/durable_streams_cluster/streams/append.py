@@ -55,7 +55,8 @@ def apply_appends(
     Returns:
         One outcome per command, and the writes to store. There are no writes if no append was accepted.
     """
-    path, group = commands[0].path, view.group_state()
+    path = commands[0].path
+    group = view.group_state()
     ref = view.find(path)
     if group.shard_count > 1 and (unowned := ownership.check_slot(group, ref.slot if ref else view.slot_of(path))):
         return [unowned] * len(commands), []
@@ -76,7 +77,8 @@ def apply_appends(
     # Append times never decrease. This is the hot path, so it avoids the cost of calling max().
     wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_wall_ms else meta.appended_wall_ms  # noqa: FURB136
     for command in commands:
-        body, producer = command.body, command.producer
+        body = command.body
+        producer = command.producer
         state = None
         if producer is not None and meta.producer_bytes:  # The lookup of a missing key can wait for the disk.
             state = states.get(producer.id) or view.producer(ref, producer.id)
@@ -134,7 +136,8 @@ def _check_append(
 
     ``state`` is that of the command's producer. ``added_bytes`` is the usage that ``view`` does not show yet.
     """
-    size, producer = len(command.body), command.producer
+    size = len(command.body)
+    producer = command.producer
     if meta.closed:
         return _append_to_closed(meta, command, state)
     content_type = command.content_type

@@ -85,7 +85,8 @@ class Block:
     def from_records(cls, records: Sequence[TimedRecord]) -> "Block":
         """Build a block from one or more consecutive records."""
         stored, cluster_ms, wall_ms = zip(*records, strict=True)
-        edges, record_edges = [stored[0].start], [0]
+        edges = [stored[0].start]
+        record_edges = [0]
         for record in stored:
             edges += record.ends if record.boundaries else (record.end,)
             record_edges.append(len(edges) - 1)
@@ -124,14 +125,18 @@ class Block:
 
     def _merge(self, first: int, last: int) -> Record:
         """Return the appends between two indexes of ``edges`` as one record."""
-        base, start, end = self.edges[0], self.edges[first], self.edges[last]
+        base = self.edges[0]
+        start = self.edges[first]
+        end = self.edges[last]
         boundaries = tuple([edge - start for edge in self.edges[first + 1 : last]])
         return Record(end, self.body[start - base : end - base], boundaries)
 
     def between(self, low: int, high: int) -> "Block":
         """Return the part between two different positions within the block."""
-        first_edge, last_edge = bisect_right(self.edges, low), bisect_left(self.edges, high)
-        first, last = self.record_index(low), self.record_index(high - 1) + 1
+        first_edge = bisect_right(self.edges, low)
+        last_edge = bisect_left(self.edges, high)
+        first = self.record_index(low)
+        last = self.record_index(high - 1) + 1
         edges = [low, *self.edges[first_edge:last_edge], high]
         record_edges, cluster_ms, wall_ms = self.timing
         record_edges = [0, *(edge - first_edge + 1 for edge in record_edges[first + 1 : last]), len(edges) - 1]

@@ -97,11 +97,13 @@ def apply_part(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Comp
     is_in_range = max(meta.freed, command.head) < command.upto and start <= command.upto <= meta.tail
     if meta.forks or meta.parent is not None or not (is_in_range and reaches_tail):
         return (*writes, drop_prefix(ref, draft), PutMeta(ref, replace(meta, draft=None)))
-    tombstones_upto, tombstones_ms = command.upto, stamp.cluster_ms
+    tombstones_upto = command.upto
+    tombstones_ms = stamp.cluster_ms
     if (previous := meta.compacted_prefix) is not None:
         writes.append(drop_prefix(ref, previous))
         if previous.tombstones_upto and not command.head:
-            tombstones_upto, tombstones_ms = previous.tombstones_upto, previous.tombstones_ms
+            tombstones_upto = previous.tombstones_upto
+            tombstones_ms = previous.tombstones_ms
         elif previous.tombstones_upto == command.upto:
             tombstones_upto = 0  # Every tombstone has expired, so another compaction would drop nothing.
     if start < command.upto:

@@ -61,7 +61,10 @@ MAX_CUT_APPEND_BYTES = 256 * KIB
 MAX_CACHED_SCANS = 64
 """Number of appends in a ``ScanCache``. Each has at most 250 marks, or about 35 kB."""
 
-PAST_END, SCAN_LIMIT_EXCEEDED, NOT_A_BOUNDARY, NOT_RETAINED = -1, -2, -3, -4
+PAST_END = -1
+SCAN_LIMIT_EXCEEDED = -2
+NOT_A_BOUNDARY = -3
+NOT_RETAINED = -4
 """Error values of ``ResolvedFork.position``."""
 _REJECTIONS: Mapping[int, ForkRejected] = {
     PAST_END: ForkRejected(SUB_OFFSET_FIELD, "exceeds the append that follows the fork offset"),
@@ -216,7 +219,8 @@ def attach_fork(
 def _build_parent(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> ForkParent:
     pinned_upto = point.pinned_upto if point.position > max(source.own_start, source.head) else 0
     # This includes trimmed records that older forks keep, because they stay for as long as the new fork does.
-    lineage, retained_bytes = (hash_path(source.path),), source.stored_bytes_upto(pinned_upto)
+    lineage = (hash_path(source.path),)
+    retained_bytes = source.stored_bytes_upto(pinned_upto)
     if source.parent is None:
         return ForkParent(ref, source.path, point.position, lineage, pinned_upto, retained_bytes)
     # Wherever the fork point is, the fork keeps its source from being dropped, and thus all that the source retains.
@@ -308,7 +312,8 @@ def detach_fork(view: StreamView, ref: StreamRef, parent: ForkParent) -> tuple[U
     """
     writes: list[Write] = []
     while view.group_state().owns(parent.ref.slot):
-        fork_id, ref = ref.id, parent.ref
+        fork_id = ref.id
+        ref = parent.ref
         source = view.meta(ref)
         assert source is not None, "a stream with forks is never dropped"
         writes.append(DropForkPoint(parent, fork_id))

@@ -20,7 +20,8 @@ _MESSAGES = msgspec.json.Decoder(list[msgspec.Raw])
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _SEPARATOR = re.compile(rb"[ \t\r\n,]*")
 
-BATCH_BYTES, BATCH_MESSAGES = 64 * 1024, 500
+BATCH_BYTES = 64 * 1024
+BATCH_MESSAGES = 500
 """Bytes and messages per batch; about two milliseconds of work before other tasks can run."""
 STEPS_PER_YIELD = 2_000
 """Scan steps between yields; also about two milliseconds of work."""
@@ -213,7 +214,8 @@ def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
     except (msgspec.DecodeError, RecursionError):
         return [stored]
     # The substitution preserves lengths and positions, so slice the original bytes.
-    split, end = list[bytes](), 0
+    split = list[bytes]()
+    end = 0
     for message in raw_messages:
         start = _SEPARATOR.match(stored, end).end()  # type: ignore[union-attr]
         end = start + len(bytes(message))

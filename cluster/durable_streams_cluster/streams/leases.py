@@ -88,7 +88,8 @@ def renew(
     view: StreamView, ref: StreamRef, meta: StreamMeta, command: RenewLease, stamp: Stamp
 ) -> tuple[Outcome | QuotaExceeded, list[Write]]:
     """Renew or acquire a lease. Like an append, this also renews the stream's TTL."""
-    holder, message = command.holder, command.final_message
+    holder = command.holder
+    message = command.final_message
     state = view.producer(ref, holder.producer_id) if holder is not None and meta.producer_bytes else None
     if (rejection := _check_renewal(meta, command, state)) is not None:
         return rejection, []
@@ -100,7 +101,8 @@ def renew(
             return LeaseNotHeld(), []
         if sum(other.producer_id not in ("", holder.producer_id) for other in meta.leases) >= MAX_PRODUCER_LEASES:
             return TooManyLeases(MAX_PRODUCER_LEASES), []
-        lease, message = Lease(holder, command.duration_ms, stamp.cluster_ms, 0), message or b""
+        lease = Lease(holder, command.duration_ms, stamp.cluster_ms, 0)
+        message = message or b""
         if state is None or state.epoch < holder.epoch:  # Acquiring claims the epoch, which fences older ones.
             writes.append(PutProducer(ref, holder.producer_id, ProducerState(holder.epoch, -1, meta.tail)))
         if state is None:

@@ -375,7 +375,8 @@ def split_by_tier(meta: StreamMeta | None, after: int, upto: int) -> list[tuple[
         parts.append((after, min(upto, meta.cold_upto), Tier.BUCKET))
         after = meta.cold_upto
     for packed in meta.packed if meta is not None else ():
-        low, high = max(after, packed.after), min(upto, packed.upto)
+        low = max(after, packed.after)
+        high = min(upto, packed.upto)
         if low < high:
             if after < low:
                 parts.append((after, low, Tier.RECORDS))

@@ -73,7 +73,10 @@ def collect_block(
         min_bytes: The minimum size of a block that is not full. None accepts only a full block.
     """
     records: list[TimedRecord] = []
-    end, limit, append_count, is_full = start, _stored_upto(meta, start), 0, False
+    end = start
+    limit = _stored_upto(meta, start)
+    append_count = 0
+    is_full = False
     for stored, cluster_ms, wall_ms in view.timed_records(ref, start):
         if cluster_ms >= before_ms or stored.start > end or end == limit:
             break
@@ -101,7 +104,8 @@ def collect_block(
 
 def find_extents(view: StreamView, block: BlockId) -> Iterator[ColdExtent]:
     """Yield the cold extents that now hold the data in a block's range."""
-    meta, position = view.meta(block.ref), block.start
+    meta = view.meta(block.ref)
+    position = block.start
     while meta is not None and (position := first_stored(meta, position)) < min(block.end, meta.cold_upto):
         extent = view.extent_at(block.ref, position)
         position = extent.end
@@ -163,8 +167,10 @@ def change_prefix(state: BucketState, claim: PrefixClaim) -> BucketState:
 
 
 def _offload(view: StreamView, state: BucketState, command: Offload) -> list[Write]:
-    extent, ref = command.extent, command.extent.block.ref
-    meta, row = view.meta(ref), view.object_row(extent.object_number)
+    extent = command.extent
+    ref = command.extent.block.ref
+    meta = view.meta(ref)
+    row = view.object_row(extent.object_number)
     # The sweep may already have found any older object to be garbage.
     if meta is None or row is None or row.number != state.last_object:
         return []

@@ -67,7 +67,9 @@ def build_pack(
     """
     start = end = pack_start(meta)
     records: list[TimedRecord] = []
-    append_count, is_full, is_skipping = 0, False, False
+    append_count = 0
+    is_full = False
+    is_skipping = False
     for timed in view.timed_records(ref, start):
         stored, cluster_ms, wall_ms = timed
         if cluster_ms >= before_ms or stored.start > end:  # A hole means that the stream was trimmed meanwhile.

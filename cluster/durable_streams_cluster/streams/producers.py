@@ -68,7 +68,8 @@ def check_batch(
     if producer.epoch > state.epoch:
         return ACCEPTED if producer.seq == 0 else ProducerBadStart(epoch=producer.epoch, seq=producer.seq)
     if producer.seq <= state.seq:
-        age, newest_first = state.seq - producer.seq, state.distances.split()[::-1]
+        age = state.seq - producer.seq
+        newest_first = state.distances.split()[::-1]
         return Duplicate(end=state.end - sum(map(int, newest_first[:age])) if age <= len(newest_first) else None)
     if producer.seq == state.seq + 1:
         return ACCEPTED

@@ -47,7 +47,8 @@ def segments(view: MetaView, ref: StreamRef, meta: StreamMeta) -> list[Segment]:
         return [Segment(ref, 0, meta.tail)] if meta.tail else []
     parts: list[Segment] = []
     for ancestor_ref, ancestor, end in local_ancestors(view, ref, meta):
-        lo, prefix = ancestor.own_start, ancestor.compacted_prefix
+        lo = ancestor.own_start
+        prefix = ancestor.compacted_prefix
         if lo < end:
             parts.append(Segment(ancestor_ref, lo, end))
         if prefix is not None:
@@ -61,7 +62,8 @@ def local_ancestors(view: MetaView, ref: StreamRef, meta: StreamMeta) -> Iterato
 
     The walk stops at ``meta.remote_upto``, so it never leaves this shard.
     """
-    end, remote_upto = meta.tail, meta.remote_upto
+    end = meta.tail
+    remote_upto = meta.remote_upto
     while True:
         yield ref, meta, end
         if meta.parent is None:
@@ -174,7 +176,8 @@ def records(
     for segment in segments(view, ref, meta):
         if segment.hi <= start or end <= segment.lo:
             continue
-        low, high = max(segment.lo, start), min(segment.hi, end)
+        low = max(segment.lo, start)
+        high = min(segment.hi, end)
         for record in view.records_after(segment.ref, low, whole=segment.compacted_prefix is not None):
             if record.end >= high:
                 # A compacted record lies entirely at its end position, so it is never cut at ``end``.

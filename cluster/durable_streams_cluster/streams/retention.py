@@ -113,11 +113,14 @@ def trim_position_by_age(
     lookup may read from the disk. The caller must not resume it if the stream has been trimmed or deleted in the
     meantime.
     """
-    low, high, stride = meta.head, meta.tail, 0
+    low = meta.head
+    high = meta.tail
+    stride = 0
     while low < high:
         start, end, stored_ms = _append_at(view, ref, meta, min(low + stride, (low + high) // 2))
         if stored_ms < before_ms:
-            stride, low = 2 * (end - low), end
+            stride = 2 * (end - low)
+            low = end
         else:
             high = start
         yield

@@ -106,7 +106,8 @@ def find_by_count(
 def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) -> Iterator[tuple[StoredRecord, bool]]:
     """Yield the retained appends up to byte ``end``, newest first, as ``(append, is in a compacted prefix)``."""
     for segment in reversed(read.segments(view, ref, meta)):
-        low, high = max(segment.lo, meta.head), min(segment.hi, end)
+        low = max(segment.lo, meta.head)
+        high = min(segment.hi, end)
         if low >= high:
             continue
         for record in view.records_before(segment.ref, high):
@@ -131,8 +132,11 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
     if unix_ms > meta.appended_wall_ms:
         return meta.tail
     segments = read.segments(view, ref, meta)
-    low, high = meta.head, meta.tail
-    low_ms, high_ms = 0, meta.appended_wall_ms  # After the first lookup, low_ms < unix_ms <= high_ms.
+    low = meta.head
+    high = meta.tail
+    # After the first lookup, low_ms < unix_ms <= high_ms.
+    low_ms = 0
+    high_ms = meta.appended_wall_ms
     lookups = cost = 0
     while low < high:
         if cost >= SLICE_COST:
@@ -147,9 +151,11 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
             middle = (low + high) // 2
         start, record = find_record_after(view, segments, middle, unix_ms)
         if record.wall_ms < unix_ms:
-            low, low_ms = record.end, record.wall_ms
+            low = record.end
+            low_ms = record.wall_ms
         else:
-            high, high_ms = start, record.wall_ms
+            high = start
+            high_ms = record.wall_ms
         lookups += 1
         cost += _LOOKUP_COST + record.size
     return low
@@ -160,7 +166,9 @@ def find_times(
 ) -> Generator[None, None, list[int]]:
     """Return the wall time of the append that holds each of the retained bytes at the ascending ``positions``."""
     segments = read.segments(view, ref, meta)
-    times_ms, record, cost = [], None, 0
+    times_ms = []
+    record = None
+    cost = 0
     for position in positions:
         if cost >= SLICE_COST:
             cost = 0

@@ -171,7 +171,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         start = self.start
         if low <= start and self.end <= high:
             return self
-        first, last = max(0, low - start), min(high, self.end) - start
+        first = max(0, low - start)
+        last = min(high, self.end) - start
         return Record(start + last, self.body[first:last], _cut_boundaries(self.boundaries, first, last))
 
     def load(self) -> "Record":
@@ -196,7 +197,8 @@ class ChunkedRecord(msgspec.Struct, frozen=True):
 
     def between(self, low: int, high: int) -> "ChunkedRecord":
         """Return the part of the record between the byte positions ``low`` and ``high``."""
-        low, high = max(low, self.start), min(high, self.end)
+        low = max(low, self.start)
+        high = min(high, self.end)
         boundaries = _cut_boundaries(self.boundaries, low - self.start, high - self.start)
         return ChunkedRecord(low, high, boundaries, self.read_body)
 

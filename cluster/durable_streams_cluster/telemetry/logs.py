@@ -13,7 +13,8 @@ from durable_streams_common.log_format import JsonFormatter, TextFormatter, esca
 
 __all__ = ["JsonFormatter", "TextFormatter", "configure", "escape", "recent_lines"]
 
-RECENT_LINES, RECENT_CHARS = 2000, 2000
+RECENT_LINES = 2000
+RECENT_CHARS = 2000
 """Number of lines kept in memory, and the maximum length of each."""
 
 

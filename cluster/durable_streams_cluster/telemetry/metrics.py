@@ -159,7 +159,8 @@ class LatencySampler:
         """Time an event that starts now, or that started at ``started_ns`` on the monotonic clock."""
         if started_ns is None:
             started_ns = self._monotonic_ns()
-        second, weight = started_ns // 1_000_000_000, self._weight
+        second = started_ns // 1_000_000_000
+        weight = self._weight
         self._samples_in_second = self._samples_in_second + 1 if second == self._second else 1
         self._second = second
         self.skip = max(0, self._samples_in_second - UNSAMPLED_EVENTS_PER_S)
@@ -207,7 +208,8 @@ class Metrics:
     @property
     def append_seconds(self) -> Histogram:
         """The latency of append requests over HTTP and gRPC together, including all operations of ``Write`` calls."""
-        http, grpc = self.http_request_seconds, self.grpc_call_seconds
+        http = self.http_request_seconds
+        grpc = self.grpc_call_seconds
         merged = Histogram(LATENCY_BUCKETS_S)
         for part in (http.get("stream.append"), grpc.get("Append"), grpc.get("Write"), grpc.get("Link")):
             if part is not None:

@@ -24,7 +24,8 @@ def start_export(service: str) -> Callable[[], None]:
         A function that flushes pending spans for up to ``FLUSH_TIMEOUT_S`` and then stops the export.
     """
     resource = Resource.create({"service.name": service}).merge(OTELResourceDetector().detect())
-    provider, exporter = TracerProvider(resource=resource, shutdown_on_exit=False), OTLPSpanExporter()
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    exporter = OTLPSpanExporter()
     provider.add_span_processor(BatchSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
 

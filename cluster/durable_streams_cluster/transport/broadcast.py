@@ -57,7 +57,10 @@ class Batcher:
     def _flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        batch, self._batch, self._batch_bytes, self._timer = self._batch, [], 0, None
+        batch = self._batch
+        self._batch = []
+        self._batch_bytes = 0
+        self._timer = None
         self._send(batch)
 
 

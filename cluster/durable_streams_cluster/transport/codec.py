@@ -70,7 +70,8 @@ def pack(outbox: Iterable[Envelope]) -> Iterator[tuple[NodeId, Lane, bytes]]:
     for (to, lane), messages in _batch(outbox):
         # The leader usually sends the same entries to every follower. Share the payload, which may be many megabytes.
         if messages != encoded_messages:
-            encoded_messages, payload = messages, _encoder.encode(Packet(FORMAT, messages))
+            encoded_messages = messages
+            payload = _encoder.encode(Packet(FORMAT, messages))
         yield to, lane, payload
 
 
@@ -83,7 +84,8 @@ def _batch(outbox: Iterable[Envelope]) -> Iterator[tuple[tuple[NodeId, Lane], li
         messages, total_bytes = batches.get(key, ([], 0))
         if messages and total_bytes + size > MAX_BATCH_BYTES:
             yield key, messages
-            messages, total_bytes = [], 0
+            messages = []
+            total_bytes = 0
         messages.append(message)
         batches[key] = messages, total_bytes + size
     for key, (messages, _) in batches.items():

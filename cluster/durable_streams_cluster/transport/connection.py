@@ -48,7 +48,8 @@ def encode_frame(kind: int, body: bytes = b"") -> bytes:
     return b"%b%c%b" % ((len(body) + 1).to_bytes(_LENGTH_BYTES, "big"), kind, body)
 
 
-_PING, _PONG = encode_frame(PING), encode_frame(PONG)
+_PING = encode_frame(PING)
+_PONG = encode_frame(PONG)
 
 
 def encode_payload_frames(bodies: Sequence[bytes]) -> list[bytes]:
@@ -105,11 +106,14 @@ class FrameDecoder:
             if kind_position == end:
                 break
             position = kind_position + size
-            kind, body = data[kind_position], data[kind_position + 1 : position]
+            kind = data[kind_position]
+            body = data[kind_position + 1 : position]
             if position <= end:
                 frames.append((kind, body))
             else:
-                self._kind, self._body_parts, self._missing_bytes = kind, [body], position - end
+                self._kind = kind
+                self._body_parts = [body]
+                self._missing_bytes = position - end
         self._header = data[position:]
         return frames
 
@@ -232,7 +236,8 @@ class Connection(asyncio.Protocol):
 
     def _check_keepalive(self, due_s: float) -> None:
         """Ping the peer if the connection is idle, and close the connection if the ping goes unanswered."""
-        now, limits = self._loop.time(), self.limits
+        now = self._loop.time()
+        limits = self.limits
         if now - self._last_received_s < limits.keepalive_s:
             self._schedule_keepalive(self._last_received_s + limits.keepalive_s - now)
         elif self._last_ping_s <= self._last_received_s or now - due_s > MAX_TIMER_LAG_S:

@@ -170,7 +170,8 @@ class Dialer:
 
     async def stop(self) -> None:
         """Stop dialing and close the connection."""
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             await _cancel_and_wait(task)
 
@@ -192,7 +193,8 @@ class Dialer:
     async def _run(self, previous_tasks: list[asyncio.Task[None]]) -> None:
         for task in previous_tasks:
             await _cancel_and_wait(task)
-        limits, backoff = self._context.limits, self._context.backoff
+        limits = self._context.limits
+        backoff = self._context.backoff
         while True:
             try:
                 self.last_error = await self._run_connection()
@@ -211,7 +213,8 @@ class Dialer:
     async def _run_connection(self) -> str:
         """Connect, perform the handshake, and wait until the connection closes. Return the reason."""
         self._was_rejected = self._is_expected_error = False
-        context, timeout_s = self._context, self._context.limits.handshake_timeout_s
+        context = self._context
+        timeout_s = self._context.limits.handshake_timeout_s
         try:
             connection = await self._dial()
         except (OSError, UnicodeError) as error:
@@ -243,7 +246,8 @@ class Dialer:
         node at once, which reveals the new address. The name comes first, because NAT makes the source address useless.
         Either way, the handshake verifies the peer's identity. If both fail, the error is that of the name.
         """
-        context, timeout_s = self._context, self._context.limits.handshake_timeout_s
+        context = self._context
+        timeout_s = self._context.limits.handshake_timeout_s
         protocol_factory = partial(_LaneConnection, self.peer, context, self._flush)
         try:
             return await dial(self._address, timeout_s, protocol_factory, context.certificates)
@@ -322,9 +326,11 @@ class Dialer:
         if self._outage_since_ms is None:
             self._outage_since_ms = now_ms
         if self._is_expected_error and now_ms - self._outage_since_ms < 1000 * OUTAGE_GRACE_S:
-            level, message = logging.INFO, "peer is not available; retrying"
+            level = logging.INFO
+            message = "peer is not available; retrying"
         else:
-            level, message = logging.WARNING, "peer connection failed; retrying"
+            level = logging.WARNING
+            message = "peer connection failed; retrying"
         # The operating system's wording varies for the same problem, so compare only the text before the colon.
         key = level, close_reason if self._was_rejected else close_reason.partition(":")[0]
         if key not in self._logged_errors and len(self._logged_errors) < MAX_LOGGED_ERRORS:

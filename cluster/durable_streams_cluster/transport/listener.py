@@ -61,7 +61,8 @@ RPC_REQUEST_KINDS = (frames.BOOTSTRAP_REQUEST, frames.MEMBER_CHANGE_REQUEST, fra
 NO_PEER = (NodeId(""), Lane.RAFT)
 FIRST_FRAME_TIMEOUT_S = 5.0
 """Time that a new connection has to send a handshake or an RPC request before it is closed."""
-MAX_LOGGED_REJECTIONS, LOG_WINDOW_S = 30, 60.0
+MAX_LOGGED_REJECTIONS = 30
+LOG_WINDOW_S = 60.0
 """Rate limit on logged handshake rejections, which anyone who can reach the port can cause."""
 
 OnPayload = Callable[[NodeId, int, bytes], None]
@@ -131,7 +132,8 @@ class PeerListener:
         """The connections that have not sent a valid first frame."""
         self._established: dict[tuple[NodeId, Lane], tuple[PeerIdentity, _InboundConnection]] = {}
         self._last_logged_rejection: dict[str, str] = {}
-        self._log_window_start_s, self._logged_in_window = 0.0, 0
+        self._log_window_start_s = 0.0
+        self._logged_in_window = 0
         self.port = address.port
         """The configured port, or the bound port after :meth:`start`."""
         self.rejected: Counter[str] = Counter()
@@ -165,7 +167,8 @@ class PeerListener:
         """Bind and accept connections. Raises ConfigError if the address is unavailable."""
         sockets = await listen("peer", self._address.host, self._address.port, lambda _: None)
         self.port = sockets[0].getsockname()[1]
-        protocol_factory, certificates = partial(_InboundConnection, self, self._limits), self._certificates
+        protocol_factory = partial(_InboundConnection, self, self._limits)
+        certificates = self._certificates
         self._acceptors = [
             Acceptor(
                 "peer",
@@ -295,7 +298,8 @@ class PeerListener:
             return
         now_s = asyncio.get_running_loop().time()
         if now_s - self._log_window_start_s >= LOG_WINDOW_S:
-            self._log_window_start_s, self._logged_in_window = now_s, 0
+            self._log_window_start_s = now_s
+            self._logged_in_window = 0
         if self._logged_in_window >= MAX_LOGGED_REJECTIONS:
             return
         self._logged_in_window += 1
@@ -349,9 +353,11 @@ class _InboundConnection(Connection):
         if self._on_link_payload is not None:  # A link reports its own progress.
             super().data_received(data)
             return
-        was_established, continues_frame = self.key is not NO_PEER, self.decoder.has_partial_frame
+        was_established = self.key is not NO_PEER
+        continues_frame = self.decoder.has_partial_frame
         super().data_received(data)
-        now_s, interval_s = self._last_received_s, self.limits.progress_interval_s
+        now_s = self._last_received_s
+        interval_s = self.limits.progress_interval_s
         if not continues_frame:
             self._last_boundary_s = now_s
         if not was_established:

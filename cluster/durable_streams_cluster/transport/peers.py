@@ -82,7 +82,8 @@ class TcpTransport:
         limits: PeerLimits | None = None,
         certificates: TlsReloader | None = None,
     ) -> None:
-        limits, backoff = limits or PeerLimits(), backoff or Backoff()
+        limits = limits or PeerLimits()
+        backoff = backoff or Backoff()
         self._addresses: dict[NodeId, Address] = {}
         self._handlers = handlers
         self._pending_loss_reports: dict[NodeId, asyncio.Handle] = {}
@@ -162,7 +163,8 @@ class TcpTransport:
                 task = asyncio.get_running_loop().create_task(self._dialers.pop((node, lane)).stop())
                 self._stopping_dialers.add(task)
                 task.add_done_callback(self._stopping_dialers.discard)
-        previous, self._addresses = self._addresses, addresses
+        previous = self._addresses
+        self._addresses = addresses
         for node, address in addresses.items():
             if node in previous:
                 self._addresses[node] = previous[node]
@@ -254,10 +256,12 @@ class TcpTransport:
         def by_lane(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:
             return {(node, lane.value): read(dialer) for (node, lane), dialer in self._dialers.items()}
 
-        connected, queued = by_lane(lambda d: d.is_connected), by_lane(lambda d: d.queued_bytes)
+        connected = by_lane(lambda d: d.is_connected)
+        queued = by_lane(lambda d: d.queued_bytes)
         yield gauge("peer_connected", "1 while this connection to the peer is open.", connected, "peer", "lane")
         yield gauge("peer_queued_bytes", "Bytes queued for the peer.", queued, "peer", "lane")
-        sent_bytes, sent_payloads = by_lane(lambda d: d.sent_bytes), by_lane(lambda d: d.sent_payloads)
+        sent_bytes = by_lane(lambda d: d.sent_bytes)
+        sent_payloads = by_lane(lambda d: d.sent_payloads)
         yield counter("peer_sent_bytes", "Payload bytes sent to the peer.", sent_bytes, "peer", "lane")
         yield counter("peer_sent_payloads", "Payloads sent to the peer.", sent_payloads, "peer", "lane")
         dropped = by_lane(lambda d: d.dropped)

@@ -69,7 +69,8 @@ def request_to_wire(change: MembershipRequest, cluster: str, *, forwarded: bool 
         case Promote(node):
             request.promote = node
         case Remove(node, instance_id):
-            request.remove, request.remove_instance_id = node, instance_id
+            request.remove = node
+            request.remove_instance_id = instance_id
         case UpdateAddress(node, address):
             request.update.CopyFrom(pb.MemberUpdate(node=node, address=address))
         case TransferLeadership():
@@ -107,7 +108,8 @@ def _member_to_wire(member: Member) -> pb.Member:
 
 
 def _member_from_wire(message: pb.Member) -> Member:
-    instance_id, address = _validate_instance_id(message.instance_id), _validate_address(message.address)
+    instance_id = _validate_instance_id(message.instance_id)
+    address = _validate_address(message.address)
     return Member(_validate_node(message.node), instance_id, address, message.voter, message.auto_promote)
 
 

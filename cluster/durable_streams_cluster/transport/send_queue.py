@@ -75,7 +75,8 @@ class SendQueue:
 
     def pop_batch(self) -> list[bytes]:
         """Remove and return the next batch, in send order. The batch is empty if the queue is."""
-        limits, payloads = self._limits, self._payloads
+        limits = self._limits
+        payloads = self._payloads
         batch: list[bytes] = []
         remaining_bytes = limits.batch_bytes
         while payloads and len(batch) < limits.batch_payloads and (len(payloads[0]) <= remaining_bytes or not batch):

@@ -80,7 +80,8 @@ async def test_first_text_of_each_part_is_sent_at_once() -> None:
 
 
 async def test_does_not_merge_deltas_whose_metadata_changed_in_place() -> None:
-    response, metadata = Response(), {"step": 1}
+    response = Response()
+    metadata = {"step": 1}
     await response.write(delta("a"), delta("b", providerMetadata=metadata))
     metadata["step"] = 2
     await response.write(delta("c", providerMetadata=metadata))
@@ -124,7 +125,8 @@ async def test_merged_delta_stops_growing() -> None:
 
 
 async def test_merges_text_that_needs_escapes_wherever_its_field_is() -> None:
-    response, texts = Response(), ["\\", '"}', "\n", "é", "\\"]
+    response = Response()
+    texts = ["\\", '"}', "\n", "é", "\\"]
     await response.write(delta("a"), *({"delta": text, "type": "text-delta", "id": "a"} for text in texts))
     assert await response.tick() == [delta("".join(texts))]
 

@@ -219,7 +219,9 @@ async def test_end_of_response_aborts_request(
 
 
 async def test_repeats_abort_that_overtakes_its_request(server: Server, name: str) -> None:
-    sent, overtaken, statuses = asyncio.Event(), asyncio.Event(), list[int]()
+    sent = asyncio.Event()
+    overtaken = asyncio.Event()
+    statuses = list[int]()
 
     class DelayingTransport(httpx.AsyncHTTPTransport):
         async def handle_async_request(self, request: httpx.Request) -> httpx.Response:

@@ -87,7 +87,8 @@ async def test_hides_denied_streams_under_prefix_and_withholds_data_without_offs
         types = (b"changed", b"created", b"open", b"data", b"control", b"error", b"deleted")
         return [b'event: %b\ndata:{"x":"id:p mine/a"}\nid:p %b\n\n' % (event_type, url) for event_type in types]
 
-    allowed, listed = life_cycle(b"mine/a"), b"event: listed\ndata:{}\nid:p\n\n"
+    allowed = life_cycle(b"mine/a")
+    listed = b"event: listed\ndata:{}\nid:p\n\n"
     async with browser_with_response(*life_cycle(b"mine/%73ecret"), *allowed, listed, *allowed[:4]) as browser:
         response = await browser.post(URL, json={"prefixes": [{"url": "mine/", "id": "p"}]})
     assert response.content == b"".join([*allowed, listed, *allowed[:3]])
@@ -134,7 +135,8 @@ async def test_checks_a_recreated_stream_again_even_without_a_deleted_event() ->
     async def allow_first_owner(_path: str) -> bool:
         return decisions.pop(0)
 
-    streams, created = MultiplexFilter(allow_first_owner), b"event: created\ndata:{}\nid:p runs/1\n\n"
+    streams = MultiplexFilter(allow_first_owner)
+    created = b"event: created\ndata:{}\nid:p runs/1\n\n"
     assert [await streams.allows_event(created) for _ in range(2)] == [True, False]
 
 

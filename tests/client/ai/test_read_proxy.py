@@ -43,7 +43,8 @@ async def test_forwards_only_authorized_reads(server: Server) -> None:
         tail = (await stream.append({"a": 1})).next_offset
         proxy = ReadProxy(server.url, allow)
         async with browser_for(make_app(proxy)) as browser:
-            url, credentials = f"/streams/{chat}/%C3%A4%20b", {"user": chat}
+            url = f"/streams/{chat}/%C3%A4%20b"
+            credentials = {"user": chat}
             response = await browser.get(url, headers=credentials)
             assert (response.status_code, response.json()) == (200, [{"a": 1}])
             assert response.headers["stream-next-offset"] == tail
@@ -96,7 +97,8 @@ class FailingTransport(httpx.AsyncBaseTransport):
             raise httpx.ReadError("connection reset")
 
 
-DATA, CONTROL = b"event: data\ndata:1\n\n", b'event: control\ndata:{"streamNextOffset":"1"}\n\n'
+DATA = b"event: data\ndata:1\n\n"
+CONTROL = b'event: control\ndata:{"streamNextOffset":"1"}\n\n'
 
 
 @pytest.mark.parametrize("cut", range(1, len(DATA + CONTROL)))
@@ -247,7 +249,8 @@ class IdleNode(httpx.AsyncBaseTransport, httpx.AsyncByteStream):
 
 async def read_until_logout(target: str, denied_path: str, denial: str = "return") -> httpx.Response:
     """Deny a path after a minute of virtual time, and require that the read then ends within five seconds."""
-    node, denied = IdleNode(), set[str]()
+    node = IdleNode()
+    denied = set[str]()
 
     async def allow_until_logout(_: Request, path: str) -> bool:
         if path in denied and denial == "raise":
@@ -259,7 +262,8 @@ async def read_until_logout(target: str, denied_path: str, denial: str = "return
     proxy = ReadProxy("http://node", allow_until_logout)
     proxy._client = httpx.AsyncClient(transport=node)
     async with browser_for(make_app(proxy)) as browser:
-        url, body = f"/streams/{target}", {"streams": [{"url": "x"}], "prefixes": [{"url": "p/"}]}
+        url = f"/streams/{target}"
+        body = {"streams": [{"url": "x"}], "prefixes": [{"url": "p/"}]}
         read = asyncio.create_task(browser.post(url, json=body) if target.startswith("?") else browser.get(url))
         await asyncio.wait([read], timeout=60.1)
         assert not read.done()
@@ -289,7 +293,9 @@ async def test_aborts_read_if_authorization_hangs() -> None:
 @pytest.mark.loop("virtual")
 @pytest.mark.parametrize("query", [b"", b"live=sse", b"live=long-poll"])
 async def test_disconnect_cancels_request_to_node(query: bytes) -> None:
-    node, received, sent = IdleNode(), asyncio.Queue[Any](), asyncio.Queue[Any]()
+    node = IdleNode()
+    received = asyncio.Queue[Any]()
+    sent = asyncio.Queue[Any]()
     proxy = ReadProxy("http://node", lambda *_: True)
     proxy._client = httpx.AsyncClient(transport=node)
     scope = {"type": "http", "method": "GET", "path": "/x", "query_string": query, "headers": []}

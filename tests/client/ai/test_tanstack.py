@@ -58,7 +58,9 @@ class Chat:
     """One chat, whose ID is also the name of its tenant."""
 
     def __init__(self, client: Client, chat_id: str, sessions: ChatSessions) -> None:
-        self.client, self.id, self.sessions = client, chat_id, sessions
+        self.client = client
+        self.id = chat_id
+        self.sessions = sessions
         self.client_tools = ["look"]
         self.stream = client.stream(sessions.stream_path(chat_id, tenant=chat_id))
 
@@ -538,7 +540,8 @@ async def test_invalid_request_and_stop_do_not_create_chat(server: Server) -> No
 
 
 async def test_exhausted_quota_yields_413(tmp_path: Path) -> None:
-    key, auth_file = "k" * 40, tmp_path / "auth.toml"
+    key = "k" * 40
+    auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = "100B"\n')
     with running_server("--in-memory", "--auth-file", str(auth_file)) as node:
@@ -549,7 +552,8 @@ async def test_exhausted_quota_yields_413(tmp_path: Path) -> None:
 
 
 async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
-    key, auth_file = "k" * 40, tmp_path / "auth.toml"
+    key = "k" * 40
+    auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = 4096\n')
     token = tokens.mint(key, allow=["all:tenants/"])
@@ -573,7 +577,8 @@ async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
 
 async def test_drops_raw_events_and_repeated_content(server: Server) -> None:
     async with new_chat(server) as chat:
-        raw, delta = {"type": "RAW", "event": "prompt"}, {**text_delta("x"), "rawEvent": "prompt"}
+        raw = {"type": "RAW", "event": "prompt"}
+        delta = {**text_delta("x"), "rawEvent": "prompt"}
         await chat.respond([USER_MESSAGE], *START_EVENTS, raw, delta)
         assert (await chat.events())[6] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
 
@@ -612,7 +617,8 @@ async def test_rejects_question_with_tool_part_or_deep_nesting(server: Server, p
 async def test_open_page_does_not_restore_deleted_chat(server: Server) -> None:
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("because"))
-        shown, fields = await chat.messages(), await chat.page_fields()
+        shown = await chat.messages()
+        fields = await chat.page_fields()
         await chat.sessions.delete_response(chat.id, tenant=chat.id)
         await chat.start([*shown, question("next")], **fields)
         assert await chat.messages() == [question("next")]

@@ -52,7 +52,8 @@ def known_ids(page: list[Any]) -> list[str]:
 
 async def read_events(response: Any, until: str = "") -> list[Any]:
     """Read a UI message stream to its end, or until it has had a chunk of the type ``until``."""
-    parser, chunks = SseParser(), []
+    parser = SseParser()
+    chunks = []
     async for data in response.body_iterator:
         chunks += parser.feed(data)
         if any(chunk["type"] == until for chunk in chunks):
@@ -64,7 +65,10 @@ class Chat:
     """One chat, as one backend serves it."""
 
     def __init__(self, client: Client, helper: UIMessageStreams, tenant: str) -> None:
-        self.client, self.helper, self.tenant, self.id = client, helper, tenant, "chat"
+        self.client = client
+        self.helper = helper
+        self.tenant = tenant
+        self.id = "chat"
         self.prompt: list[Any] = []
 
     async def send(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
@@ -429,7 +433,8 @@ async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, 
 
 
 async def test_tenant_over_quota_gets_413(tmp_path: Path) -> None:
-    key, auth_file = "ab" * 32, tmp_path / "auth.toml"
+    key = "ab" * 32
+    auth_file = tmp_path / "auth.toml"
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = 20000\n')
     auth_file.chmod(0o600)
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
@@ -565,7 +570,8 @@ async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
 async def test_error_does_not_reach_recreated_stream(target: str) -> None:
     async with Client(target) as client:
         async with UIMessageStreams(client) as chats:
-            body, source = {"messages": [user("a")]}, FakeResponse()
+            body = {"messages": [user("a")]}
+            source = FakeResponse()
             sent = await chats.send_response("recreated", body, lambda _: source, tenant=target, read_url="")
             stream = client.stream(unquote(sent.headers["location"]).removeprefix("/"))
             await stream.delete()
@@ -579,7 +585,8 @@ async def test_delete_removes_all_streams_of_one_chat_and_ends_its_response(serv
     async with open_chat(server, lease_duration_s=1) as chat:
         chat.id = "chat2"
         await chat.complete([user("kept")])
-        sizes, chat.id = await chat.stream_sizes(), "chat"
+        sizes = await chat.stream_sizes()
+        chat.id = "chat"
         await chat.complete([user("a")], *say("secret"))
         sent = await chat.send([user("b")], source := FakeResponse())
         for _ in range(2):

@@ -12,7 +12,8 @@ from durable_streams_proto.v1.admin_pb2 import OwnerUsage, ShardWriteMode
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 from tests.client.fake_admin import N1, N2, N3, FakeAdminNode, serve_nodes, status
 
-DONE, NO_LEADER = MemberChangeResponse.DONE, MemberChangeResponse.NO_LEADER
+DONE = MemberChangeResponse.DONE
+NO_LEADER = MemberChangeResponse.NO_LEADER
 
 
 def run(*argv: str, environ: dict[str, str] | None = None) -> int:
@@ -85,7 +86,8 @@ def test_read_only_off_refuses_targets_of_different_deployments(
 ) -> None:
     other = status()
     other.cluster = "c-2"
-    new, old = FakeAdminNode(status_response=status()), FakeAdminNode(status_response=other)
+    new = FakeAdminNode(status_response=status())
+    old = FakeAdminNode(status_response=other)
     with serve_nodes(new, old) as targets:
         assert run("read-only", "off", "--target", targets) == 1
         assert f"{old.target}: c-2" in capsys.readouterr().err
@@ -106,11 +108,9 @@ def test_read_only_names_the_shard_that_is_down(capsys: pytest.CaptureFixture[st
 
 
 def test_tries_targets_in_order(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
-    not_joined, healthy, spare = (
-        FakeAdminNode(),
-        FakeAdminNode(status_response=status()),
-        FakeAdminNode(status_response=status()),
-    )
+    not_joined = FakeAdminNode()
+    healthy = FakeAdminNode(status_response=status())
+    spare = FakeAdminNode(status_response=status())
     with serve_nodes(not_joined, healthy, spare) as targets:
         assert run("status", "--target", f"{closed_address},{targets}") == 0
     assert capsys.readouterr().out.startswith("cluster c-1, leader n1 in term 7; 2 of 3 members reachable\n")
@@ -118,10 +118,8 @@ def test_tries_targets_in_order(closed_address: str, capsys: pytest.CaptureFixtu
 
 
 def test_uses_stale_status_only_as_fallback(capsys: pytest.CaptureFixture[str]) -> None:
-    stale, confirmed = (
-        FakeAdminNode(status_response=status(leader_confirmed=False)),
-        FakeAdminNode(status_response=status()),
-    )
+    stale = FakeAdminNode(status_response=status(leader_confirmed=False))
+    confirmed = FakeAdminNode(status_response=status())
     with serve_nodes(stale, confirmed) as targets:
         assert run("members", "-o", "json", "--target", targets) == 0
         assert json.loads(capsys.readouterr().out)["leader_confirmed"] is True
@@ -244,7 +242,8 @@ def test_retries_change_while_there_is_no_leader(
 def test_does_not_retry_rejected_or_ambiguous_change(
     reply: MemberChangeResponse | grpc.StatusCode, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node, other = FakeAdminNode(reply), FakeAdminNode(reply)
+    node = FakeAdminNode(reply)
+    other = FakeAdminNode(reply)
     with serve_nodes(node, other) as targets:
         assert run("promote", "n2", "--target", targets) == 1
     output = capsys.readouterr()

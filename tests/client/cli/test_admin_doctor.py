@@ -74,7 +74,8 @@ def test_hung_node_does_not_block_others(capsysbinary: pytest.CaptureFixture[byt
 @pytest.mark.integration
 def test_discovers_all_nodes_and_works_without_leader(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with running_cluster(folder=tmp_path / "nodes") as cluster:
-        first, last = cluster.targets[0], cluster.targets[-1]
+        first = cluster.targets[0]
+        last = cluster.targets[-1]
         assert run("doctor", "--file", str(tmp_path / "all"), "--target", first) == 0
         bundle = read_bundle(tmp_path / "all")
         assert set(bundle) == {*CLUSTER_FILES, *(f"{node}/{part}" for node in cluster.names for part in NODE_FILES)}

@@ -36,8 +36,10 @@ def test_status() -> None:
 
 
 def test_status_of_several_shards() -> None:
-    degraded, down = status(), StatusResponse(shard=1, error="shard 1 is unavailable: no member has responded")
-    degraded.shard, degraded.members[0].report.streams = 0, 12
+    degraded = status()
+    down = StatusResponse(shard=1, error="shard 1 is unavailable: no member has responded")
+    degraded.shard = 0
+    degraded.members[0].report.streams = 12
     response = StatusResponse(cluster="c-1", shards=[degraded, down])
     summary, shards, members, notes = admin_output.status_text(response).split("\n\n")
     assert summary == "deployment c-1; 1 of 2 shards available"
@@ -130,8 +132,13 @@ def test_status_json() -> None:
 def test_status_shows_latest_bucket_state_and_problems_of_all_members() -> None:
     response = status()
     leader, _, learner = (row.report.bucket for row in response.members)
-    leader.url, leader.prefix, leader.live_objects, leader.live_bytes = "s3://b/p", "objects-1", 130, 2 * GIB
-    learner.url, learner.prefix, learner.live_objects = "s3://b/p", "objects-0", 7
+    leader.url = "s3://b/p"
+    leader.prefix = "objects-1"
+    leader.live_objects = 130
+    leader.live_bytes = 2 * GIB
+    learner.url = "s3://b/p"
+    learner.prefix = "objects-0"
+    learner.live_objects = 7
     summary = "bucket: s3://b/p, prefix objects-1, 130 live objects, 2,048.0 MiB"
     assert [line for line in admin_output.status_text(response).splitlines() if "bucket" in line] == [summary]
 
@@ -186,7 +193,8 @@ def two_shards() -> StatusResponse:
 def test_status_names_the_mode_of_each_shard_if_they_differ() -> None:
     response = two_shards()
     first, second = (shard.members[0].report for shard in response.shards)
-    first.write_mode, second.write_mode = "writable", "read-only"
+    first.write_mode = "writable"
+    second.write_mode = "read-only"
     second.append_rejection = "this deployment is read-only"
     text = admin_output.status_text(response)
     assert "write mode: writable on shard 0, read-only on shard 1" in text

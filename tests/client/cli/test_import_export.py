@@ -70,7 +70,8 @@ def test_copies_stream_to_another_cluster_through_a_file(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     monkeypatch.setenv("DURABLE_STREAMS_TARGET", f"{LOOPBACK}:{server.ports['grpc']}")
-    path, file = uuid4().hex, tmp_path / "chat.jsonl"
+    path = uuid4().hex
+    file = tmp_path / "chat.jsonl"
     assert main.main(["create", path, "--json"]) == 0
     for number in range(3):
         assert main.main(["append", path, f'{{"n": {number}}}']) == 0

@@ -26,7 +26,8 @@ from tests.support.server_process import LOOPBACK, ReferenceServer, Server, clea
 pytestmark = pytest.mark.integration
 
 KEY = "a-signing-key-for-the-migration-tests"
-JSON, TEXT = "application/json", "text/plain"
+JSON = "application/json"
+TEXT = "text/plain"
 KILL_AFTER_SECOND_APPEND = """
 import itertools, os, signal
 from durable_streams_client import Stream
@@ -92,7 +93,8 @@ def test_copies_data_and_properties(migration: Migration, path: str, tmp_path: P
     (tmp_path / "paths").write_text("\n".join(paths) + "\n")
 
     def describe(client: Client, path: str) -> object:
-        info, page = client.stream(path).head(), client.stream(path).read_all()
+        info = client.stream(path).head()
+        page = client.stream(path).read_all()
         return info.content_type, info.closed, info.ttl_s, info.expires_at_ms, page.data
 
     for _ in range(2):
@@ -195,7 +197,8 @@ def test_each_server_receives_only_its_own_token(
 ) -> None:
     migration.source.stream(path).create(content_type=TEXT, body="data")
     (tmp_path / "token").write_text("source-token\n")
-    send, sent = httpx.AsyncClient.send, set[tuple[bool, str | None]]()
+    send = httpx.AsyncClient.send
+    sent = set[tuple[bool, str | None]]()
 
     async def record(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:
         sent.add((request.url.port == reference.ports["http"], request.headers.get("authorization")))

@@ -60,7 +60,8 @@ def test_errors_omit_password(argv: list[str], capsys: pytest.CaptureFixture[str
 
 
 def test_dsn_comes_from_flag_then_environment_then_config(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    config, dsn_file = tmp_path / "postgres.toml", tmp_path / "dsn"
+    config = tmp_path / "postgres.toml"
+    dsn_file = tmp_path / "dsn"
     config.write_text('stream = "s"\ndsn = "host=127.0.0.1 port=1"')
     dsn_file.write_text("postgresql://127.0.0.1:3/app\n")
     environ = {DSN_ENV: "host=127.0.0.1 port=2"}

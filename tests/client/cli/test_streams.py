@@ -168,7 +168,8 @@ def test_stores_json_argument_unchanged(run: Run, content_type: str) -> None:
 
 
 def test_escapes_option_rejects_input_that_it_cannot_expand(run: Run) -> None:
-    text, messages = uuid4().hex, uuid4().hex
+    text = uuid4().hex
+    messages = uuid4().hex
     assert run("append", text, "--create", "--escapes", r"C:\\new\r\n")[0] == 0
     code, _, err = run("append", text, "-e", r"C:\temp\data")
     assert (code, r"unknown escape \d" in err) == (2, True)
@@ -188,7 +189,8 @@ def test_stores_text_argument_unchanged(run: Run) -> None:
 
 
 def test_json_output_preserves_messages_and_paths(run: Run) -> None:
-    path, message = f"{uuid4().hex}\N{NO-BREAK SPACE}%2F?#", '{"a": 1e999, "a": 0.10000000000000000001}'
+    path = f"{uuid4().hex}\N{NO-BREAK SPACE}%2F?#"
+    message = '{"a": 1e999, "a": 0.10000000000000000001}'
     run("append", path, "--create", "--json", message)
     assert f'"messages": [{message}]' in run("read", path, "-o", "json")[1]
     assert json.loads(run("list", path, "-o", "json")[1])["path"] == path
@@ -203,7 +205,8 @@ def test_lines_option_stops_at_line_that_is_not_one_json_value(run: Run) -> None
 
 
 def test_lines_option_appends_one_record_per_line(run: Run) -> None:
-    numbers, messages = uuid4().hex, uuid4().hex
+    numbers = uuid4().hex
+    messages = uuid4().hex
     text = "".join(f"{number}\n" for number in range(3000)) + "\n\r\n crlf\r\nend"
     assert run("append", numbers, "--lines", "--create", "--close", stdin=text.encode())[0] == 0
     assert run("read", numbers)[1] == text
@@ -261,7 +264,8 @@ def test_interrupt_exits_while_waiting_for_stdin(server: Server) -> None:
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
         "from durable_streams_client.cli.main import main; sys.exit(main(sys.argv[1:]))"
     )
-    path, target = uuid4().hex, f"{LOOPBACK}:{server.ports['grpc']}"
+    path = uuid4().hex
+    target = f"{LOOPBACK}:{server.ports['grpc']}"
     command = [sys.executable, "-c", program, "append", path, "--lines", "--create"]
     with subprocess.Popen([*command, "--target", target], stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdin is not None
@@ -285,7 +289,8 @@ def test_unreachable_target_suggests_starting_a_node(run: Run, monkeypatch: pyte
 
 
 def test_tail_labels_streams_under_prefix(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    follow_prefix, prefix = Client.follow_prefix, f"{uuid4().hex}/"
+    follow_prefix = Client.follow_prefix
+    prefix = f"{uuid4().hex}/"
 
     async def follow_until_closed(client: Client, *args: str) -> AsyncIterator[PrefixEvent]:
         async with aclosing(follow_prefix(client, *args)) as events:
@@ -295,7 +300,8 @@ def test_tail_labels_streams_under_prefix(run: Run, monkeypatch: pytest.MonkeyPa
                     return
 
     monkeypatch.setattr(Client, "follow_prefix", follow_until_closed)
-    text, messages = f"{prefix}text", f"{prefix}json"
+    text = f"{prefix}text"
+    messages = f"{prefix}json"
     run("append", text, "a\nb", "--create", "--close")
     run("append", messages, "[1, 2.50]", "--batch-json", "--create", "--close")
     assert run("tail", "--prefix", f"{prefix}t") == (0, "", "")
@@ -312,7 +318,8 @@ def test_tail_labels_streams_under_prefix(run: Run, monkeypatch: pytest.MonkeyPa
 
 
 def test_tail_exits_cleanly_when_pipe_closes(server: Server) -> None:
-    path, target = uuid4().hex, f"{LOOPBACK}:{server.ports['grpc']}"
+    path = uuid4().hex
+    target = f"{LOOPBACK}:{server.ports['grpc']}"
     command = [sys.executable, "-m", "durable_streams_client.cli"]
     subprocess.run([*command, "create", path, "--json", "--target", target], check=True, capture_output=True)
     tail = f"{sys.executable} -m durable_streams_client.cli tail {path} --offset -1 --target {target} | head -n 1"

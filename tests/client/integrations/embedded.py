@@ -38,7 +38,8 @@ async def lose_response(send: Callable[[], Any]) -> None:
 
 def count_read_bytes(client: Client) -> list[int]:
     """Return a list to which the size of every page that the client reads is added."""
-    transport, sizes = client.session.transport, []
+    transport = client.session.transport
+    sizes = []
     read = transport.read
 
     async def counting_read(*args: Any) -> Any:

@@ -67,7 +67,9 @@ class Call:
     """A session with one running tool call, whose request ID is the same in every session."""
 
     def __init__(self, app: Any, contexts: "asyncio.Queue[Any]", version: str) -> None:
-        self._app, self._contexts, self._version = app, contexts, version
+        self._app = app
+        self._contexts = contexts
+        self._version = version
         self.headers: dict[str, str] = {}
         self.connections: list[Connection] = []
 
@@ -130,7 +132,8 @@ async def serve(client: Client, **options: Any) -> AsyncIterator[Callable[..., A
         await calls[-1].start()
         return calls[-1]
 
-    server, store = Server("test", on_call_tool=wait), DurableStreamsEventStore(client, **options)
+    server = Server("test", on_call_tool=wait)
+    store = DurableStreamsEventStore(client, **options)
     mcp_app = server.streamable_http_app(event_store=store, host="mcp.example")
 
     async def authenticate(scope: Any, receive: Any, send: Any) -> None:
@@ -184,7 +187,8 @@ def test_rejects_invalid_ttl() -> None:
 @pytest.mark.parametrize("version", ["2025-06-18", "2025-11-25"])
 async def test_resume_during_notifications_delivers_each_once_in_order(version: str) -> None:
     async with embedded_client() as client, serve(client) as start_call:
-        call, texts = await start_call(version), [str(number) for number in range(30)]
+        call = await start_call(version)
+        texts = [str(number) for number in range(30)]
         await call.notify(*texts[:10])
         _, received = await asyncio.gather(call.notify(*texts[10:]), receive_until(call.resume(), texts[-1]))
         assert received == texts
@@ -244,7 +248,8 @@ async def test_event_is_stored_once_after_unknown_outcome(fault: Any) -> None:
 
 async def test_sessions_with_same_request_id_are_isolated() -> None:
     async with embedded_client() as client, serve(client) as start_call:
-        victim, attacker = await start_call(), await start_call()
+        victim = await start_call()
+        attacker = await start_call()
         await victim.notify("secret")
         await attacker.notify("own")
         own_id = attacker.event_ids[0]
@@ -289,7 +294,8 @@ async def test_session_survives_garbage_collection() -> None:
 
 async def test_stores_each_session_under_the_prefix_of_its_user() -> None:
     async with embedded_client() as client, serve(client, prefix=lambda request: request.user) as start_call:
-        first, _ = await start_call(), await start_call()
+        first = await start_call()
+        _ = await start_call()
         await first.notify("missed")
         assert await receive_until(first.resume(), "missed") == ["missed"]
         assert [stream.path.split("/")[0] async for stream in client.list()] == ["user-1", "user-2"]

@@ -45,7 +45,8 @@ def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_items_behave_like_a_stack() -> None:
     async with embedded_client() as client:
-        session, expected = open_session(client), []
+        session = open_session(client)
+        expected = []
         for step in ("-", "", "abc", "-", "d", "ef", *"----", "g\ud800", *"----", "h"):
             if step == "-":
                 assert await session.pop_item() == (expected.pop() if expected else None)

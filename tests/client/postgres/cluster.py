@@ -51,7 +51,8 @@ class FaultyTransport:
     """A transport that applies the next fault of a path to each append, and forwards all other requests."""
 
     def __init__(self, transport: Transport, faults: defaultdict[str, deque[Fault]]) -> None:
-        self._transport, self._faults = transport, faults
+        self._transport = transport
+        self._faults = faults
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 from durable_streams_client.postgres import batching
 from durable_streams_client.postgres.batching import TARGET_BATCH_BYTES, RowChange, TransactionBuffer, count_batch
 
-CHANGE_BYTES, CHANGES_PER_APPEND = 100, 4
+CHANGE_BYTES = 100
+CHANGES_PER_APPEND = 4
 MAX_BYTES = CHANGES_PER_APPEND * (CHANGE_BYTES + 1)
 
 
@@ -22,7 +23,8 @@ def build_queue(transaction_sizes: list[int], change_bytes: int = CHANGE_BYTES) 
 
 @given(st.lists(st.integers(1, 10), max_size=6))
 def test_splits_only_transactions_that_exceed_one_append(sizes: list[int]) -> None:
-    queue, batches = build_queue(sizes), []
+    queue = build_queue(sizes)
+    batches = []
     while queue:
         count = count_batch(queue, MAX_BYTES)
         assert 1 <= count <= CHANGES_PER_APPEND
@@ -44,7 +46,8 @@ def test_snapshot_rows_do_not_form_a_transaction() -> None:
 
 
 def test_oversized_change_is_alone_in_its_append() -> None:
-    small, large = RowChange(b"x", 1, 1), RowChange(b"x" * 2 * MAX_BYTES, 1, 2)
+    small = RowChange(b"x", 1, 1)
+    large = RowChange(b"x" * 2 * MAX_BYTES, 1, 2)
     assert (count_batch([small, large], MAX_BYTES), count_batch([large, small], MAX_BYTES)) == (1, 1)
 
 

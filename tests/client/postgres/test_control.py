@@ -36,7 +36,8 @@ def test_names_gap(checkpoint: Checkpoint | None, state: SourceState, reason: st
 
 async def test_next_session_loads_the_saved_state() -> None:
     cluster = await Cluster.start()
-    control, state = await cluster.claim_control(), TableState(VERSION, ("org/{id}",), needs_compaction=True)
+    control = await cluster.claim_control()
+    state = TableState(VERSION, ("org/{id}",), needs_compaction=True)
     for name in ("a/b", "removed"):
         control.set_table(name, state)
         control.set_repair(name, is_requested=True)
@@ -52,7 +53,8 @@ async def test_next_session_loads_the_saved_state() -> None:
 
 
 async def test_epoch_increases_even_if_clock_goes_back() -> None:
-    cluster, epochs = await Cluster.start(), []
+    cluster = await Cluster.start()
+    epochs = []
     for clock_ms in (500, 400, 900):
         control = await cluster.load_control()
         await control.claim(clock_ms)
@@ -65,7 +67,8 @@ async def test_only_one_of_two_concurrent_claims_succeeds(exists: bool) -> None:
     cluster = await Cluster.start()
     if exists:
         await cluster.claim_control()
-    first, second = await cluster.load_control(), await cluster.load_control()
+    first = await cluster.load_control()
+    second = await cluster.load_control()
     await first.claim(1)
     with pytest.raises(SessionInterruptedError):
         await second.claim(1)
@@ -119,7 +122,8 @@ async def test_change_during_an_append_is_saved_too() -> None:
 
 
 async def test_unchanged_values_cause_no_append() -> None:
-    cluster, offsets = await Cluster.start(), set()
+    cluster = await Cluster.start()
+    offsets = set()
     control = await cluster.claim_control()
     for _ in range(2):
         control.set_checkpoint(CHECKPOINT)

@@ -143,7 +143,8 @@ def test_maintenance_lock_does_not_fail_the_filter_check(database: Database) -> 
 
 def test_rejects_generated_column_that_postgres_cannot_publish(database: Database) -> None:
     database.execute(PLAIN)
-    table, message = TableConfig("t", ["id", "twice"]), "is generated"
+    table = TableConfig("t", ["id", "twice"])
+    message = "is generated"
     if int(database.value("SHOW server_version_num")) >= GENERATED_COLUMNS_VERSION:
         assert find_problems(database.dsn, table) == []
         database.execute("ALTER TABLE t ADD thrice int GENERATED ALWAYS AS (3 * id) VIRTUAL")

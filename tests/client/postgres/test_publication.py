@@ -31,7 +31,8 @@ async def test_rejects_mutable_filter(database: Database) -> None:
 
 async def test_reports_missing_privilege_with_sql_that_fixes_it(database: Database) -> None:
     database.execute(f"{PLAIN} CREATE ROLE publication_reader LOGIN; GRANT SELECT ON t TO publication_reader")
-    dsn, table = database.server.dsn(database.name, "publication_reader"), TableConfig("t", where="body <> ''")
+    dsn = database.server.dsn(database.name, "publication_reader")
+    table = TableConfig("t", where="body <> ''")
     (problem,) = await publish(dsn, table)
     assert "permission denied" in problem.description
     database.execute(problem.fix.partition(": ")[2])

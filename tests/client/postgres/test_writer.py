@@ -46,7 +46,9 @@ from tests.support.virtual_time_node import simulate
 
 pytestmark = pytest.mark.loop("virtual", timeout_s=600)
 
-MAIN, TENANT, OTHER = "db", "org/1", "org/2"
+MAIN = "db"
+TENANT = "org/1"
+OTHER = "org/2"
 WAL_LSN = 100
 """The end of the WAL at the start of a session."""
 AFTER_PROBE_S = 11
@@ -88,7 +90,8 @@ class Session:
     """A running writer, and the paths that it has reported as gaps."""
 
     def __init__(self, cluster: Cluster, control: ControlStream, config: SyncConfig, wal_lsn: int) -> None:
-        self.control, self.status = control, SyncStatus()
+        self.control = control
+        self.status = SyncStatus()
         self.gaps: list[str] = []
         self.writer = StreamWriter(cluster.client, config, control, self.status, wal_lsn, self.gaps.append)
         self.task = asyncio.create_task(self.writer.run())
@@ -164,7 +167,8 @@ async def test_registers_stream_before_its_first_append() -> None:
 
 async def test_drain_waits_only_for_changes_that_were_queued_before() -> None:
     async with open_written_session() as (cluster, session):
-        first, never = asyncio.Event(), asyncio.Event()
+        first = asyncio.Event()
+        never = asyncio.Event()
         cluster.faults[TENANT] += [delay_until(first), delay_until(never)]
         session.queue(insert(2))
         drained = asyncio.create_task(session.writer.drain())

@@ -34,7 +34,8 @@ class Room(StateSchema):
     notes = Collection("note", dict, key="id")
 
 
-ANN, BOB = User("ann"), User("bob", "blue")
+ANN = User("ann")
+BOB = User("bob", "blue")
 
 
 @asynccontextmanager
@@ -81,7 +82,8 @@ async def test_optimistic_write_is_visible_and_rolls_back() -> None:
         await db.write(Room.users.insert(ANN))
         row_counts: list[int] = []
         with db.watch_query(lambda: len(db[Room.users]), row_counts.append):
-            sent, proceed = asyncio.Event(), asyncio.Event()
+            sent = asyncio.Event()
+            proceed = asyncio.Event()
 
             async def send(events: bytes) -> None:
                 sent.set()
@@ -141,7 +143,8 @@ async def test_stops_reading_deleted_stream() -> None:
 
 
 async def test_reloads_recreated_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    read, is_recreated = Stream.read, asyncio.Event()
+    read = Stream.read
+    is_recreated = asyncio.Event()
 
     async def read_after_recreation(stream: Stream, offset: Offset) -> Page:
         await is_recreated.wait()  # The database stops reading if its reload finds no stream.
@@ -181,7 +184,9 @@ async def test_preload_can_be_retried_after_failure(monkeypatch: pytest.MonkeyPa
     async with room_stream() as stream:
         for name in "abc":
             await stream.append(Room.users.insert(User(name)))
-        db, reads, read = StreamDB(stream, Room), 0, stream.read
+        db = StreamDB(stream, Room)
+        reads = 0
+        read = stream.read
 
         async def flaky_read(offset: str) -> Page:
             nonlocal reads

@@ -26,7 +26,8 @@ def make_rows() -> Rows[int]:
 def test_rows_index_and_notifications_match_model(
     steps: list[tuple[dict[str, Any], bool, dict[str, Any] | None]],
 ) -> None:
-    rows, unobserved = make_rows(), make_rows()
+    rows = make_rows()
+    unobserved = make_rows()
     mirror: dict[str, int] = {}
     stored: dict[str, Any] = {}
     overlay: dict[str, Any] = {}
@@ -91,7 +92,8 @@ def test_row_mutated_in_place_is_reported_and_reindexed() -> None:
 
 
 def test_listener_gets_initial_rows_and_stops_on_close() -> None:
-    rows, notifications = make_rows(), list[RowChange[int]]()
+    rows = make_rows()
+    notifications = list[RowChange[int]]()
     rows.apply_committed({"a": 1})
     watch = rows.subscribe(notifications.extend, initial=True)
     assert notifications == [RowChange("insert", "a", 1, None)]

@@ -259,7 +259,9 @@ class Harness:
     """A consumer of scripted pages, with one blocking interface for the asyncio and the blocking API."""
 
     def __init__(self, api: str, loop: LoopThread, *pages: Page, offset: str | None = None) -> None:
-        fake, self._store, self._loop = FakeTransport(), MemoryOffsetStore(), loop
+        fake = FakeTransport()
+        self._store = MemoryOffsetStore()
+        self._loop = loop
         fake.pages = [list(pages)]
         inner = make_consumer(fake, offset, store=self._store)
         self.consumer = inner if api == "asyncio" else sync.Consumer(loop, inner)
@@ -289,7 +291,8 @@ def consume(request: pytest.FixtureRequest) -> Iterator[Callable[..., Harness]]:
 
 def test_commit_passes_page_only_with_its_last_message(consume: Callable[..., Harness]) -> None:
     harness = consume(json_page(b"1,null,3", "0", "a"), json_page(b"4,5", "a", "b", up_to_date=True, closed=True))
-    take, consumer = harness.iterate("iter_json"), harness.consumer
+    take = harness.iterate("iter_json")
+    consumer = harness.consumer
     assert [(take(), harness.commit(), consumer.up_to_date, consumer.closed) for _ in range(5)] == [
         (1, "0", False, False),
         (None, "0", False, False),

@@ -67,7 +67,8 @@ class WatchOutage:
 
     def __init__(self, client: Client) -> None:
         transport: Any = client.session.transport
-        self._watch_prefix, transport.watch_prefix = transport.watch_prefix, self._watch
+        self._watch_prefix = transport.watch_prefix
+        transport.watch_prefix = self._watch
         self._is_connected = asyncio.Event()
         self._is_connected.set()
 
@@ -138,7 +139,8 @@ async def test_resumes_with_changes_that_happened_while_disconnected(transport: 
 async def test_ignores_successor_that_read_finds_before_watch(offset: str) -> None:
     """From ``START`` the read gets the successor's data, and from an offset it gets ``RetentionGoneError``."""
     async with running_client("grpc") as client:
-        outage, may_read = WatchOutage(client), asyncio.Event()
+        outage = WatchOutage(client)
+        may_read = asyncio.Event()
         transport: Any = client.session.transport
         follow = transport.follow
 

@@ -20,8 +20,10 @@ class ServerModel:
     """A model of a stream's state for one producer, and of an unreliable transport in front of it."""
 
     def __init__(self, fake: FakeTransport, rng: Random, epoch: int, last_seq: int) -> None:
-        self.fake, self.rng = fake, rng
-        self.epoch, self.last_seq = epoch, last_seq
+        self.fake = fake
+        self.rng = rng
+        self.epoch = epoch
+        self.last_seq = last_seq
         self.stored: list[bytes] = []
         self.resent: dict[int, bool] = {}
 
@@ -33,7 +35,8 @@ class ServerModel:
         if batch.epoch > self.epoch:
             if batch.seq:
                 return e.SequenceGapError("", 0, batch.seq)
-            self.epoch, self.last_seq = batch.epoch, -1
+            self.epoch = batch.epoch
+            self.last_seq = -1
         if batch.seq <= self.last_seq:
             return AppendResult("d", duplicate=True)
         if batch.seq > self.last_seq + 1:
@@ -68,7 +71,8 @@ class ServerModel:
 
 @pytest.mark.parametrize("case", range(10))
 async def test_stores_records_once_in_order_or_raises(seed: int, case: int) -> None:
-    rng, fake = Random(10 * seed + case), FakeTransport()
+    rng = Random(10 * seed + case)
+    fake = FakeTransport()
     previous_seq = rng.choice([-1, -1, 0, 3])
     server = ServerModel(fake, rng, 0, previous_seq)
     is_new_id = previous_seq < 0 and rng.random() < 0.5

@@ -16,7 +16,8 @@ async def test_oversized_letter_refers_to_its_source(tmp_path: Path, transport: 
     node = EmbeddedNode(tmp_path, grpc="127.0.0.1:0", max_append_bytes="1MiB", disk_reserve="16MiB")
     poison = '"' * 500_000  # Each level of JSON encoding doubles the size.
     async with node, node.client() if transport == "http" else Client(str(node.target)) as client:
-        subscription, stream = client.subscription("jobs"), client.stream("jobs/a", content_type="application/json")
+        subscription = client.subscription("jobs")
+        stream = client.stream("jobs/a", content_type="application/json")
         await subscription.create("jobs/*")
         await stream.create(body=json.dumps([1, poison, 2]).encode())
         async with subscription.worker(retry=RetryPolicy(max_attempts=1)) as worker:

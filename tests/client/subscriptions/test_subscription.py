@@ -165,7 +165,8 @@ async def test_run_processes_streams_concurrently(target: str) -> None:
         await client.subscription(name).create(f"{name}/*")
         for number in range(4):
             await write(client, f"{name}/{number}", number, number + 10)
-        barrier, done = asyncio.Barrier(4), dict[str, list[int]]()
+        barrier = asyncio.Barrier(4)
+        done = dict[str, list[int]]()
 
         async def handler(work: WorkItem) -> None:
             if work.path not in done:
@@ -181,7 +182,8 @@ async def test_run_processes_streams_concurrently(target: str) -> None:
 async def test_dead_letters_and_replays_only_the_poison_message(target: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("CRITICAL")  # pytest-xdist crashes on a captured log that contains the lone surrogate below.
     async with client_and_name(target) as (client, name):
-        subscription, seen = client.subscription(name), list[bytes]()
+        subscription = client.subscription(name)
+        seen = list[bytes]()
         await subscription.create(f"{name}/**")
         await write(client, f"{name}/a", b"[1, [2.50], 3]", 4)
         await client.stream(f"{name}/b").create(body=b"\xff")
@@ -208,7 +210,8 @@ async def test_dead_letters_and_replays_only_the_poison_message(target: str, cap
 @pytest.mark.parametrize("appends", [(b"[1, 2]",), (1, 2)])
 async def test_reports_and_skips_failing_message(target: str, appends: tuple[Any, ...]) -> None:
     async with client_and_name(target) as (client, name):
-        subscription, path = client.subscription(name), f"{name}/a"
+        subscription = client.subscription(name)
+        path = f"{name}/a"
         await subscription.create(f"{name}/*")
         await write(client, path, *appends)
         async with subscription.worker(retry=RetryPolicy(delay_s=600)) as worker:
@@ -245,7 +248,8 @@ async def test_dead_letter_is_not_duplicated_after_lost_response(target: str, mo
 
 
 def test_blocking_workers_share_the_attempt_count(target: str) -> None:
-    name, seen = uuid4().hex, list[tuple[int, int]]()
+    name = uuid4().hex
+    seen = list[tuple[int, int]]()
     with sync.Client(target) as client:
         client.subscription(name).create(f"{name}/*")
         client.stream(f"{name}/a").create(content_type="application/json", body=b"[1, 2, 3]")
@@ -262,7 +266,8 @@ async def test_failed_item_is_redelivered_to_same_worker(target: str) -> None:
     async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*")
         await write(client, f"{name}/a", 1, 2, 3)
-        done, failed = list[int](), list[int]()
+        done = list[int]()
+        failed = list[int]()
 
         async def try_all(worker: Worker) -> None:
             async for work in worker:
@@ -294,7 +299,8 @@ async def test_worker_progresses_despite_lease_expiry(target: str) -> None:
 
 async def test_lost_lease_yields_no_more_items(target: str) -> None:
     async with client_and_name(target) as (client, name):
-        subscription, generations = client.subscription(name), list[int]()
+        subscription = client.subscription(name)
+        generations = list[int]()
         await subscription.create(f"{name}/*", lease_s=1)
         for number in range(2):
             await write(client, f"{name}/{number}", number)
@@ -346,7 +352,9 @@ async def test_lost_lease_cancels_handlers(target: str) -> None:
     async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*", lease_s=1)
         await write(client, f"{name}/a", 1)
-        ended, called, rivals = list[int](), list[int](), list[asyncio.Task[Claim]]()
+        ended = list[int]()
+        called = list[int]()
+        rivals = list[asyncio.Task[Claim]]()
 
         async def handler(work: WorkItem) -> None:
             called.append(work.generation)

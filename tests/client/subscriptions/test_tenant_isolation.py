@@ -248,7 +248,8 @@ async def test_trim_before_every_read_stalls_no_other_tenant(
     server: Server, consumer: Consumer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with consuming(server, consumer) as tenants:
-        read, trims = Stream.read, asyncio.Semaphore(0)
+        read = Stream.read
+        trims = asyncio.Semaphore(0)
 
         async def append_and_trim() -> None:
             tail = (await tenants.eve.head()).offset

@@ -98,7 +98,8 @@ def run_over_grpc(call: Call, *results: object) -> tuple[object, list[str]]:
     channel = FakeChannel(*results)
 
     async def main() -> object:
-        transport, loop = GrpcTransport(["a:1", "b:1"]), asyncio.get_running_loop()
+        transport = GrpcTransport(["a:1", "b:1"])
+        loop = asyncio.get_running_loop()
         transport.subscriptions._channel = channel.to  # type: ignore[assignment]
         loop.call_later(5, lambda: transport._table.default.set_stale(channel.targets[:1], loop.time()))
         async with make_client(transport) as client:

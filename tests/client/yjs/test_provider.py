@@ -61,7 +61,8 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 async def test_providers_converge(url: str) -> None:
     name = next(_names)
-    first, second = Participant(url, name), Participant(url, name)
+    first = Participant(url, name)
+    second = Participant(url, name)
     first.text += "before "  # The provider is not open yet.
     async with first.provider:
         first.text += "at once "
@@ -150,7 +151,8 @@ async def test_create_is_not_resent_after_deletion(url: str, monkeypatch: pytest
 
 async def test_undo_ignores_remote_changes(url: str) -> None:
     name = next(_names)
-    first, second = Participant(url, name), Participant(url, name)
+    first = Participant(url, name)
+    second = Participant(url, name)
     undo = UndoManager(scopes=[first.text])
     async with first.provider, second.provider:
         first.text += "mine"
@@ -260,7 +262,8 @@ async def test_sends_offline_changes_after_restart(tmp_path: Any, monkeypatch: p
 
     with running(Server(tmp_path)) as node:
         url = f"{node.url}/v1/yjs/test"
-        first, second = Participant(url, "doc"), Participant(url, "doc")
+        first = Participant(url, "doc")
+        second = Participant(url, "doc")
         async with first.provider, second.provider:
             await first.provider.wait_synced()
             await second.provider.wait_synced()

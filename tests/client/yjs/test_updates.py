@@ -37,7 +37,8 @@ def test_merges_in_several_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_diff_contains_missing_changes() -> None:
     updates = list[bytes]()
-    local, remote = Writer(1, updates), Writer(2, [])
+    local = Writer(1, updates)
+    remote = Writer(2, [])
     assert diff_update(local.doc, remote.doc) is None
     local.text += "abc"
     remote.apply(updates)

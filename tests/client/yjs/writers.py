@@ -52,13 +52,16 @@ class Writer:
 
 def contents(doc: Doc[Any]) -> Contents:
     """Return the visible contents of a document."""
-    text, mapping, array = doc.get("text", type=Text), doc.get("map", type=Map), doc.get("list", type=Array)
+    text = doc.get("text", type=Text)
+    mapping = doc.get("map", type=Map)
+    array = doc.get("list", type=Array)
     return str(text), dict(mapping.to_py() or {}), list(array.to_py() or [])
 
 
 def generate_updates(seed: int, steps: int = 60) -> tuple[list[bytes], Contents]:
     """Simulate three writers. Return their updates in creation order, and the resulting contents."""
-    rng, updates = Random(seed), list[bytes]()
+    rng = Random(seed)
+    updates = list[bytes]()
     writers = [Writer(client_id, updates) for client_id in (1, 2, 3)]
     for _ in range(rng.randrange(5, steps)):
         writer = rng.choice(writers)

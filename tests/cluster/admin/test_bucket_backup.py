@@ -369,8 +369,11 @@ def test_failed_upload_resumes_under_same_prefix(
     original: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(objects_module, "CONCURRENT_TRANSFERS", 1)
-    repository, bucket, data = FileRepository(original.repository), DamagingBucket(str(tmp_path)), tmp_path / "data"
-    (backup,), progress = operations.list_backups(repository).backups, list[int]()
+    repository = FileRepository(original.repository)
+    bucket = DamagingBucket(str(tmp_path))
+    data = tmp_path / "data"
+    (backup,) = operations.list_backups(repository).backups
+    progress = list[int]()
     target = TargetBucket(str(tmp_path), bucket)
     run = partial(
         restore, repository, backup, data, None, SystemRandom().randrange, target=target, on_warning=pytest.fail
@@ -409,7 +412,8 @@ def test_verify_checks_objects_only_with_bucket(original: Deployment, capsys: Ca
 def test_recovered_cluster_copies_its_objects_and_deletes_nothing_under_old_prefix(
     original: Deployment, capsys: Capture
 ) -> None:
-    objects, cluster = original.objects(), inspect_data_dir(original.data).cluster
+    objects = original.objects()
+    cluster = inspect_data_dir(original.data).cluster
     old_prefix = objects[0].parent
     old_files = sorted(old_prefix.iterdir())
     # The command would refuse, because the sole member is a majority.

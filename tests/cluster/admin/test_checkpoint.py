@@ -43,7 +43,8 @@ async def checkpoint_service(
     def fatal(error: BaseException) -> None:
         raise error
 
-    kv, clock = RocksKv.open(directory, memory_budget=64 * MIB), SystemClock()
+    kv = RocksKv.open(directory, memory_budget=64 * MIB)
+    clock = SystemClock()
     driver = new_driver(make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms())), kv, clock, on_fatal=fatal)
     try:
         streams = await start_driver(driver)
@@ -93,7 +94,8 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
 
 async def test_next_checkpoint_waits_for_cleanup_of_previous_one(tmp_path: Path) -> None:
     async with checkpoint_service(tmp_path) as (checkpoints, _):
-        first, second = FakeClient(), FakeClient()
+        first = FakeClient()
+        second = FakeClient()
         second.can_request.set()
         has_finished = asyncio.Event()
 
@@ -110,7 +112,8 @@ async def test_next_checkpoint_waits_for_cleanup_of_previous_one(tmp_path: Path)
 async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IDLE_TIMEOUT_S", 0.01)
     async with checkpoint_service(tmp_path) as (checkpoints, _):
-        idle_client, invalid_client = FakeClient(), FakeClient(10_000)
+        idle_client = FakeClient()
+        invalid_client = FakeClient(10_000)
         with pytest.raises(Unavailable, match="the client was idle"):
             await checkpoints.serve(idle_client.read, idle_client.send)
         assert not (tmp_path / "checkpoint").exists()
@@ -153,7 +156,8 @@ async def test_cleans_up_after_cancellation_at_any_point(tmp_path: Path) -> None
 
 
 def put_rows(checkpoints: CheckpointService, *rows: ObjectRow) -> None:
-    batch, epoch = WriteBatch(), checkpoints._driver.group.view.epoch
+    batch = WriteBatch()
+    epoch = checkpoints._driver.group.view.epoch
     for row in rows:
         batch.put(ColumnFamily.DATA, keys.object_row(epoch, row.number), codecs.encode_object_row(row))
     checkpoints._kv.write(batch)
@@ -188,7 +192,8 @@ async def test_sends_object_only_if_it_is_complete(
 ) -> None:
     monkeypatch.setattr(module, "OBJECT_READ_BYTES", 4)
     monkeypatch.setattr(module, "CHUNK_BYTES", 3)
-    content, bucket = b"0123456789", ObjectStoreBucket(str(tmp_path))
+    content = b"0123456789"
+    bucket = ObjectStoreBucket(str(tmp_path))
     if stored_bytes is not None:
         await bucket.put("p/a", content[:stored_bytes])
     async with checkpoint_service(tmp_path / "data", bucket) as (checkpoints, _):

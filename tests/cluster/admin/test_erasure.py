@@ -22,7 +22,8 @@ pytestmark = pytest.mark.loop("virtual")
 async def purge_with_queued_unpin(deployment: Deployment) -> PurgeResponse:
     """Delete a source on shard 0 and its fork on shard 1, and purge before shard 0 has learned of the latter."""
     first, second = deployment.shards
-    source, fork = deployment.path_on(0, "source"), deployment.path_on(1, "fork")
+    source = deployment.path_on(0, "source")
+    fork = deployment.path_on(1, "fork")
     requesters = [PurgeRequester(node.group, node.calls) for node in deployment.shards]
     await first.local.submit(create(source))
     await second.local.submit(create(fork, fork=Fork(source, None, 0)))
@@ -79,7 +80,8 @@ async def test_erasure_age_covers_trim_that_waits_for_bucket(tmp_path: Path, mon
     def age_s() -> float:
         return next(eraser.collect_metrics()).samples[0].value
 
-    node, within_s = await start_cold_node(), 4 * DELAY_S
+    node = await start_cold_node()
+    within_s = 4 * DELAY_S
     await node.write("chat")
     await node.offload()
     await node.sweep()

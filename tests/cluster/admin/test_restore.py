@@ -117,7 +117,8 @@ def test_restored_node_reports_overdue_erasure_until_its_first_cycle_ends(
             lines = response.read().decode().splitlines()
         return next(float(line.split()[-1]) for line in lines if line.startswith("durable_streams_erasure_age_seconds"))
 
-    server, deadline_s = Server(tmp_path), 7 * 24 * 3600
+    server = Server(tmp_path)
+    deadline_s = 7 * 24 * 3600
     restore_backup(backups, tmp_path / "data")
     with running(server):
         assert erasure_age_s() > deadline_s
@@ -130,7 +131,8 @@ def test_restored_node_reports_overdue_erasure_until_its_first_cycle_ends(
 def test_restores_older_backup_by_id(
     backups: FileRepository, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    location, first = str(backups._path), operations.list_backups(backups).backups[0]
+    location = str(backups._path)
+    first = operations.list_backups(backups).backups[0]
     command = ["admin", "restore", location, str(tmp_path / "data"), "--backup", first.id, "-o", "json"]
     assert main.main(command) == 0
     assert json.loads(capsys.readouterr().out)["backup"] == first.id
@@ -155,7 +157,8 @@ class InterruptingRepository(FileRepository):
 def test_resumes_after_interruption_at_any_point(
     backups: FileRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    backup, data = operations.list_backups(backups).backups[-1], tmp_path / "data"
+    backup = operations.list_backups(backups).backups[-1]
+    data = tmp_path / "data"
     interrupting = InterruptingRepository(backups._path)
     allowed_reads = 0
     for _ in range(len(backup.files)):
@@ -172,7 +175,8 @@ def test_resumes_after_interruption_at_any_point(
 
     original_rename = Path.rename
     for stop in range(5):
-        data, renames = tmp_path / f"moved-{stop}", itertools.count()
+        data = tmp_path / f"moved-{stop}"
+        renames = itertools.count()
 
         def rename(
             self: Path, target: Path, renames: Iterator[int] = renames, stop: int = stop, data: Path = data

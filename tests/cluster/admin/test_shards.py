@@ -50,7 +50,8 @@ def make_admin(peers: FakePeerRpc, problem: str = "") -> ShardAdmin:
 
 @pytest.mark.parametrize(("problem", "duration_s"), [("", STATUS_TIMEOUT_S), ("shard 1 is unavailable", 0)])
 async def test_queries_members_of_unusable_shard_directly(problem: str, duration_s: float) -> None:
-    peers, loop = FakePeerRpc(n2=node_status("n2", 9)), asyncio.get_running_loop()
+    peers = FakePeerRpc(n2=node_status("n2", 9))
+    loop = asyncio.get_running_loop()
     started_s = loop.time()
     shard = await make_admin(peers, problem).status(members_only=False, shard=1)
     assert loop.time() - started_s == pytest.approx(duration_s)

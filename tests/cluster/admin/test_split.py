@@ -51,7 +51,8 @@ class Backups(NamedTuple):
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory) -> Backups:
     folder = tmp_path_factory.mktemp("original")
-    repository, bucket = folder / "repository", folder / "bucket"
+    repository = folder / "repository"
+    bucket = folder / "bucket"
     bucket.mkdir()
     with running(Server(folder, bucket=str(bucket), pack_after="1s")) as node:
         target = "--target", f"{LOOPBACK}:{node.ports['grpc']}"
@@ -90,7 +91,9 @@ def read_shards(directory: Path) -> Iterator[StreamReader]:
 def test_final_split_is_read_only_and_transfers_no_object(
     backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    objects, downloads, get = list_objects(backups.bucket), [], ObjectStoreBucket.get
+    objects = list_objects(backups.bucket)
+    downloads = []
+    get = ObjectStoreBucket.get
 
     async def record_get(bucket: ObjectStoreBucket, path: str, start: int, end: int) -> bytes:
         downloads.append(path)
@@ -169,7 +172,8 @@ def test_can_be_repeated_after_interruption_at_any_step(
     for module, name in ((split, "write_blocking"), (restore, "recover"), (restore._Stager, "_recover")):
         monkeypatch.setattr(module, name, interruptible(getattr(module, name)))
     for step_count in itertools.count(1):
-        data, remaining = tmp_path / "data", step_count
+        data = tmp_path / "data"
+        remaining = step_count
         try:
             assert backups.split(data) == 0
             break

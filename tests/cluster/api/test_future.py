@@ -16,7 +16,8 @@ DELETED = Deleted(soft=False)
 
 
 def test_callbacks_run_synchronously_and_once() -> None:
-    future, results = WriteFuture(), list[WriteResult]()
+    future = WriteFuture()
+    results = list[WriteResult]()
     future.add_done_callback(results.append)
     future.add_done_callback(results.append)
     assert not results
@@ -28,7 +29,8 @@ def test_callbacks_run_synchronously_and_once() -> None:
 
 
 def test_failing_callback_does_not_block_others(caplog: pytest.LogCaptureFixture) -> None:
-    future, results = WriteFuture(), list[WriteResult]()
+    future = WriteFuture()
+    results = list[WriteResult]()
 
     def failing_callback(result: WriteResult) -> None:
         raise ValueError(result)
@@ -42,7 +44,8 @@ def test_failing_callback_does_not_block_others(caplog: pytest.LogCaptureFixture
 
 
 async def test_can_be_awaited_before_and_after_completion() -> None:
-    future, failed = WriteFuture(), WriteFuture()
+    future = WriteFuture()
+    failed = WriteFuture()
     waiting = [asyncio.ensure_future(future), asyncio.ensure_future(future), asyncio.ensure_future(failed)]
     await asyncio.sleep(0)
     cancelled = waiting.pop(0)
@@ -64,7 +67,8 @@ async def test_failed_write_frees_its_request_without_garbage_collection() -> No
         await WriteFuture(_result=ValueError())
 
     request = Request()
-    reference, writing = weakref.ref(request), write(request)
+    reference = weakref.ref(request)
+    writing = write(request)
     del request
     gc.disable()
     try:

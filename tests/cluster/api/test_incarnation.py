@@ -54,7 +54,8 @@ async def test_write_that_arrives_after_its_link_timed_out_spares_recreated_stre
         channel.delay_s = 20  # The request for the binding has arrived, but the write has not been sent.
         with pytest.raises(OutcomeUnknown):
             await write
-        recreated, late = await recreate(link.world), list[WriteFuture]()
+        recreated = await recreate(link.world)
+        late = list[WriteFuture]()
         submit = link.world.streams.submit
 
         def record(command: WriteCommand) -> WriteFuture:
@@ -97,7 +98,8 @@ async def test_write_that_cannot_be_bound_in_time_is_never_sent() -> None:
 async def test_error_of_the_binding_fails_only_its_write() -> None:
     async with running_link() as link:
         with patch.object(link.world.streams, "read_last_stream_id", side_effect=Unavailable("no leader")):
-            delete, later = link.client.submit(Delete("s")), link.client.submit(append("s"))
+            delete = link.client.submit(Delete("s"))
+            later = link.client.submit(append("s"))
             with pytest.raises(Unavailable, match="no leader"):
                 await delete
             assert isinstance(await later, Appended)
@@ -111,7 +113,8 @@ async def test_binding_covers_stream_that_the_link_has_not_reported() -> None:
 
 
 async def test_member_of_a_cluster_binds_after_a_read_barrier() -> None:
-    world, is_caught_up = await start_node(), asyncio.Event()
+    world = await start_node()
+    is_caught_up = asyncio.Event()
     with (
         patch.object(GroupHandle, "is_sole_voter", PropertyMock(return_value=False)),
         patch.object(world.driver.group, "read_barrier", is_caught_up.wait),

@@ -184,7 +184,8 @@ async def test_page_that_cannot_be_pushed_is_read(cause: str) -> None:
     with source.cursor(limit=5 if cause == "limit" else None) as cursor, source.cursor() as other:
         await take(cursor)
         await take(other)
-        waiting, other_waiting = await start_waiting(cursor, push=push), await start_waiting(other)
+        waiting = await start_waiting(cursor, push=push)
+        other_waiting = await start_waiting(other)
         await source.append(body)
         assert (waiting.result(), other_waiting.result()) == (True, True)
         assert (await take(cursor), source.pushed, source.linearizable[2:]) == (body, [], [False])
@@ -204,7 +205,8 @@ async def test_reader_without_push_takes_the_notified_page_unless_it_is_outdated
 
 
 async def test_calls_on_stale_when_a_page_cannot_be_pushed() -> None:
-    source, stale = await start_source(), asyncio.Event()
+    source = await start_source()
+    stale = asyncio.Event()
     with source.cursor(on_stale=stale.set) as cursor:
         await take(cursor)
         assert cursor.park(source.push)
@@ -221,7 +223,8 @@ async def test_calls_on_stale_when_a_page_cannot_be_pushed() -> None:
 async def test_renews_ttl_twice_per_ttl_however_often_it_wakes(wake_interval_s: float) -> None:
     source = await start_source(TTL_S)
     with source.cursor() as cursor:
-        started_s, renewals_s = now_s(), list[float]()
+        started_s = now_s()
+        renewals_s = list[float]()
         while now_s() - started_s < 9:
             await take(cursor)
             if source.linearizable[-1]:
@@ -273,7 +276,8 @@ async def test_cancel_ends_the_current_wait_and_all_later_ones() -> None:
 
 
 async def test_exit_removes_the_watch_and_ignores_a_notification_in_progress() -> None:
-    source, stale = await start_source(), asyncio.Event()
+    source = await start_source()
+    stale = asyncio.Event()
     with source.watch("s") as first:
         cursor = source.cursor(on_stale=stale.set).__enter__()
         await take(cursor)

@@ -105,7 +105,8 @@ async def test_child_task_does_not_release_page_of_its_parent() -> None:
 async def test_shared_page_counts_once_until_its_last_holder_ends(body: bytes) -> None:
     world = await start_node_with("a", body)
     await cancel(await start_holder(world, "eve", "a", []))
-    budget, served = world.streams.page_budget, list[str]()
+    budget = world.streams.page_budget
+    served = list[str]()
     first = await start_holder(world, "eve", "a", served)
     held_bytes = budget.held_bytes
     second = await start_holder(world, "eve", "a", served)

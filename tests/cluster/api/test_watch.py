@@ -22,7 +22,8 @@ def page(start: int, body: bytes, stream_id: str = "id") -> Page:
 
 def deliver(*notifications: tuple[str, Page | None]) -> list[bytes | None]:
     """Queue the notifications, and return the content of each one that is delivered."""
-    queue, received = NotificationQueue(), list[Page | None]()
+    queue = NotificationQueue()
+    received = list[Page | None]()
     for path, appended in notifications:
         queue.put(path, {"reader": received.append}, appended)
     queue.deliver()

@@ -11,7 +11,8 @@ from jwt.algorithms import ECAlgorithm, OKPAlgorithm, RSAAlgorithm
 NOW_S = 1_750_000_000
 SIGNING_KEY = "the key that signs our own tokens, which is long"
 STATIC_TOKEN = "a-fixed-token"
-ISSUER, AUDIENCE = "https://login.test/", "streams"
+ISSUER = "https://login.test/"
+AUDIENCE = "streams"
 
 RSA = rsa.generate_private_key(65537, 2048)
 EC = ec.generate_private_key(ec.SECP256R1())

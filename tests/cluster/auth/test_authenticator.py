@@ -208,7 +208,8 @@ async def test_slow_load_does_not_overwrite_newer_keys() -> None:
     """Regression: a load that started before a key rotation finished last and briefly removed the new key."""
     world = World()
     (issuer,) = (candidate for candidate in parse(POLICY).issuers.values() if candidate.jwks)
-    release, reads = asyncio.Event(), list[str]()
+    release = asyncio.Event()
+    reads = list[str]()
 
     async def read(_: str) -> bytes:
         reads.append(world.jwks)
@@ -249,7 +250,8 @@ async def test_rate_limit_debt_survives_cache_flood(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(("document", "trusted_ms"), [("", MAX_STALE_MS), ('{"keys": []}', MAX_AGE_MS)])
 async def test_drops_keys_that_issuer_no_longer_serves(document: str, trusted_ms: int) -> None:
     policy = POLICY.replace("keys.json", "https://login.test/keys")
-    world, issuer = World(policy), parse(policy).issuers[ISSUER]
+    world = World(policy)
+    issuer = parse(policy).issuers[ISSUER]
     await world.jwks_cache.get(issuer)
     world.jwks = document
     world.clock.now_ms += trusted_ms - MIN_REFRESH_INTERVAL_MS
@@ -265,7 +267,8 @@ async def test_drops_keys_that_issuer_no_longer_serves(document: str, trusted_ms
 
 
 async def test_limits_requests_that_wait_for_keys() -> None:
-    world, issuer = World(), parse(POLICY).issuers[ISSUER]
+    world = World()
+    issuer = parse(POLICY).issuers[ISSUER]
     waiters = [asyncio.create_task(world.jwks_cache.get(issuer)) for _ in range(MAX_WAITERS)]
     await asyncio.sleep(0)
     with pytest.raises(Unavailable, match="too many requests are waiting"):

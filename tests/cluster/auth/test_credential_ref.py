@@ -41,7 +41,8 @@ async def store(world: World, credentials: Credentials) -> CredentialRef:
 
 @pytest.mark.parametrize("kind", CREDENTIALS)
 async def test_reference_survives_expiry_and_restart(kind: str) -> None:
-    world, restarted = World(), World()
+    world = World()
+    restarted = World()
     original = await world.authenticator.authenticate(CREDENTIALS[kind])
     restarted.clock.now_ms += 10**9
     resolved = await restarted.authenticator.resolve(await store(world, CREDENTIALS[kind]))
@@ -74,14 +75,16 @@ async def test_policy_change_revokes_only_the_affected_credential(kind: str, old
 
 async def test_resolved_principal_has_the_reduced_scopes() -> None:
     world = World()
-    static, external = await store(world, CREDENTIALS["static"]), await store(world, CREDENTIALS["external"])
+    static = await store(world, CREDENTIALS["static"])
+    external = await store(world, CREDENTIALS["external"])
     world.authenticator.set_policy(parse(POLICY.replace("read+append:", "read:").replace('claim = "streams"', "")))
     assert (await world.authenticator.resolve(static)).scopes.texts == ("read:billing/",)
     assert (await world.authenticator.resolve(external)).scopes.texts == ("all:users/ann/",)
 
 
 async def test_reference_follows_the_keys_of_the_issuer() -> None:
-    world, other_node = World(), World()
+    world = World()
+    other_node = World()
     world.jwks = jwks(rsa=RSA, ec=EC, ed=ED)
     old = await store(world, CREDENTIALS["external"])
     new = await store(world, Credentials(external_token(EC, "ES256", "ec")))

@@ -39,7 +39,8 @@ def test_entry_limits_replace_defaults() -> None:
         """
     )
     assert policy.anonymous is not None
-    default, overridden = policy.anonymous.limits, policy.certificates["a"].limits
+    default = policy.anonymous.limits
+    overridden = policy.certificates["a"].limits
     assert (default.requests_per_second, default.append_bytes_per_second, default.live_reads) == (10, 2**20, None)
     assert (overridden.requests_per_second, overridden.append_bytes_per_second, overridden.live_reads) == (
         None,

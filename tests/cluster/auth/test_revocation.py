@@ -33,7 +33,8 @@ from tests.support.virtual_time_node import SimulatedClock, append, content, cre
 pytestmark = pytest.mark.loop("virtual")
 
 BILLING_SCOPE = "read+append:billing/"
-REVOKED, NARROWED = "", POLICY.replace(BILLING_SCOPE, "read+append:other/")
+REVOKED = ""
+NARROWED = POLICY.replace(BILLING_SCOPE, "read+append:other/")
 STREAMING_METHODS = [
     method
     for file in (streams_pb2, admin_pb2)
@@ -135,7 +136,8 @@ async def test_ends_operation_and_counts_failure_if_check_fails_unexpectedly() -
     def authorize(_: object) -> None:
         raise KeyError
 
-    clock, metrics = SimulatedClock(), Metrics()
+    clock = SimulatedClock()
+    metrics = Metrics()
     authenticator = Authenticator(parse(POLICY), JwksCache(fail_fetch, clock), clock, Supervisor(metrics))
     principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
     authenticator.set_policy(parse(POLICY))
@@ -148,7 +150,8 @@ async def test_ends_operation_and_counts_failure_if_check_fails_unexpectedly() -
 @pytest.mark.loop("asyncio")
 async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(revocation, "GRACE_PERIOD_S", 0)
-    authenticator, started = make_authenticator(SystemClock()), asyncio.Event()
+    authenticator = make_authenticator(SystemClock())
+    started = asyncio.Event()
 
     async def block(*_: object) -> None:
         started.set()

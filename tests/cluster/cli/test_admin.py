@@ -19,7 +19,8 @@ pytestmark = pytest.mark.integration
 
 def admin(targets: list[str], *argv: str, code: int = 0) -> str:
     """Run an admin command and check its exit code. Return standard output on success, else standard error."""
-    out, err = io.StringIO(), io.StringIO()
+    out = io.StringIO()
+    err = io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         exit_code = command.main(["admin", *argv, "--target", ",".join(targets)])
     assert exit_code == code, out.getvalue() + err.getvalue()
@@ -28,7 +29,8 @@ def admin(targets: list[str], *argv: str, code: int = 0) -> str:
 
 def test_status_remove_transfer_and_add(tmp_path: Path) -> None:
     with running_cluster(folder=tmp_path) as cluster:
-        targets, leader = cluster.targets, cluster.leader()
+        targets = cluster.targets
+        leader = cluster.leader()
         status = json.loads(admin(targets, "status", "-o", "json"))
         assert (status["leader"], status["leader_confirmed"]) == (leader, True)
         assert [row["node"] for row in status["members"]] == cluster.names

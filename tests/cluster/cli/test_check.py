@@ -15,7 +15,8 @@ from durable_streams_cluster.routing.directory import Directory, ShardEntry
 from durable_streams_cluster.storage.data_dir import DataDir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 
-NODE, GATEWAY = ("serve", "check"), ("gateway", "check-gateway")
+NODE = ("serve", "check")
+GATEWAY = ("gateway", "check-gateway")
 PEER_TLS = {"TLS_PEER_CERT": "text", "TLS_PEER_KEY": "text", "TLS_PEER_CA": "text"}
 COMMON_FAULTS = [
     ({"AUTH_FILE": "missing"}, 2, "auth-file missing: "),
@@ -108,7 +109,8 @@ def register_shards(*clusters: str, peers: tuple[tuple[NodeId, str], ...] = ()) 
     """Give the directories in ``two-shards`` these cluster IDs. The deployment registered c0 and c1, in that order."""
     directory = Directory("c0", (), (ShardEntry("c0"), ShardEntry("c1")))
     for shard, cluster in enumerate(clusters):
-        path, address = Path(f"two-shards/shard-{shard}-of-2"), f"127.0.0.1:{4439 + 200 * shard}"
+        path = Path(f"two-shards/shard-{shard}-of-2")
+        address = f"127.0.0.1:{4439 + 200 * shard}"
         identity = StoredIdentity(NodeId("n1"), 1, cluster, bootstrapped=True, peers=peers, address=address)
         IdentityFile(path).write(identity)
         (path / "directory").write_bytes(msgspec.json.encode(directory))

@@ -157,7 +157,8 @@ def test_reads_settings_from_file_and_environment(node: Server, tmp_path: Path) 
 
     class ConfiguredGateway(GatewayServer):
         def command(self) -> list[str]:
-            before, after = super().command(), ["--config", str(tmp_path / "gateway.toml")]
+            before = super().command()
+            after = ["--config", str(tmp_path / "gateway.toml")]
             position = before.index("--target")
             return [*before[:position], *before[position + 2 :], *after]
 

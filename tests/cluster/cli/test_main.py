@@ -39,7 +39,8 @@ class FakeNode:
     """A node that is ready at once, then sends itself ``signals`` and raises ``error``, if given."""
 
     def __init__(self, error: BaseException | None = None, signals: tuple[int, ...] = ()) -> None:
-        self.error, self.signals = error, signals
+        self.error = error
+        self.signals = signals
         self.config: Config | None = None
         self.drained = False
 
@@ -289,7 +290,8 @@ class FakeRlimits:
     """A stand-in for the process's resource limits. If ``fixed`` is set, they cannot be changed."""
 
     def __init__(self, soft: int, hard: int, *, fixed: bool = False) -> None:
-        self.limits, self.fixed = (soft, hard), fixed
+        self.limits = (soft, hard)
+        self.fixed = fixed
 
     def getrlimit(self, _: int) -> tuple[int, int]:
         return self.limits

@@ -21,7 +21,8 @@ WORDS = [f"word {number}; " for number in range(40)]
 
 def recover(*argv: str, code: int = 0) -> tuple[str, str]:
     """Run ``admin recover``, check its exit code, and return its standard output and standard error."""
-    out, err = io.StringIO(), io.StringIO()
+    out = io.StringIO()
+    err = io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         exit_code = command.main(["admin", "recover", *argv])
     assert exit_code == code, out.getvalue() + err.getvalue()

@@ -44,7 +44,8 @@ def test_generates_and_renews_valid_node_configuration(tmp_path: Path, capsys: p
 def test_generated_policy_limits_every_principal_and_tenant(tmp_path: Path) -> None:
     assert main.main(["secure", str(tmp_path / "secure")]) == 0
     policy = parse((tmp_path / "secure" / "auth.toml").read_text())
-    user, tenant = policy.limits_for("durable-streams ann"), policy.limits_for("tenant acme")
+    user = policy.limits_for("durable-streams ann")
+    tenant = policy.limits_for("tenant acme")
     assert None not in msgspec.structs.astuple(user)
     assert (tenant.streams, tenant.stored_bytes) == (10_000, 1 << 30)
 
@@ -62,8 +63,10 @@ async def test_secured_node_requires_token_over_tls(tmp_path: Path, capsys: pyte
     config = Config.load({"in-memory": "true", **flags}, {}, (folder / "node.toml").read_text())
     capsys.readouterr()
     assert main.main(["token", "mint", "--auth-file", str(folder / "auth.toml"), "--all", "*"]) == 0
-    token, tls = capsys.readouterr().out.strip(), Tls(str(folder / "ca.crt"))
-    stopping, ready = asyncio.Event(), asyncio.get_running_loop().create_future()
+    token = capsys.readouterr().out.strip()
+    tls = Tls(str(folder / "ca.crt"))
+    stopping = asyncio.Event()
+    ready = asyncio.get_running_loop().create_future()
     running = asyncio.create_task(run_node(config, stopping, ready.set_result))
     try:
         addresses = await ready

@@ -97,8 +97,12 @@ class ColdNode:
         seed: int = 0,
         delay_s: float = DELAY_S,
     ) -> None:
-        self.bucket, self.kv, self.placement = bucket, kv, placement
-        clock, limits, policies = SimulatedClock(), limits or Limits(), parse_policies(prefixes)
+        self.bucket = bucket
+        self.kv = kv
+        self.placement = placement
+        clock = SimulatedClock()
+        limits = limits or Limits()
+        policies = parse_policies(prefixes)
         replica = make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms()))
         self.driver = new_driver(replica, kv, clock, limits=limits, disk=SimulatedDisk(kv, asyncio.get_running_loop()))
         self.group, self.view = self.driver.group, self.driver.group.view
@@ -181,7 +185,8 @@ class ColdNode:
 
     async def copy(self, **options: object) -> "ColdNode":
         """Start a node with empty caches on a copy of this node's store, and with the same bucket."""
-        kv, batch = StallingKv(), WriteBatch()
+        kv = StallingKv()
+        batch = WriteBatch()
         for family in ColumnFamily:
             for key, value in self.kv.scan(family, b"", b"\xff"):
                 batch.put(family, key, value)

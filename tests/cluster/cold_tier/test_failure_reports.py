@@ -21,7 +21,8 @@ from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 pytestmark = [pytest.mark.slow, pytest.mark.loop("asyncio", timeout_s=60)]
 nightly = pytest.mark.nightly(part="bucket")
 
-COLD, LIVE = "jobs/cold", "jobs/live"
+COLD = "jobs/cold"
+LIVE = "jobs/live"
 """``LIVE`` stays local, because it is too small to be offloaded."""
 JSON = "application/json"
 EVENT = {"type": "row", "key": "k", "value": {"text": "x" * 2000}, "headers": {"operation": "insert"}}
@@ -38,7 +39,9 @@ class Node:
     """A node that keeps the stream ``COLD`` in a directory bucket."""
 
     def __init__(self, embedded: EmbeddedNode, http: httpx.AsyncClient, bucket: Path) -> None:
-        self.embedded, self.http, self.bucket = embedded, http, bucket
+        self.embedded = embedded
+        self.http = http
+        self.bucket = bucket
         self.offsets: list[str] = []
         """The end of each append to ``COLD``."""
 
@@ -138,7 +141,8 @@ async def test_lost_stream_does_not_fail_multiplexed_read(tmp_path: Path) -> Non
 async def test_state_view_of_local_stream_does_not_wait_for_bucket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_requested, is_released = asyncio.Event(), asyncio.Event()
+    is_requested = asyncio.Event()
+    is_released = asyncio.Event()
 
     async def hang(*_: object) -> None:
         is_requested.set()

@@ -78,7 +78,8 @@ async def test_yields_to_clients_unless_disk_is_low(
 ) -> None:
     monkeypatch.setattr(packer, "QUIET_S", 3600)  # The node counts as busy after the first write.
     monkeypatch.setattr(uploader, "APPLY_S", 10)
-    node, loop = await start_cold_node(), asyncio.get_running_loop()
+    node = await start_cold_node()
+    loop = asyncio.get_running_loop()
     await node.write("chat")
     monkeypatch.setattr(GroupHandle, "disk_pressure", pressure)
     started_s = loop.time()
@@ -99,7 +100,8 @@ async def test_keeps_recent_small_and_internal_streams_local() -> None:
 
 
 async def test_offloads_large_records_and_blocks_that_were_packed_earlier() -> None:
-    node, rng = await start_cold_node(), Random(1)
+    node = await start_cold_node()
+    rng = Random(1)
     bodies = [rng.randbytes(size) for size in (5 * KIB, 3 * MIB, 9, 200 * KIB, 20 * KIB, 20 * KIB, 5 * KIB)]
     await node.write("mixed", len(bodies), iter(bodies).__next__)
     await pack(node.group, "mixed")

@@ -75,7 +75,8 @@ async def test_rewrites_object_that_is_less_than_half_live(deleted_count: int, i
 
 @pytest.mark.parametrize("is_purge", [False, True])
 async def test_rewrites_cut_blocks_so_that_deleted_bytes_cannot_be_decrypted(is_purge: bool) -> None:
-    node, rng = await start_cold_node(), Random(1)
+    node = await start_cold_node()
+    rng = Random(1)
     bodies = [rng.randbytes(600) for _ in range(10)]
     offsets = await node.write("trimmed", 10, iter(bodies).__next__)
     source_offsets = await node.write("source", 10, iter(bodies).__next__)
@@ -159,7 +160,8 @@ async def test_slow_sweep_does_not_restore_purged_bytes(monkeypatch: pytest.Monk
 
 async def test_purge_finds_cut_block_that_a_sweep_moves_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     node, offsets = await start_with_sparse_object()
-    flush, get = node.tier.uploader.flush, node.bucket.get
+    flush = node.tier.uploader.flush
+    get = node.bucket.get
 
     async def flush_and_get(path: str, start: int, end: int) -> bytes:
         monkeypatch.setattr(node.bucket, "get", get)

@@ -32,7 +32,8 @@ class Work:
 
 async def test_work_continues_for_the_remaining_caller() -> None:
     work = Work()
-    first, second = await work.call(), await work.call()
+    first = await work.call()
+    second = await work.call()
     first.cancel()
     await settle()
     [run] = work.runs

@@ -72,7 +72,8 @@ async def test_principals_take_turns() -> None:
 
 
 async def test_thread_of_cancelled_job_keeps_its_permit() -> None:
-    queue, may_finish = WorkQueue(), threading.Event()
+    queue = WorkQueue()
+    may_finish = threading.Event()
 
     async def has_thread_finished() -> bool:
         async with queue.permit(1):

@@ -60,7 +60,8 @@ def test_target_accepts_toml_array_or_comma_list() -> None:
 
 
 def test_source_precedence() -> None:
-    file, environ = "workers = 2", {"DURABLE_STREAMS_WORKERS": "3"}
+    file = "workers = 2"
+    environ = {"DURABLE_STREAMS_WORKERS": "3"}
     assert [load(file).workers, load(file, environ).workers, load(file, environ, workers="4").workers] == [2, 3, 4]
     assert load(file, {"DURABLE_STREAMS_WORKERS": ""}).workers == 2
 

@@ -26,7 +26,8 @@ def test_shards_share_public_ports_and_derive_their_own(shard: int, ports: tuple
 
 
 def test_ports_collide_neither_with_local_cluster_nor_with_gateway() -> None:
-    plan, gateway = plan_cluster(5, "d", 4437, shards=64), GatewayConfig.load({}, {}, None)
+    plan = plan_cluster(5, "d", 4437, shards=64)
+    gateway = GatewayConfig.load({}, {}, None)
     ports = [gateway.http.port, gateway.http.port + 1, *range(gateway.ops.port, gateway.ops.port + MAX_WORKERS)]
     ports += [node.port(listener) for node in plan.nodes for listener in ("http", "grpc")]
     ports += [process.port(listener) for process in plan.processes for listener in ("grpc", "peer", "ops")]

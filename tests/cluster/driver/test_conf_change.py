@@ -12,7 +12,8 @@ from tests.support.virtual_time_node import NoPeers, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
-N4, N5 = NodeId("n4"), NodeId("n5")
+N4 = NodeId("n4")
+N5 = NodeId("n5")
 
 
 class UnreachableTransport(NoPeers):

@@ -50,7 +50,8 @@ def disk_threads() -> list[threading.Thread]:
 
 
 async def test_close_waits_for_queued_work() -> None:
-    store, outcomes = FakeKv(), list[Outcome]()
+    store = FakeKv()
+    outcomes = list[Outcome]()
     disk = make_disk(store, asyncio.get_running_loop())
     disk.sync(outcomes.append)
     disk.sync(outcomes.append, then_flush=True)
@@ -63,7 +64,8 @@ async def test_close_waits_for_queued_work() -> None:
 
 async def test_sync_failure_is_reported_and_skips_flush() -> None:
     failure = OSError("no disk")
-    store, outcomes = FakeKv(failure), list[Outcome]()
+    store = FakeKv(failure)
+    outcomes = list[Outcome]()
     disk = make_disk(store, asyncio.get_running_loop())
     disk.sync(outcomes.append, then_flush=True)
     assert disk.close()
@@ -73,7 +75,8 @@ async def test_sync_failure_is_reported_and_skips_flush() -> None:
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 def test_close_times_out_on_hung_sync() -> None:
-    store, outcomes = FakeKv(), list[Outcome]()
+    store = FakeKv()
+    outcomes = list[Outcome]()
 
     async def main() -> None:
         store.unblocked.clear()
@@ -119,7 +122,8 @@ async def test_close_store_times_out_on_hung_store() -> None:
 
 
 async def test_sync_does_not_wait_for_reclaim() -> None:
-    store, outcomes = FakeKv(), list[Outcome]()
+    store = FakeKv()
+    outcomes = list[Outcome]()
     disk = make_disk(store, asyncio.get_running_loop())
     store.unblocked.clear()
     reclaimed = asyncio.get_running_loop().create_future()

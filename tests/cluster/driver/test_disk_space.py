@@ -316,7 +316,8 @@ async def test_failed_health_check_stops_node() -> None:
 async def test_write_stall_triggers_flush() -> None:
     world = await start_node()
     await world.streams.submit(create("s"))
-    world.kv.stalls, world.kv.flushable = 3, True
+    world.kv.stalls = 3
+    world.kv.flushable = True
     before = world.disk.flushes
     assert isinstance(await world.streams.submit(append("s")), Appended)
     assert world.disk.flushes - before >= 3

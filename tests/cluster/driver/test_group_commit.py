@@ -15,7 +15,8 @@ SYNC_S = 0.004
 async def start_slow_disk_node() -> World:
     world = await start_node()
     await world.streams.submit(create("s"))
-    sync, loop = world.disk.sync, asyncio.get_running_loop()
+    sync = world.disk.sync
+    loop = asyncio.get_running_loop()
     world.disk.sync = lambda done, **options: loop.call_later(SYNC_S, partial(sync, done, **options))
     return world
 

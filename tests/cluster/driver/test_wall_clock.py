@@ -55,7 +55,8 @@ def test_forward_jump_is_trusted_after_grace_period() -> None:
 
 def test_second_forward_jump_restarts_grace_period() -> None:
     wall = WallClock(0, START)
-    year, almost = 365 * 86_400_000, GRACE_PERIOD_MS - 1_000
+    year = 365 * 86_400_000
+    almost = GRACE_PERIOD_MS - 1_000
     assert wall.trusted_ms(0, START + 60_000) == START
     assert wall.trusted_ms(almost, START + almost + year) == START + almost
     assert wall.trusted_ms(GRACE_PERIOD_MS, START + GRACE_PERIOD_MS + year) == START + GRACE_PERIOD_MS

@@ -71,10 +71,8 @@ def test_wildcard_rejects_private_addresses() -> None:
 def test_private_access_is_limited_to_exact_pattern() -> None:
     """Regression: an unrelated wildcard pattern allowed every port and path of a named private host."""
     allowlist = Allowlist(["https://*:*", "http://agents.default.svc/hooks"])
-    named, other = (
-        allowlist.match("http://agents.default.svc/hooks"),
-        allowlist.match("https://agents.default.svc:8443/x"),
-    )
+    named = allowlist.match("http://agents.default.svc/hooks")
+    other = allowlist.match("https://agents.default.svc:8443/x")
     assert named is not None
     assert other is not None
     assert (named.allow_private, other.allow_private) == (True, False)

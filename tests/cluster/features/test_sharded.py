@@ -47,7 +47,8 @@ class FeatureNode:
     """A shard's node with the Yjs and state features."""
 
     def __init__(self, node: ShardNode) -> None:
-        self.features, self._app = node.world.services.features, node.app
+        self.features = node.world.services.features
+        self._app = node.app
 
     async def request(
         self, line: str, body: bytes = b"", content_type: str = "application/octet-stream"
@@ -76,7 +77,8 @@ def document_on(deployment: Deployment, shard: int) -> tuple[Document, str]:
 
 async def test_wrong_shard_answers_503_instead_of_404() -> None:
     async with running_shards(2) as deployment:
-        node, path = deployment.shards[0], deployment.path_on(1)
+        node = deployment.shards[0]
+        path = deployment.path_on(1)
         with pytest.raises(WrongShard):
             await node.local.submit(append(path))
         app = http_app(node.local, node.world.limits, node.world.clock, node.world.metrics)
@@ -185,7 +187,8 @@ async def test_proxy_response_of_dead_recorder_ends_with_error() -> None:
 
 async def test_writer_lease_expires_when_its_writer_is_cut_off() -> None:
     async with running_shards(3) as deployment:
-        writer, path = deployment.shards[0].router, deployment.path_on(1)
+        writer = deployment.shards[0].router
+        path = deployment.path_on(1)
         await writer.submit(replace(create(path), lease=LeaseTerms(3000, b"end")))
         for _ in range(10):
             await asyncio.sleep(1)

@@ -265,13 +265,16 @@ class GatewayFixture:
 
     def __init__(self, world: World, limits: Limits | None = None) -> None:
         limits = limits or world.limits
-        self.world, self.node, self.metrics = world, make_stub(world), Metrics(world.clock)
+        self.world = world
+        self.node = make_stub(world)
+        self.metrics = Metrics(world.clock)
         self.transport = make_transport(self.node)
         topology = TopologyWatcher(["node:1"], self.transport.watch_topology)
         self._dialer = GrpcLinkDialer(self.transport, topology)
         self.shards = ShardConnections(topology, self._dialer, limits, self.metrics)
         self._watching = asyncio.create_task(topology.run())
-        self.streams, (self.client,) = self.shards.router, self.shards.clients
+        self.streams = self.shards.router
+        (self.client,) = self.shards.clients
         self.app = http_app(self.streams, limits, world.clock, self.metrics)
 
     async def aclose(self) -> None:

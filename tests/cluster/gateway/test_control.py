@@ -34,7 +34,8 @@ class Participant:
     """The broadcaster of a process, and the payloads that its features have received."""
 
     def __init__(self) -> None:
-        self.broadcaster, self.received = Broadcaster(None), list[bytes]()
+        self.broadcaster = Broadcaster(None)
+        self.received = list[bytes]()
         self.broadcaster.subscribe(self, lambda _topic, payload: self.received.append(payload))
 
     def publish(self, payload: bytes) -> None:
@@ -57,7 +58,8 @@ class Cluster(Participant):
 
     @asynccontextmanager
     async def gateway(self) -> AsyncIterator[tuple[ControlClient, Participant]]:
-        client, gateway = ControlClient(lambda: ["a", "b"], self._dial, Limits(), Metrics()), Participant()
+        client = ControlClient(lambda: ["a", "b"], self._dial, Limits(), Metrics())
+        gateway = Participant()
         exchange = asyncio.create_task(client.exchange_broadcasts(gateway.broadcaster))
         await asyncio.sleep(1)
         yield client, gateway
@@ -151,7 +153,8 @@ async def test_outcome_stays_unknown_if_the_repeated_call_fails() -> None:
 
 
 async def test_stopped_link_rejects_new_calls_and_finishes_open_ones() -> None:
-    handlers, idle = Cluster().new_handlers(), asyncio.Event()
+    handlers = Cluster().new_handlers()
+    idle = asyncio.Event()
     call = asyncio.ensure_future(handlers.handle_call(WORK.name, encode(b"")))
     await asyncio.sleep(0.5)
     handlers.stop(idle.set)
@@ -172,7 +175,8 @@ async def test_bounds_the_requests_of_a_gateway() -> None:
             await client.call(PUBLISH, [("", b"")] * (100 * KIB), timeout_s=10)
         with pytest.raises(BadRequest, match="already open"):
             await anext(client._client.stream(LISTEN, True))
-    handlers, count = cluster.new_handlers(), MAX_OPEN_BYTES // MIB
+    handlers = cluster.new_handlers()
+    count = MAX_OPEN_BYTES // MIB
     calls = [handlers.handle_call(WORK.name, encode(bytes(MIB))) for _ in range(count)]
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [type(result) for result in results] == [bytes] * (count - 1) + [Overloaded]

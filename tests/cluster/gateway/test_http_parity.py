@@ -31,7 +31,8 @@ class GatewayWorld(World):
 async def start_gateway_world(limits: Limits) -> GatewayWorld:
     world = cast("GatewayWorld", await start_node(limits=limits))
     gateway = world.gateway = GatewayFixture(world)
-    world.app, world.metrics = gateway.app, gateway.metrics
+    world.app = gateway.app
+    world.metrics = gateway.metrics
     return world
 
 

@@ -129,7 +129,8 @@ async def test_pipelined_batches_reach_stream_that_another_client_created() -> N
 
 async def test_yjs_update_spares_recreated_document() -> None:
     async with running_gateway() as gateway:
-        document, node = Document("service", "doc"), gateway.world
+        document = Document("service", "doc")
+        node = gateway.world
         create_document = Create(document.log_path, BINARY, None, None, False, b"", None)
         await gateway.streams.submit(create_document)
         writer = UpdateWriter(gateway.streams, InlineMerger(), node.limits, LimitRegistry(), node.clock)  # type: ignore[arg-type]

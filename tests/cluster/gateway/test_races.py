@@ -16,14 +16,16 @@ from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
-RACES, STEPS = 10, 40
+RACES = 10
+STEPS = 40
 
 
 class Race:
     """One random schedule. It checks that no reader misses data or waits forever."""
 
     def __init__(self, gateway: GatewayFixture, rng: Random) -> None:
-        self.gateway, self.rng = gateway, rng
+        self.gateway = gateway
+        self.rng = rng
         self.local = gateway.world.streams
         self.written: dict[str, bytes] = {}
         """The appended data, by stream ID."""

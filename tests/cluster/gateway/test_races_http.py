@@ -97,7 +97,8 @@ class SseReader(HttpReader):
 
 class LongPollReader(HttpReader):
     async def run(self) -> None:
-        next_offset, was_up_to_date = "-1", False
+        next_offset = "-1"
+        was_up_to_date = False
         while not self.end_reason:
             exchange = asgi.parse(f"GET /v1/stream/s?offset={next_offset}&live=long-poll")
             exchange.start(self.race.gateway.app)

@@ -149,7 +149,8 @@ def test_cluster_error_round_trips(error: ClusterError) -> None:
 
 @given(BAD_REQUESTS)
 def test_bad_request_round_trips(error: BadRequest) -> None:
-    result, in_sdk = over_link(error), to_sdk_error(grpc_status.encode_error(error, LimitRegistry()))
+    result = over_link(error)
+    in_sdk = to_sdk_error(grpc_status.encode_error(error, LimitRegistry()))
     assert isinstance(result, BadRequest)
     assert (result.field, result.rule, result.code) == (error.field, error.rule, error.code)
     assert isinstance(in_sdk, BadRequestError)

@@ -28,7 +28,8 @@ def start_read(gateway: GatewayFixture, offset: Offset | OffsetSentinel = Offset
 
 async def test_write_timeout_allows_for_bytes_in_flight() -> None:
     async with running_gateway() as gateway:
-        loop, elapsed_s = asyncio.get_running_loop(), []
+        loop = asyncio.get_running_loop()
+        elapsed_s = []
         started_s = loop.time()
         with patch.object(gateway.world.streams, "submit", side_effect=lambda _: WriteFuture()):
             for future in [gateway.streams.submit(append("s", bytes(size))) for size in (1, 4 * MIB, 1)]:

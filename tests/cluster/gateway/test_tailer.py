@@ -52,7 +52,8 @@ async def test_readers_share_one_upstream_read() -> None:
 async def test_tailers_of_all_streams_share_one_call() -> None:
     async with running_gateway() as gateway:
         await create(gateway, "t")
-        one, other = await start_readers(gateway), await start_readers(gateway, path="t")
+        one = await start_readers(gateway)
+        other = await start_readers(gateway, path="t")
         await append(gateway, b"one")
         await append(gateway, b"other", "t")
         await settle()

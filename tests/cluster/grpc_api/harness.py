@@ -108,7 +108,10 @@ class GrpcNode:
     """A running node and a client stub connected to it."""
 
     def __init__(self, world: World, handlers: StreamsHandlers, stub: Any, target: str) -> None:
-        self.world, self.handlers, self.stub, self.target = world, handlers, stub, target
+        self.world = world
+        self.handlers = handlers
+        self.stub = stub
+        self.target = target
 
     async def create(
         self, path: str = "s", content_type: str | None = "text/plain", **fields: Any

@@ -151,7 +151,8 @@ async def test_client_raises_on_untrusted_token_or_missing_scope() -> None:
 
 async def test_client_survives_signing_key_rotation() -> None:
     """This includes requests sent on the old call before the client learns that it is draining."""
-    authenticator, new_key = make_authenticator(), SIGNING_KEY[::-1]
+    authenticator = make_authenticator()
+    new_key = SIGNING_KEY[::-1]
     signing_keys = [SIGNING_KEY]
 
     def current() -> str:

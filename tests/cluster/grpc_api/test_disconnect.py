@@ -70,7 +70,8 @@ async def test_failed_send_ends_other_calls_quietly(
 async def test_handler_that_outlives_the_server_ends_quietly(
     does_send: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    handler_task, has_stopped = asyncio.Future[Any](), asyncio.Event()
+    handler_task = asyncio.Future[Any]()
+    has_stopped = asyncio.Event()
 
     async def handler(self: object, request: object, context: Any) -> None:
         handler_task.set_result(asyncio.current_task())
@@ -91,7 +92,9 @@ async def test_handler_that_outlives_the_server_ends_quietly(
 
 
 async def test_logs_nothing_if_header_send_fails_after_handler_is_cancelled(caplog: pytest.LogCaptureFixture) -> None:
-    is_sending, may_fail, has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    is_sending = asyncio.Event()
+    may_fail = asyncio.Event()
+    has_failed = asyncio.Event()
 
     async def send_headers(metadata: object) -> None:
         is_sending.set()

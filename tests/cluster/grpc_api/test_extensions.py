@@ -29,7 +29,9 @@ async def echo(_: Principal, request: pb.HeadRequest) -> pb.HeadRequest:
 
 
 async def test_feature_service_gets_authentication_error_mapping_and_reflection() -> None:
-    handlers, request, valid = WriteOnce[RpcHandlers](), pb.HeadRequest(path="a"), token_metadata("read:a")
+    handlers = WriteOnce[RpcHandlers]()
+    request = pb.HeadRequest(path="a")
+    valid = token_metadata("read:a")
     async with (
         grpc_node(authenticator=make_authenticator(), feature_services=[ECHO], feature_handlers=handlers) as node,
         grpc.aio.insecure_channel(node.target) as channel,

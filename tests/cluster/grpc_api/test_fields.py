@@ -53,7 +53,8 @@ async def test_oversized_field_fails_only_its_own_request() -> None:
         await node.create()
         code, error = await expect_error(node.stub.List(pb.ListRequest(after=LONG)))
         assert (code, error.field) == (grpc.StatusCode.INVALID_ARGUMENT, "after")
-        call, oversized = node.stub.Write(), append_request(1, b"a")
+        call = node.stub.Write()
+        oversized = append_request(1, b"a")
         oversized.traceparent = LONG
         await call.write(pb.WriteRequestBatch(requests=[oversized, append_request(2, b"b")]))
         responses = await read_responses(call, 2)

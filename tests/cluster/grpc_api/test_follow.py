@@ -27,7 +27,8 @@ class Call:
     """The client side of a ``Follow`` call."""
 
     def __init__(self, world: World) -> None:
-        self.world, self.handlers = world, make_stub(world).handlers
+        self.world = world
+        self.handlers = make_stub(world).handlers
         self.messages: list[pb.FollowResponseBatch] = []
         self.send_delay_s = 0.0
         self._requests: asyncio.Queue[object] = asyncio.Queue()

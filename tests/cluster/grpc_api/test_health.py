@@ -18,8 +18,10 @@ from tests.cluster.http_server.harness import wait_until
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
-STREAMS, ADMIN = "durable_streams.v1.Streams", "durable_streams.v1.Admin"
-SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
+STREAMS = "durable_streams.v1.Streams"
+ADMIN = "durable_streams.v1.Admin"
+SERVING = HealthCheckResponse.SERVING
+NOT_SERVING = HealthCheckResponse.NOT_SERVING
 
 
 class HealthFixture:
@@ -83,7 +85,8 @@ async def test_watch_reports_each_change_at_next_poll() -> None:
 async def test_cancelled_watch_does_not_affect_other_watchers() -> None:
     """In grpcio-health-checking 1.76, the remaining watchers stop receiving updates."""
     async with health_fixture() as node:
-        remaining, cancelled = node.watch(), node.watch()
+        remaining = node.watch()
+        cancelled = node.watch()
         for watch in (remaining, cancelled):
             assert (await watch.read()).status == NOT_SERVING
         cancelled.cancel()
@@ -119,7 +122,8 @@ async def test_reflection_lists_services() -> None:
         stub: Any = ServerReflectionStub(node.channel)
         call = stub.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")]))
         listed = (await call.read()).list_services_response.service
-        health, reflection = "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"
+        health = "grpc.health.v1.Health"
+        reflection = "grpc.reflection.v1alpha.ServerReflection"
         assert sorted(service.name for service in listed) == [ADMIN, STREAMS, health, reflection]
 
 

@@ -30,7 +30,11 @@ HEAD, READ, WRITE = (f"/durable_streams.v1.Streams/{name}" for name in ("Head", 
 FOLLOW = "/durable_streams.v1.Streams/Follow"
 WATCH_TOPOLOGY = "/durable_streams.v1.Streams/WatchTopology"
 WATCH = "/grpc.health.v1.Health/Watch"
-OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAUTHENTICATED = 0, 3, 4, 8, 16
+OK = 0
+INVALID_ARGUMENT = 3
+DEADLINE_EXCEEDED = 4
+RESOURCE_EXHAUSTED = 8
+UNAUTHENTICATED = 16
 OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 
 
@@ -151,7 +155,8 @@ async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
 
 
 async def test_call_does_not_wait_for_a_burst_on_another_connection() -> None:
-    burst_size, metadata = 300, token_metadata("read:a")
+    burst_size = 300
+    metadata = token_metadata("read:a")
     request = pb.HeadRequest(path="a").SerializeToString()
     async with secured() as node, raw_grpc_connection(node.target) as flood, raw_grpc_connection(node.target) as other:
         calls = [flood.open_call(HEAD, metadata) for _ in range(burst_size)]

@@ -169,13 +169,16 @@ async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str,
 
 @pytest.mark.slow
 async def test_control_link_finishes_its_calls_and_admits_no_more_after_a_policy_change() -> None:
-    method, started, may_finish = Method("test.wait", bool, bool), asyncio.Event(), asyncio.Event()
+    method = Method("test.wait", bool, bool)
+    started = asyncio.Event()
+    may_finish = asyncio.Event()
 
     async def wait(_: bool) -> bool:
         started.set()
         return await may_finish.wait()
 
-    authenticator, token = make_authenticator(), tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES)
+    authenticator = make_authenticator()
+    token = tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES)
     async with (
         grpc_node(authenticator=authenticator, control_services=[lambda calls, _: calls.serve(method, wait)]) as node,
         dialer_for(node.target, token) as dial,

@@ -14,7 +14,8 @@ from durable_streams_cluster.grpc_api.sender import ResponseSender
 pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = Limits()
-BUDGET_BYTES, TIMEOUT_S = LIMITS.max_unsent_bytes, LIMITS.write_timeout_s
+BUDGET_BYTES = LIMITS.max_unsent_bytes
+TIMEOUT_S = LIMITS.write_timeout_s
 
 
 async def test_timeout_includes_transfer_time() -> None:
@@ -35,7 +36,8 @@ async def test_timeout_includes_transfer_time() -> None:
 async def test_disconnects_only_the_principals_that_exceed_the_budget(
     principal: str | None, unsent: dict[str | None, int], is_sent: bool
 ) -> None:
-    budget, connection = ResponseBudget(LIMITS), Mock()
+    budget = ResponseBudget(LIMITS)
+    connection = Mock()
     for name, size in unsent.items():
         budget.charge(name, size)
     current_principal.set(principal)
@@ -48,7 +50,9 @@ async def test_disconnects_only_the_principals_that_exceed_the_budget(
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_abandoned_send_is_charged_until_it_ends(is_cancelled: bool) -> None:
-    budget, connection, write = ResponseBudget(LIMITS), Mock(), asyncio.Future[None]()
+    budget = ResponseBudget(LIMITS)
+    connection = Mock()
+    write = asyncio.Future[None]()
     current_connection.set(connection)
     caller = asyncio.create_task(ResponseSender(budget, TIMEOUT_S).send_with_timeout(KIB, write))
     await asyncio.sleep(0)

@@ -23,7 +23,8 @@ from tests.support.virtual_time_node import append, create
 
 pytestmark = pytest.mark.loop("virtual")
 
-BEFORE_TIMEOUT_S, AFTER_TIMEOUT_S = 1, 18
+BEFORE_TIMEOUT_S = 1
+AFTER_TIMEOUT_S = 18
 """Durations on either side of the 15 seconds for which a request waits for a shard."""
 
 
@@ -31,8 +32,10 @@ class Call:
     """The client side of a call to shard 0. The streams ``healthy`` and ``remote`` are on shards 0 and 1."""
 
     def __init__(self, deployment: Deployment, method: str) -> None:
-        self.deployment, self.router = deployment, deployment.shards[0].router
-        self.healthy, self.remote = deployment.path_on(0), deployment.path_on(1)
+        self.deployment = deployment
+        self.router = deployment.shards[0].router
+        self.healthy = deployment.path_on(0)
+        self.remote = deployment.path_on(1)
         self.fork = deployment.path_on(0, "fork")
         backend = WriteOnce[StreamsBackend]()
         backend.set(StreamsBackend(streams=self.router, topology=Mock(), links=None))

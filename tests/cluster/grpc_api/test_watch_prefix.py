@@ -84,7 +84,8 @@ async def reject(_: Any) -> None:
 @pytest.mark.parametrize(("send", "message"), [(block, "too slowly"), (reject, "too many response bytes")])
 @pytest.mark.leaves_work_unfinished
 async def test_ends_when_event_cannot_be_sent(send: Any, message: str) -> None:
-    world, backend = await start_node(), WriteOnce[StreamsBackend]()
+    world = await start_node()
+    backend = WriteOnce[StreamsBackend]()
     join(backend, world, "node:1")
     await world.streams.submit(create("s"))
     caller = Caller(None, SystemClock(), Credentials())

@@ -18,7 +18,8 @@ from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeResponse
 from tests.cluster.server.access_harness import auth_file, running_deployment
 
-STATUS, TRANSFER = "/v1/admin/status", "/v1/admin/transfer-leadership"
+STATUS = "/v1/admin/status"
+TRANSFER = "/v1/admin/transfer-leadership"
 USAGE = "/v1/admin/usage"
 JSON = {"content-type": "application/json"}
 
@@ -44,7 +45,8 @@ async def test_status_reports_shards_nodes_and_traffic() -> None:
         (before,) = (await client.get(STATUS)).json()["nodes"]
         await client.post("/v1/stream/a", json=12345)
         status = (await client.get(STATUS)).json()
-    (shard,), (node,) = status["shards"], status["nodes"]
+    (shard,) = status["shards"]
+    (node,) = status["nodes"]
     assert (status["servedBy"], status["gateway"]) == ({"kind": "node", "node": "solo"}, None)
     assert (shard["id"], shard["leader"], shard["leaderConfirmed"]) == (0, "solo", True)
     assert [(each["node"], each["role"], each["lag"]) for each in shard["members"]] == [("solo", "leader", 0)]
@@ -57,7 +59,8 @@ async def test_status_reports_shards_nodes_and_traffic() -> None:
 def test_unknown_values_of_unreachable_member_are_null() -> None:
     row = MemberStatus(member=Member(node="n2", address="h2:4439", voter=True), error="connection refused")
     status = documents.describe_status(StatusResponse(term=3, members=[row]), None)
-    (shard,), (node,) = status["shards"], status["nodes"]
+    (shard,) = status["shards"]
+    (node,) = status["nodes"]
     (member,) = shard["members"]
     assert (shard["leader"], member["reachable"], member["error"]) == (None, False, "connection refused")
     assert {member[key] for key in ("role", "term", "appliedIndex", "matchIndex", "lag")} == {None}
@@ -155,7 +158,8 @@ async def test_whoami_grants_everything_without_authentication() -> None:
 @pytest.mark.parametrize("server", ["node", "gateway"])
 async def test_credentials_decide_what_the_caller_sees(server: str, tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
-        url, tenant = deployment.urls[server], deployment.new_tenant(server)
+        url = deployment.urls[server]
+        tenant = deployment.new_tenant(server)
         status = (await tenant.send(f"GET {STATUS}", {"host": "any.test"})).json()
         assert (status["servedBy"]["kind"], status["gateway"] is not None) == (server, server == "gateway")
         assert status["shards"][0]["leader"] == status["servedBy"]["node"]

@@ -45,7 +45,8 @@ async def test_bodies_awaiting_decoding_count_against_inflight_limit() -> None:
     await send_request(world, "PUT /v1/stream/s\ncontent-type: application/json\n\n")
     body = '"' + "x" * (299 * KIB) + '"'
     request = f"POST /v1/stream/s\ncontent-type: application/json\n\n{body}"
-    executor, unblock = ThreadPoolExecutor(1), threading.Event()
+    executor = ThreadPoolExecutor(1)
+    unblock = threading.Event()
     # Block the thread, so that the first body is not decoded before the second arrives.
     executor.submit(unblock.wait, 60)
     asyncio.get_running_loop().set_default_executor(executor)
@@ -73,7 +74,8 @@ async def test_incomplete_body_times_out(chunks: list[bytes]) -> None:
 async def test_body_may_take_longer_than_timeout_unless_it_trickles(chunk_bytes: int, status: int) -> None:
     world = await start_node(limits=Limits(body_timeout_s=0.05))
     exchange = Exchange("PUT", b"/v1/stream/s", [(b"content-type", b"text/plain")], [])
-    remaining, sent = iter(range(19, -1, -1)), []
+    remaining = iter(range(19, -1, -1))
+    sent = []
 
     async def receive() -> dict[str, Any]:
         await asyncio.sleep(0.01)

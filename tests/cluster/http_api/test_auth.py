@@ -210,7 +210,9 @@ class FakeFastRequest:
     def __init__(self, exchange: Exchange) -> None:
         scope = exchange.scope()
         self.connection_scope: Mapping[str, Any] = scope
-        self.method, self.raw_path, self.query = scope["method"], scope["raw_path"], scope["query_string"]
+        self.method = scope["method"]
+        self.raw_path = scope["raw_path"]
+        self.query = scope["query_string"]
         self.headers = dict(scope["headers"])
         self.body: bytes | bytearray = b"x"
         self.statuses: list[int] = []

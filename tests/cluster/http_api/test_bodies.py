@@ -76,7 +76,8 @@ async def test_queued_bombs_are_not_decompressed_after_the_rate_limit_is_exceede
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server = AuthenticatedApp(await start_node(), POLICY + '[limits]\nappend-bytes-per-second = "20KiB"')
-    max_bytes, attempts = Limits().max_append_bytes, []
+    max_bytes = Limits().max_append_bytes
+    attempts = []
 
     def gunzip(body: bytes, limit: int) -> bytes | None:
         attempts.append(limit)

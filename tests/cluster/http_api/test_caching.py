@@ -16,7 +16,8 @@ from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
-EPOCH, INTERVAL = caching.CURSOR_EPOCH_MS, caching.CURSOR_INTERVAL_MS
+EPOCH = caching.CURSOR_EPOCH_MS
+INTERVAL = caching.CURSOR_INTERVAL_MS
 
 
 def page(**changes: object) -> Page:
@@ -49,7 +50,9 @@ def test_cursor_consists_of_interval_and_position() -> None:
 @given(st.lists(st.tuples(st.integers(-100_000, 100_000), st.integers(0, 10**9)), max_size=30))
 def test_echoed_cursor_always_increases(steps: list[tuple[int, int]]) -> None:
     """The cursor increases even if the wall clock jumps backwards, or a shorter stream replaces the stream."""
-    wall_ms, request_cursor, previous = EPOCH + 10**9, None, -1
+    wall_ms = EPOCH + 10**9
+    request_cursor = None
+    previous = -1
     for step_ms, position in steps:
         wall_ms += step_ms
         request_cursor = caching.cursor(request_cursor, wall_ms, position)

@@ -112,7 +112,8 @@ async def test_response_ends_with_append_that_reaches_limit(
 async def test_limit_may_fall_into_data_on_another_shard() -> None:
     async with running_shards(2) as deployment:
         *_, path = await build_chain(deployment, (0, APPENDS), (1, APPENDS))
-        node, limits = deployment.shards[1], replace(LIMITS, max_catch_up_bytes=55)
+        node = deployment.shards[1]
+        limits = replace(LIMITS, max_catch_up_bytes=55)
         server: Any = SimpleNamespace(app=http_app(node.local, limits, SimulatedClock(), Metrics()))
         server.app.budget.unsent_bytes = limits.max_unsent_bytes // 2
         first = await get(server, path)
@@ -227,7 +228,9 @@ async def test_aborts_if_access_is_revoked() -> None:
 async def test_fast_path_cancels_the_read_on_the_node(
     role: str, completed_reads: int, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started, cancelled, reads = asyncio.Event(), asyncio.Event(), count()
+    started = asyncio.Event()
+    cancelled = asyncio.Event()
+    reads = count()
     read = LocalStreamService.read
 
     async def read_or_hang(*args: Any, **options: Any) -> Any:

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.http_api.codings import MAX_GZIP_MEMBERS, MIN_COMPRESS_BYTES, Selection, gunzip, negotiate
 
-GZIP, ZSTD = Selection("gzip", is_required=False), Selection("zstd", is_required=False)
+GZIP = Selection("gzip", is_required=False)
+ZSTD = Selection("zstd", is_required=False)
 HELLO = gzip.compress(b"hello", mtime=0)
 
 
@@ -52,7 +53,8 @@ def test_rejects_header_that_refuses_every_coding(header: bytes) -> None:
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.booleans()), min_size=1, max_size=3))
 def test_gunzip_joins_members_up_to_exactly_the_limit(members: list[tuple[int, bool]]) -> None:
     contents = [Random(size).randbytes(size) if is_random else bytes(size) for size, is_random in members]
-    body, content = b"".join(map(gzip.compress, contents)), b"".join(contents)
+    body = b"".join(map(gzip.compress, contents))
+    content = b"".join(contents)
     assert gunzip(body, len(content)) == content
     assert not content or gunzip(body, len(content) - 1) is None
 

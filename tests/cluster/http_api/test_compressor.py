@@ -49,7 +49,8 @@ async def test_each_coding_has_its_own_etag_and_is_compressed_once(
     is_synchronous: bool, compressions: list[str]
 ) -> None:
     async with serve_fast_path() as world:
-        world.streams.result, world.streams.is_synchronous = page(TEXT, TEXT), is_synchronous
+        world.streams.result = page(TEXT, TEXT)
+        world.streams.is_synchronous = is_synchronous
         client = await world.connect()
         tags: list[str] = []
         for coding in ("identity", "gzip", "zstd"):
@@ -90,7 +91,8 @@ async def test_small_or_incompressible_page_is_compressed_only_if_identity_is_re
 
 
 async def test_concurrent_readers_share_one_compression_even_if_the_first_is_cancelled(compressions: list[str]) -> None:
-    budget, shared = ResponseBudget(Limits()), page(TEXT)
+    budget = ResponseBudget(Limits())
+    shared = page(TEXT)
     compressor = ResponseCompressor(budget)
     first, *others = (
         asyncio.ensure_future(compressor.compress(Response(200, [], TEXT), GZIP, shared)) for _ in range(3)
@@ -108,7 +110,8 @@ async def test_rejects_compression_beyond_the_response_budget() -> None:
 
 
 async def test_compressed_forms_of_a_page_take_at_most_its_size() -> None:
-    compressor, content = ResponseCompressor(ResponseBudget(Limits())), NOISE + bytes(KIB)
+    compressor = ResponseCompressor(ResponseBudget(Limits()))
+    content = NOISE + bytes(KIB)
     shared = page(content)
     for coding in codings.CODINGS:
         response = await compressor.compress(Response(200, [], content), Selection(coding, False), shared)
@@ -134,7 +137,8 @@ async def test_compresses_pages_listings_and_views_but_not_live_reads() -> None:
 
 
 async def test_variants_of_a_page_are_cached_separately(compressions: list[str]) -> None:
-    compressor, shared = ResponseCompressor(ResponseBudget(Limits())), page(TEXT)
+    compressor = ResponseCompressor(ResponseBudget(Limits()))
+    shared = page(TEXT)
     for variant, body in 2 * [("", TEXT), ("snapshot", TEXT[2:])]:
         response = await compressor.compress(Response(200, [], body), GZIP, shared, variant=variant)
         assert gzip.decompress(response.body) == body

@@ -7,7 +7,8 @@ from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
-STREAM, AWARENESS = "/v1/stream/s", f"{DOC}?awareness=default"
+STREAM = "/v1/stream/s"
+AWARENESS = f"{DOC}?awareness=default"
 METHODS = ("PUT", "POST", "GET", "HEAD", "DELETE")
 READS = {f"{method} {url}" for method in ("GET", "HEAD") for url in (STREAM, DOC, AWARENESS)}
 REQUESTS = [f"{method} {url}" for method in METHODS for url in (STREAM, AWARENESS, DOC)]

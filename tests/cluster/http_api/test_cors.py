@@ -8,7 +8,8 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.server import parse_origins
 from durable_streams_cluster.http_api import cors
 
-MINE, OTHER = "https://mine.test", "https://other.test"
+MINE = "https://mine.test"
+OTHER = "https://other.test"
 
 
 @pytest.mark.parametrize(

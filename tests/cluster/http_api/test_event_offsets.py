@@ -26,7 +26,8 @@ OFFSET_FIELD = '"offset":"0000000000000001_0000000000000099"'
     ],
 )
 def test_injects_offset_into_event_headers(sent: str, expected_headers: str) -> None:
-    before, after = sent.split("{", 2)[1], sent[sent.index("}", sent.index("operation") if "op" in sent else 0) + 1 :]
+    before = sent.split("{", 2)[1]
+    after = sent[sent.index("}", sent.index("operation") if "op" in sent else 0) + 1 :]
     result = inject_offset(sent.encode(), OFFSET_JSON).decode()
     assert result == "{" + before + expected_headers + after
 

@@ -44,7 +44,9 @@ class EventSource:
         await exchange.finish()
         if exchange.status != 200:
             return
-        kind, event_id, data = "", "", list[str]()
+        kind = ""
+        event_id = ""
+        data = list[str]()
         for line in exchange.body[:max_bytes].decode().split("\n")[:-1]:
             match line.partition(":"):
                 case "event", _, value:
@@ -59,7 +61,8 @@ class EventSource:
                     self.last_id = event_id
                     self.text += "\n".join(data) if kind == "data" else ""
                     self.closes += kind == "control" and "streamClosed" in json.loads(data[0])
-                    kind, data = "", []
+                    kind = ""
+                    data = []
 
 
 def fail_reads(world: World, error: ClusterError, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,7 +180,8 @@ async def test_only_event_source_gets_200_for_transient_error(
 ) -> None:
     world = await start_node()
     await put(world, "s", "one")
-    source, new_source = EventSource(world), EventSource(world)
+    source = EventSource(world)
+    new_source = EventSource(world)
     await source.listen()
     fail_reads(world, error, monkeypatch)
     for reader in (source, new_source):

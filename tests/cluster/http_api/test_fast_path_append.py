@@ -56,11 +56,13 @@ class FastPathWorld(World):
 @contextlib.asynccontextmanager
 async def serve_fast_path(origins: frozenset[bytes] | None = None) -> AsyncIterator[FastPathWorld]:
     """Serve an application that has answered one append, on a connection that stays open."""
-    streams, metrics = FakeStreamService(), Metrics()
+    streams = FakeStreamService()
+    metrics = Metrics()
     app = http_app(cast("Any", streams), Limits(), ManualClock(), metrics)
     async with serving(app, Limits(), origins) as world:
         fast_path_world = cast("FastPathWorld", world)
-        fast_path_world.streams, fast_path_world.metrics = streams, metrics
+        fast_path_world.streams = streams
+        fast_path_world.metrics = metrics
         client = await world.connect()
         client.send(post(b"first"))
         await wait_until(lambda: bool(streams.pending))
@@ -171,7 +173,8 @@ async def test_small_body_in_later_reads_needs_no_task() -> None:
 
 async def test_late_body_moves_to_asgi_path_at_next_sweep() -> None:
     async with serve_fast_path() as world:
-        (connection,), (client,) = world.connections, world.clients
+        (connection,) = world.connections
+        (client,) = world.clients
         connection.data_received(post(b"abc")[:-1])
         world.advance_time(1)
         assert world.server.state.tasks

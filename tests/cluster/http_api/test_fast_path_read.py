@@ -70,11 +70,13 @@ class FastPathWorld(World):
 @contextlib.asynccontextmanager
 async def serve_fast_path(origins: frozenset[bytes] | None = None) -> AsyncIterator[FastPathWorld]:
     """Serve an application that has cached the stream path. The first request to a path always uses ASGI."""
-    streams, metrics = FakeStreamService(), Metrics()
+    streams = FakeStreamService()
+    metrics = Metrics()
     app = http_app(cast("Any", streams), Limits(), ManualClock(), metrics)
     async with serving(app, Limits(), origins) as world:
         fast_path_world = cast("FastPathWorld", world)
-        fast_path_world.streams, fast_path_world.metrics = streams, metrics
+        fast_path_world.streams = streams
+        fast_path_world.metrics = metrics
         client = await world.connect()
         client.send(get())
         assert await client.status() == 200
@@ -149,8 +151,10 @@ async def test_synchronous_read_needs_no_task_and_is_counted() -> None:
 
 async def test_waiting_read_keeps_order_and_does_not_block_other_clients() -> None:
     async with serve_fast_path() as world:
-        world.streams.is_synchronous, world.streams.release = False, asyncio.Event()
-        blocked, other = await world.connect(), await world.connect()
+        world.streams.is_synchronous = False
+        world.streams.release = asyncio.Event()
+        blocked = await world.connect()
+        other = await world.connect()
         blocked.send(get())
         await wait_until(lambda: bool(world.streams.read_offsets))
         blocked.send(get("?offset=now"))
@@ -162,7 +166,8 @@ async def test_waiting_read_keeps_order_and_does_not_block_other_clients() -> No
 
 async def test_drops_response_to_disconnected_client() -> None:
     async with serve_fast_path() as world:
-        world.streams.is_synchronous, world.streams.release = False, asyncio.Event()
+        world.streams.is_synchronous = False
+        world.streams.release = asyncio.Event()
         client = await world.connect()
         client.send(get())
         await wait_until(lambda: bool(world.streams.read_offsets))
@@ -180,7 +185,8 @@ async def test_unexpected_error_returns_500_and_logs_request_id(
 ) -> None:
     caplog.set_level(logging.ERROR)
     async with serve_fast_path() as world:
-        world.streams.is_synchronous, world.streams.result = synchronous, RuntimeError("a bug")
+        world.streams.is_synchronous = synchronous
+        world.streams.result = RuntimeError("a bug")
         client = await world.connect()
         client.send(get(extra_headers=f"x-request-id: {sent_id}\r\n" if sent_id else ""))
         status, headers, _ = await client.response()

@@ -36,7 +36,8 @@ async def test_read_barrier_is_used_after_timeout_but_not_after_wakeup() -> None
         return await read(path, at, max_bytes, linearizable=linearizable, **options)
 
     world.streams.read = recording_read  # type: ignore[method-assign]
-    stream, poll = await sse(world, "s"), await long_poll(world, "s")
+    stream = await sse(world, "s")
+    poll = await long_poll(world, "s")
     assert linearizable_flags == [True, True]
     await post(world, "s", "x" * MAX_PAGE_BYTES + "two")  # Too large for a notification.
     await settle()

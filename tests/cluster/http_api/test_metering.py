@@ -65,7 +65,8 @@ async def test_latency_includes_the_wait_for_the_store() -> None:
 
 
 async def test_mount_counts_cors_rejection() -> None:
-    world, mount = await start_node(), MountedApp(Limits(), ORIGINS)
+    world = await start_node()
+    mount = MountedApp(Limits(), ORIGINS)
     mount.start(world.app, world.app.budget, world.metrics)
     statuses = []
 

@@ -28,7 +28,8 @@ class MountedNode:
     """A mounted application and its node."""
 
     def __init__(self, world: World, mount: MountedApp) -> None:
-        self.world, self.mount = world, mount
+        self.world = world
+        self.mount = mount
 
     def begin(self, request: str) -> Exchange:
         exchange = asgi.parse(request)
@@ -96,7 +97,8 @@ def test_rejects_request_from_another_event_loop() -> None:
 
 
 async def test_handles_lifespan_and_websocket_scopes() -> None:
-    mount, sent = MountedApp(LIMITS, None), []
+    mount = MountedApp(LIMITS, None)
+    sent = []
 
     async def send(message: Any) -> None:
         sent.append(message["type"])

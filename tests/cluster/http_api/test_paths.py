@@ -64,7 +64,8 @@ def test_rejects_fork_source_that_is_not_a_stream_path(value: bytes) -> None:
 
 # --- Mount points.
 
-ENCODE_SLASH, KEEP_SLASH = "", "/"
+ENCODE_SLASH = ""
+KEEP_SLASH = "/"
 
 
 @given(st.lists(SEGMENT, max_size=3), PATH, st.integers(0, 3), st.sampled_from([ENCODE_SLASH, KEEP_SLASH]))

@@ -22,7 +22,8 @@ pytestmark = pytest.mark.loop("virtual")
 
 def record_reads(world: World) -> list[Offset | OffsetSentinel]:
     """Return a list that records the offset of every later read."""
-    read, offsets = world.streams.read, []
+    read = world.streams.read
+    offsets = []
 
     async def recording_read(
         path: str,
@@ -83,7 +84,8 @@ async def test_delivery_yields_between_slices() -> None:
 async def test_stalled_reader_catches_up_by_reading() -> None:
     world = await start_node()
     await put(world, "s", "one")
-    slow, other = await open_sse(world, "s"), await open_sse(world, "s")
+    slow = await open_sse(world, "s")
+    other = await open_sse(world, "s")
     slow.paused = True
     for text in ("two", "three"):
         await post(world, "s", text)
@@ -103,7 +105,8 @@ async def test_reader_does_not_read_until_pushed_data_drains() -> None:
     """A page read for a stalled client would stay in memory without counting against the response budget."""
     world = await start_node()
     await put(world, "s", "one")
-    slow, other = await open_sse(world, "s"), await open_sse(world, "s")
+    slow = await open_sse(world, "s")
+    other = await open_sse(world, "s")
     slow.pause_after_push = True
     reads = record_reads(world)
     for text in ("two", "three", "four"):
@@ -241,7 +244,8 @@ async def test_readers_of_busy_stream_do_not_read_until_deadline() -> None:
     world = await start_node()
     await put(world, "s", "one")
     readers = [await open_sse(world, "s") for _ in range(10)]
-    reads, step_s = record_reads(world), Limits().sse_keepalive_s / 2
+    reads = record_reads(world)
+    step_s = Limits().sse_keepalive_s / 2
     appends = int(Limits().sse_lifetime_s / step_s) - 1
     for _ in range(appends):
         await asyncio.sleep(step_s)
@@ -273,7 +277,8 @@ async def test_random_schedule_delivers_all_data_to_every_reader(seed: int) -> N
     random = Random(seed)
     world = await start_node()
     await put(world, "s", "")
-    expected, number = "", 0
+    expected = ""
+    number = 0
     readers: list[Exchange] = []
     for _ in range(60):
         match random.choice(("append", "append", "connect", "disconnect", "stall", "resume", "settle", "wait")):

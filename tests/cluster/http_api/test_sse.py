@@ -26,12 +26,15 @@ NEXT = Offset(1, 3)
 def parse(stream: bytes) -> list[tuple[str, str]]:
     """Parse a complete event stream into (type, data) pairs."""
     text = stream.decode(errors="replace").removeprefix("\ufeff")
-    events, kind, data = [], "", ""
+    events = []
+    kind = ""
+    data = ""
     for line in re.split("\r\n|\r|\n", text):
         if not line:
             if data:
                 events.append((kind or "message", data.removesuffix("\n")))
-            kind, data = "", ""
+            kind = ""
+            data = ""
         elif not line.startswith(":"):
             name, _, value = line.partition(":")
             value = value.removeprefix(" ")

@@ -34,7 +34,8 @@ class RawClient:
     """A raw TCP connection to the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     def send(self, data: bytes) -> None:
         self.writer.write(data)

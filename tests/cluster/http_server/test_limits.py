@@ -332,7 +332,8 @@ async def test_limits_bodies_of_pipelined_requests(monkeypatch: pytest.MonkeyPat
     override_shares(monkeypatch, unread_body_bytes=40_000)
     gate = GatedApp()
     async with serving(gate) as world:
-        first, second = await world.connect(), await world.connect()
+        first = await world.connect()
+        second = await world.connect()
         first.send(GET + LARGE_POST)
         await wait_until(lambda: world.server.state.unread_bodies.used == 30_000)
         second.send(GET + LARGE_POST)
@@ -351,7 +352,8 @@ async def test_pipelined_request_waits_until_the_previous_response_is_sent() -> 
         await send({"type": "http.response.body", "body": bytes(8 << 20)})
 
     async with serving(app) as world:
-        client, other = await world.connect(), await world.connect()
+        client = await world.connect()
+        other = await world.connect()
         client.send(GET * 2)
         await wait_until(lambda: bool(paths))
         assert await other.get() == 200

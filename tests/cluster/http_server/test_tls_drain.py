@@ -27,7 +27,8 @@ async def large_response(scope: Any, receive: Any, send: Any) -> None:
 async def test_closing_connection_stays_open_only_while_client_reads(is_reading: bool, tmp_path: Path) -> None:
     """Regression: the connection was aborted two seconds after the response was written, which truncated it."""
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     tls = TlsReloader(CertificateAuthority(tmp_path).files("node"))
     async with serving(large_response, Limits(), tls=tls) as world:
         with socket.socket() as tcp:

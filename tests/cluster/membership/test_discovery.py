@@ -83,7 +83,8 @@ async def test_finds_members_at_new_addresses() -> None:
 
 
 async def test_sends_no_probes_if_no_member_moved() -> None:
-    rpc, transport = FakeRpcClient({}), FakeTransport()
+    rpc = FakeRpcClient({})
+    transport = FakeTransport()
     await start_discovery(["old:3", "old:2"], rpc, transport)
     await start_discovery([], rpc, transport)
     transport.connected = {N2, N3}
@@ -92,7 +93,8 @@ async def test_sends_no_probes_if_no_member_moved() -> None:
 
 
 async def test_stops_when_all_peers_are_connected() -> None:
-    rpc, transport = FakeRpcClient({}), FakeTransport()
+    rpc = FakeRpcClient({})
+    transport = FakeTransport()
     discovery = start_discovery(["new:2"], rpc, transport)
     await asyncio.sleep(5)
     assert not discovery.done()
@@ -135,7 +137,8 @@ async def test_ignores_nodes_that_fail_validation() -> None:
 async def test_reports_conflict_while_seed_belongs_to_another_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    rpc, transport = FakeRpcClient({"other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True)}), FakeTransport()
+    rpc = FakeRpcClient({"other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True)})
+    transport = FakeTransport()
     discovery = start_discovery(["other:3"], rpc, transport)
     await asyncio.sleep(10)
     assert set(transport.conflicts) == {caplog.records[0].fields["error"]}  # type: ignore[attr-defined]

@@ -92,7 +92,9 @@ class Node:
         join: Sequence[str] = (),
         address: str | None = None,
     ) -> None:
-        self.net, self.initial, self.join = net, initial, join
+        self.net = net
+        self.initial = initial
+        self.join = join
         self.address = address or INITIAL[name]
         self.disk = self.initial_identity = StoredIdentity(name, instance_id)
         self.writes: list[StoredIdentity] = []
@@ -344,7 +346,8 @@ async def test_initial_member_that_joins_own_cluster_keeps_initial_members() -> 
         await late.running
     assert (late.disk.initial_members, late.disk.bootstrapped) == (nodes[0].disk.initial_members, False)
     net.handle_join = accept_joins(nodes[0])
-    late.initial, late.join = {}, ["host:1"]
+    late.initial = {}
+    late.join = ["host:1"]
     await wait_until_joined(late.start())
     assert late.disk.peers == ((N1, "host:1"), (N2, "host:2"))
     assert replace(late.disk, peers=(), address="") == StoredIdentity(
@@ -374,7 +377,8 @@ async def test_restart_does_not_bootstrap_again() -> None:
     one = nodes[0]
     await one.restart()
     await wait_until_joined(one)
-    one.initial, one.join = {}, ["host:9"]
+    one.initial = {}
+    one.join = ["host:9"]
     await one.restart()
     await wait_until_joined(one)
     assert len(one.writes) == 2
@@ -389,7 +393,8 @@ def logged_reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
 async def test_logs_initial_cluster_mismatch_once(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
         net = FakeNetwork()
-        one, two = Node(net, N1, 1), Node(net, N2, 2, {N1: "host:1", N2: "host:2"})
+        one = Node(net, N1, 1)
+        two = Node(net, N2, 2, {N1: "host:1", N2: "host:2"})
         async with killed_on_exit(one, two):
             one.start(), two.start()
             await asyncio.sleep(120)

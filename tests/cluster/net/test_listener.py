@@ -156,7 +156,8 @@ async def test_trims_heap_after_handshake_burst(
             self.calls += 1
             return ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
-    listener, tls = FlakyListener(), CountingProvider()
+    listener = FlakyListener()
+    tls = CountingProvider()
     acceptor = Acceptor(
         "http", cast("socket.socket", listener), Hello, tls=tls, free_capacity=lambda: 9, unauthenticated=new_pool()
     )

@@ -15,8 +15,10 @@ BLOCK_COUNT = 1000
 
 @pytest.mark.skipif(not hasattr(LIBC, "malloc_trim"), reason="requires glibc")
 def test_releases_free_blocks_below_a_live_block() -> None:
-    LIBC.malloc.restype, LIBC.malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
-    LIBC.free.restype, LIBC.free.argtypes = None, [ctypes.c_void_p]
+    LIBC.malloc.restype = ctypes.c_void_p
+    LIBC.malloc.argtypes = [ctypes.c_size_t]
+    LIBC.free.restype = None
+    LIBC.free.argtypes = [ctypes.c_void_p]
     *blocks, last = [LIBC.malloc(BLOCK_BYTES) for _ in range(BLOCK_COUNT)]
     for block in blocks:
         ctypes.memset(block, 1, BLOCK_BYTES)

@@ -74,7 +74,8 @@ async def test_sends_repeated_large_responses(tmp_path: Path) -> None:
 
 
 async def test_requires_trusted_client_certificate(tmp_path: Path) -> None:
-    ca, other_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "other")
+    ca = CertificateAuthority(tmp_path)
+    other_ca = CertificateAuthority(tmp_path, "other")
     async with serving(TlsReloader(ca.files("node", verify_peers=True))) as server:
         body, _ = await get(server, client_context(ca, "worker"))
         assert body == b"('worker', 'localhost', '127.0.0.1')"

@@ -56,7 +56,8 @@ def test_evicts_largest_holder_of_memory_unless_it_is_alone() -> None:
 
 
 async def test_rate_limits_work_until_a_connection_authenticates() -> None:
-    pool, done = new_pool(), list[str]()
+    pool = new_pool()
+    done = list[str]()
     names = [f"a{number}" for number in range(100)]
     add_all(pool, *names)
     for name in names:

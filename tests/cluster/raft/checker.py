@@ -66,7 +66,8 @@ class Checker:
         voters = committer.membership.voters
         holders = [node for node in voters if self._disks[node].durable.contains(entry)]
         assert 2 * len(holders) > len(voters), f"{entry} is committed, but durable only on {holders} of {voters}"
-        self.committed_terms[entry.index], self.max_committed = entry.term, entry.index
+        self.committed_terms[entry.index] = entry.term
+        self.max_committed = entry.index
         for core in cores:
             if core.role is Role.LEADER and core.term >= committer.term:
                 self._check_leader_completeness(core, entry.index)
@@ -128,7 +129,8 @@ class Checker:
 
     def on_send(self, node: NodeId, core: RaftCore, outgoing: Outgoing) -> None:
         """Check that the state a message relies on is durable when the message is sent (thesis 3.3)."""
-        disk, message = self._disks[node].durable, outgoing.message
+        disk = self._disks[node].durable
+        message = outgoing.message
         match message:
             case RequestVote(pre_vote=False):
                 _assert_vote_durable(disk, message.term, node)
@@ -167,7 +169,8 @@ def check_transition(before: Status, after: Status) -> None:
     4. A leader is not one of its own followers, and only a leader has followers.
     5. A follower's match index never exceeds the leader's last index.
     """
-    old, new = before.hard_state, after.hard_state
+    old = before.hard_state
+    new = after.hard_state
     assert new.term >= old.term
     assert new.term > old.term or old.vote in (None, new.vote)
     assert after.committed >= before.committed

@@ -114,7 +114,8 @@ class Cluster:
     @contextmanager
     def _step(self, name: NodeId) -> Iterator[RaftCore]:
         node = self.nodes[name]
-        core, before = node.core, node.status
+        core = node.core
+        before = node.status
         yield core
         node.status = after = core.status()
         check_transition(before, after)
@@ -187,13 +188,15 @@ class Cluster:
     def restore_image(self, name: NodeId, image: DiskImage) -> dict[NodeId, str]:
         """Start a node from an older disk image, and return the peers that reject it, with their reasons."""
         disk = self.nodes[name].disk
-        disk.durable, disk.visible = image.copy(), image.copy()
+        disk.durable = image.copy()
+        disk.visible = image.copy()
         return self.start(name)
 
     def start(self, name: NodeId) -> dict[NodeId, str]:
         """Start a node, run the rollback check of each peer, and return the peers that reject it, with reasons."""
         node = self.nodes[name]
-        node.noop_term, node.stalled = Term(0), False
+        node.noop_term = Term(0)
+        node.stalled = False
         durable = node.disk.durable
         node.running = RaftCore(
             ReplicaId(name),

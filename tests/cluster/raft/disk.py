@@ -60,7 +60,8 @@ class DiskImage:
             assert snapshot_state.applied == ready.snapshot.last
             self.machine = snapshot_state
             self.entries.clear()
-            self.first, self.last = Index(ready.snapshot.last.index + 1), ready.snapshot.last.index
+            self.first = Index(ready.snapshot.last.index + 1)
+            self.last = ready.snapshot.last.index
         if ready.entries:
             start = ready.entries[0].index
             assert start <= max(self.last, self.machine.applied.index) + 1
@@ -129,5 +130,6 @@ class Disk:
             self.durable.write(self.unsynced.popleft())
         self.unsynced.clear()
         if not self.durable.entries:
-            self.durable.first, self.durable.last = Index(1), Index(0)
+            self.durable.first = Index(1)
+            self.durable.last = Index(0)
         self.visible = self.durable.copy()

@@ -37,7 +37,8 @@ class Disk:
         if entries:
             self.entries = {index: old for index, old in self.entries.items() if index < entries[0].index}
             self.entries |= {item.index: item for item in entries}
-            self.first, self.last = min(self.entries), max(self.entries)
+            self.first = min(self.entries)
+            self.last = max(self.entries)
 
 
 def indexes(entries: tuple[Entry, ...] | list[Entry] | None) -> list[int] | None:
@@ -253,7 +254,8 @@ def test_hints_find_divergence_in_one_round_per_term(
     follower: tuple[int, ...], leader: tuple[int, ...], probe_index: int
 ) -> None:
     """Raft paper, figure 7."""
-    follower_log, leader_log = log_with_terms(*follower), log_with_terms(*leader)
+    follower_log = log_with_terms(*follower)
+    leader_log = log_with_terms(*leader)
     common = next((n for n, pair in enumerate(zip(follower, leader, strict=False)) if pair[0] != pair[1]), None)
     common = min(len(follower), len(leader)) if common is None else common
     rounds = 0
@@ -325,7 +327,8 @@ class LogMachine(RuleBasedStateMachine):
         index = max(self.log.committed + 1, self.last + ahead)
         self.committed_before_snapshot = self.log.committed
         self.log.restore(entry_id(self.term, index))
-        self.model, self.base = {}, index
+        self.model = {}
+        self.base = index
 
     @rule()
     def submit(self) -> None:

@@ -145,7 +145,9 @@ def test_decode_rejects_unsupported_or_malformed_data() -> None:
 
 
 def test_history_follows_append_truncate_apply_and_restore() -> None:
-    one, two, other = Membership.of("n1"), Membership.of("n1", "n2"), Membership.of("n1", "n3")
+    one = Membership.of("n1")
+    two = Membership.of("n1", "n2")
+    other = Membership.of("n1", "n3")
     history = MembershipHistory(one)
     history.append(Index(3), two)
     history.append(Index(5), other)
@@ -175,7 +177,8 @@ def test_ignores_ack_from_removed_member() -> None:
     world.settle()
     world.cut_links = dict.fromkeys(((N1, N2), (N2, N1)), True)
     write(world, N1, "a")
-    last, committed = world.nodes[N1].core.log.last, world.nodes[N1].core.log.committed
+    last = world.nodes[N1].core.log.last
+    committed = world.nodes[N1].core.log.committed
     inject(world, N3, N1, AppendReply(Term(1), last))
     world.process_ready(N1)
     assert world.nodes[N1].core.log.committed == committed < last

@@ -23,7 +23,8 @@ CONFIG = RaftConfig(
     cache_bytes=600,
 )
 STEPS = 700
-MAX_NODES, MAX_MEMBERS = 9, 6
+MAX_NODES = 9
+MAX_MEMBERS = 6
 WORLDS_PER_SEED = 8
 REQUIRED_COVERAGE = (
     "truncation",
@@ -82,10 +83,8 @@ class Schedule:
             self.promote: 2 * churn,
             self.remove_member: churn,
         }
-        self.actions, self.weights = (
-            list(actions),
-            [weight * self.random.choice((0.3, 1, 2)) for weight in actions.values()],
-        )
+        self.actions = list(actions)
+        self.weights = [weight * self.random.choice((0.3, 1, 2)) for weight in actions.values()]
 
     def run(self) -> Counter[str]:
         if self.random.random() < 0.8:
@@ -335,7 +334,8 @@ def test_random_schedules_are_safe_and_recover(request: pytest.FixtureRequest, s
 
 
 def test_same_seed_gives_same_trace() -> None:
-    one, other = Schedule(7), Schedule(7)
+    one = Schedule(7)
+    other = Schedule(7)
     one.run()
     other.run()
     assert one.cluster.trace == other.cluster.trace

@@ -7,7 +7,8 @@ from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft.read_index import ReadIndexQueue
 
 LEADER, A, B, C, D = (NodeId(name) for name in ("l", "a", "b", "c", "d"))
-THREE, FIVE = (LEADER, A, B), (LEADER, A, B, C, D)
+THREE = (LEADER, A, B)
+FIVE = (LEADER, A, B, C, D)
 
 
 def test_concurrent_reads_share_a_round() -> None:
@@ -94,9 +95,12 @@ ACTIONS = st.lists(
 @given(ACTIONS)
 def test_matches_per_read_model(actions: list[tuple[str, NodeId, int]]) -> None:
     """Each read gets the commit index at the start of its round, once a majority acks that round or a later one."""
-    reads, waiting, started = ReadIndexQueue(), [], []
+    reads = ReadIndexQueue()
+    waiting = []
+    started = []
     acked_rounds: dict[NodeId, int] = {}
-    confirmed, read_count = [], 0
+    confirmed = []
+    read_count = 0
     for commit, (action, node, lag) in enumerate(actions):
         if action == "add":
             read_count += 1

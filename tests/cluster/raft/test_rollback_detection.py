@@ -32,7 +32,10 @@ from tests.cluster.raft.cluster import Cluster
 from tests.cluster.raft.disk import DiskImage
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{number}") for number in range(1, 6))
-T2, T3, T4, I0 = Term(2), Term(3), Term(4), Index(0)
+T2 = Term(2)
+T3 = Term(3)
+T4 = Term(4)
+I0 = Index(0)
 
 
 def startup_state(run_id: int, term: int, last: str) -> StartupState:
@@ -347,7 +350,8 @@ class History:
         names = [name for name in self.world.up if self.images[name]]
         if not names or 2 * (len(self.rejected) + 1) >= len(self.world.names):
             return
-        name, world = self.random.choice(names), self.world
+        name = self.random.choice(names)
+        world = self.world
         world.advance(8)  # Let the peers update their watermarks.
         before = world.nodes[name].disk.durable
         committed = [

@@ -192,7 +192,8 @@ class Script:
     def do_deliver(self, command: Command) -> None:
         """Deliver the messages on the selected links. ``count=1`` delivers the first, and ``position=2`` the third."""
         only_one = command.has("position")
-        position, count = command.number("position", 0), command.number("count", 0)
+        position = command.number("position", 0)
+        count = command.number("count", 0)
         for link in self._links(command):
             for _ in range(1 if only_one else count or len(self.cluster.links[link])):
                 self.cluster.deliver(link, position)
@@ -200,7 +201,8 @@ class Script:
             self._process(name)
 
     def do_drop(self, command: Command) -> None:
-        position, count = command.number("position", 0), command.number("count", 0)
+        position = command.number("position", 0)
+        count = command.number("count", 0)
         for link in self._links(command):
             for _ in range(count or len(self.cluster.links[link])):
                 self.cluster.drop(link, position)
@@ -254,7 +256,8 @@ class Script:
         core = self.cluster.nodes[name].running
         if core is None:
             return f"{name} down"
-        log, status = core.log, core.status()
+        log = core.log
+        status = core.status()
         indexes = f"durable={log.durable} committed={log.committed} applied={log.applied}"
         terms = "".join(f"{log.term_at(Index(number))}" for number in range(log.first, log.last + 1))
         details = [f"log={log.first}:{terms}"] if terms else []

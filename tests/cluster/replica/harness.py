@@ -83,7 +83,8 @@ class Node:
         self.policy = Policy()
         for batch in batches or ():
             self._write(batch)
-        self.monotonic_ms, self.wall_ms = monotonic_ms, 1_000_000
+        self.monotonic_ms = monotonic_ms
+        self.wall_ms = 1_000_000
         self.synced = len(self.batches)
         self.outcomes: dict[object, Outcome | RetryableRejection] = {}
         self.conf_results: dict[object, ConfChangeResult] = {}

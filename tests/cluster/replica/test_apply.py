@@ -21,7 +21,8 @@ RUN_ID = 7
 
 def test_duplicate_of_stored_write_is_not_rejected_after_its_slot_has_left() -> None:
     """The rejection would promise that nothing was stored. Slots move only offline, so the test removes one."""
-    store, proposals = StreamStore(MemoryKv()), ProposalQueue[str](RUN_ID)
+    store = StreamStore(MemoryKv())
+    proposals = ProposalQueue[str](RUN_ID)
     applier = Applier(store, proposals, FeatureLevels(FEATURE_LEVEL, FEATURE_LEVEL))
     effects = Effects[str](WriteBatch())
     command = Create("s", "text/plain", None, None, False, b"", None)

@@ -123,7 +123,8 @@ def test_restarted_initial_member_completes_bootstrap() -> None:
 
 
 def test_reports_mismatched_initial_cluster() -> None:
-    one, other = Node(N1, 1), Node(N2, 2, {N1: "host:1", N2: "host:2"})
+    one = Node(N1, 1)
+    other = Node(N2, 2, {N1: "host:1", N2: "host:2"})
     one.bootstrap.on_peer_info(other.info)
     action = one.bootstrap.next_action()
     assert isinstance(action, BootstrapConflict)
@@ -146,7 +147,9 @@ def test_ignores_unknown_nodes() -> None:
 
 def random_history(random: Random) -> Iterator[dict[NodeId, Node]]:
     """Yield the nodes after each step of a random history of report exchanges, restarts and wipes."""
-    nodes, instance_id, wipes = make_nodes(), 100, random.choice((0, 1, 2, 6))
+    nodes = make_nodes()
+    instance_id = 100
+    wipes = random.choice((0, 1, 2, 6))
     for _ in range(120):
         name, other = random.sample(list(nodes), 2)
         match random.choice(("meet", "meet", "meet", "half", "late", "restart", "wipe")):
@@ -205,8 +208,10 @@ def test_no_second_cluster_while_majority_of_first_survives(seed_count: int) -> 
 
 def test_duplicate_node_name_cannot_form_two_clusters() -> None:
     """Regression test: n1 bootstrapped on a report that n3 sent before it persisted the other n2."""
-    one, three = Node(N1, 1), Node(N3, 3)
-    two, twin = Node(N2, 2), Node(N2, 22)
+    one = Node(N1, 1)
+    three = Node(N3, 3)
+    two = Node(N2, 2)
+    twin = Node(N2, 22)
     for duplicate in (two, twin):
         for other in (one, three):
             duplicate.bootstrap.on_peer_info(other.info)
@@ -226,8 +231,10 @@ def test_duplicate_node_name_cannot_form_two_clusters() -> None:
 
 def test_no_bootstrap_while_member_lists_differ() -> None:
     """Two processes run as n2, and n1 and n3 each know a different one. Each pair would be a majority."""
-    one, three = Node(N1, 1), Node(N3, 3)
-    two, twin = Node(N2, 2), Node(N2, 22)
+    one = Node(N1, 1)
+    three = Node(N3, 3)
+    two = Node(N2, 2)
+    twin = Node(N2, 22)
     peers_of = {one: (two, three), two: (one, three), three: (one, twin), twin: (one, three)}
     for _ in range(3):
         info = {node: node.info for node in peers_of}

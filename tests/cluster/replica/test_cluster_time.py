@@ -9,7 +9,8 @@ from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.memory import MemoryKv
 from tests.cluster.replica.harness import step
 
-LEADER, HERE = NodeId("n1"), NodeId("n2")
+LEADER = NodeId("n1")
+HERE = NodeId("n2")
 DAY_MS = 86_400_000
 
 

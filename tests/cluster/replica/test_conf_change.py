@@ -146,7 +146,8 @@ def test_promoted_learner_does_not_count_toward_quorum_check() -> None:
 def test_step_is_not_skipped_when_promotion_is_due() -> None:
     """Regression test from the simulator: n4's promotion waited for the next tick although n3 had responded."""
     cluster = make_cluster_with_blocked_promotion()
-    leader, now = cluster.leader.replica, cluster.leader.now
+    leader = cluster.leader.replica
+    now = cluster.leader.now
     assert leader.idle_ms(now.monotonic_ms, syncing=False) is not None
     core = leader.core
     leader.deliver(N3, (AppendReply(core.term, core.log.last),))
@@ -264,7 +265,8 @@ def test_follower_rejects_change() -> None:
 
 def test_change_outcome_is_unknown_after_step_down() -> None:
     cluster = ReplicaCluster().boot()
-    old_leader, name = cluster.leader, next(name for name, node in cluster.nodes.items() if node is cluster.leader)
+    old_leader = cluster.leader
+    name = next(name for name, node in cluster.nodes.items() if node is cluster.leader)
     cluster.partitioned = {name}
     tokens = [
         cluster.submit_change(request, name) for request in (UpdateAddress(N1, "host:9"), UpdateAddress(N2, "host:9"))
@@ -278,7 +280,8 @@ def test_change_outcome_is_unknown_after_step_down() -> None:
 
 def test_leader_reports_its_own_removal() -> None:
     cluster = ReplicaCluster().boot()
-    old_leader, name = cluster.leader, next(name for name, node in cluster.nodes.items() if node is cluster.leader)
+    old_leader = cluster.leader
+    name = next(name for name, node in cluster.nodes.items() if node is cluster.leader)
     token = cluster.submit_change(Remove(NodeId(name)))
     cluster.tick(10)
     result = old_leader.conf_results[token]

@@ -7,9 +7,11 @@ from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS, Fe
 from durable_streams_cluster.transport.handshake import Hello, PeerIdentity, encode_hello, validate_inbound_handshake
 from durable_streams_cluster.transport.send_queue import Lane
 
-N2, N3 = NodeId("n2"), NodeId("n3")
+N2 = NodeId("n2")
+N3 = NodeId("n3")
 DAY = 86_400_000
-OLD, NEW = 1, 2
+OLD = 1
+NEW = 2
 
 
 def make_leader_levels(last_entry_level: int | None = OLD, applied: int = 0, **peer_levels: int) -> FeatureLevels:

@@ -25,7 +25,8 @@ from durable_streams_cluster.streams.outcomes import Deleted
 from tests.cluster.replica.harness import Policy, append, create
 from tests.cluster.replica.three_replicas import NAMES, ReplicaCluster
 
-T1, T2 = Term(1), Term(2)
+T1 = Term(1)
+T2 = Term(2)
 
 
 def make_append(size: int, term: Term = T1) -> AppendEntries:
@@ -42,7 +43,8 @@ class Follower:
     """A ``FollowerAdmission`` on a disk with ``free`` bytes."""
 
     def __init__(self, free: int) -> None:
-        self.admission, self.policy = FollowerAdmission(), Policy()
+        self.admission = FollowerAdmission()
+        self.policy = Policy()
         self.policy.disk_pressure = lambda incoming: DiskPressure.FULL if incoming > free else DiskPressure.HIGH
         self.policy.has_emergency_space = lambda _: False
         self.begin_step = partial(self.admission.begin_step, policy=self.policy)
@@ -103,7 +105,8 @@ def test_remembers_largest_rejected_message() -> None:
 
 
 def test_stale_term_does_not_affect_pressure() -> None:
-    follower, core = Follower(100), FakeCore()
+    follower = Follower(100)
+    core = FakeCore()
     core.term = T2
     assert deliver_entry(follower, 200, T2) is DiskPressure.FULL
     assert deliver_entry(follower, 10, T1, core) is DiskPressure.NORMAL, "the pressure should be unchanged"
@@ -111,7 +114,8 @@ def test_stale_term_does_not_affect_pressure() -> None:
 
 
 def test_full_disk_accepts_small_entries_but_reports_full() -> None:
-    follower, core = Follower(-1), FakeCore()
+    follower = Follower(-1)
+    core = FakeCore()
     follower.policy.has_emergency_space = lambda incoming: incoming <= FULL_DISK_MESSAGE_BYTES + 100
     assert deliver_entry(follower, FULL_DISK_MESSAGE_BYTES, core=core) is DiskPressure.HIGH
     assert core.disk_pressure is DiskPressure.FULL
@@ -165,7 +169,8 @@ def test_full_follower_does_not_confirm_skewed_leader_clock() -> None:
 
 def completed_reads(cluster: ReplicaCluster, name: str) -> list[object]:
     """Run 20 ticks, and return the tokens of the reads that passed the barrier on this node."""
-    node, completed = cluster.nodes[name], list[object]()
+    node = cluster.nodes[name]
+    completed = list[object]()
     written = node.replica.on_written
 
     def recording_written() -> list[object]:
@@ -182,7 +187,8 @@ def completed_reads(cluster: ReplicaCluster, name: str) -> list[object]:
 def test_full_follower_does_not_campaign() -> None:
     cluster = ReplicaCluster().boot()
     set_pressure(cluster, follower_of(cluster))
-    leader, term = cluster.leader, cluster.leader.replica.core.term
+    leader = cluster.leader
+    term = cluster.leader.replica.core.term
     for number in range(20):
         cluster.commit(create(f"s{number}"))
         cluster.tick(10)
@@ -272,7 +278,8 @@ def test_delete_and_transfer_work_when_all_disks_are_full() -> None:
     cluster.leader.propose(Delete("s"), token)
     cluster.tick(10)
     assert isinstance(cluster.leader.outcomes[token], Deleted)
-    old_leader, replica = cluster.leader, cluster.leader.replica
+    old_leader = cluster.leader
+    replica = cluster.leader.replica
     transferee = choose_transferee(replica.core)
     assert transferee is not None
     assert replica.transfer_leadership(transferee)

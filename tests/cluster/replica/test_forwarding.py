@@ -28,7 +28,9 @@ from durable_streams_cluster.streams.commands import Command, Delete, RenewLease
 from tests.cluster.replica.harness import Policy, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
 
-LEADER, HERE, NEXT = NodeId("n1"), NodeId("n2"), NodeId("n3")
+LEADER = NodeId("n1")
+HERE = NodeId("n2")
+NEXT = NodeId("n3")
 TERM = Term(1)
 
 
@@ -239,7 +241,8 @@ def test_full_cluster_rejects_writes_promptly_after_election() -> None:
     """Regression test: writes that may be in a log are resent for 15 s. Newer writes were too, so it never ended."""
     cluster = ReplicaCluster().boot()
     cluster.commit(create("s"))
-    old_leader, writer = cluster.leader, cluster.nodes["n3"]
+    old_leader = cluster.leader
+    writer = cluster.nodes["n3"]
     assert old_leader is cluster.nodes["n1"]
     for node in cluster.nodes.values():
         node.policy.admit_forwarded = lambda command, _: RejectReason.FULL if consumes_disk_space(command) else command

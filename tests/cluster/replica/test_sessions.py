@@ -27,7 +27,8 @@ commands = st.tuples(st.integers(1, 3), st.integers(0, 12))
 
 @given(st.lists(st.lists(commands, max_size=6), max_size=12))
 def test_sequence_number_is_new_until_applied(entries: list[list[tuple[int, int]]]) -> None:
-    sessions, applied = Sessions({}), set[tuple[int, int]]()
+    sessions = Sessions({})
+    applied = set[tuple[int, int]]()
     stored: dict[int, Session] = {}
     for index, entry in enumerate(entries, 1):
         for origin, number in entry:
@@ -47,7 +48,8 @@ def test_sequence_number_is_new_until_applied(entries: list[list[tuple[int, int]
 
 @given(st.lists(st.lists(commands, max_size=6), max_size=12))
 def test_deduplicate_keeps_first_copy_of_each_proposal(entries: list[list[tuple[int, int]]]) -> None:
-    sessions, reference = Sessions({}), Sessions({})
+    sessions = Sessions({})
+    reference = Sessions({})
     for index, entry in enumerate(entries, 1):
         proposals = [Proposal(Origin(*origin), Delete(str(position))) for position, origin in enumerate(entry)]
         expected = []

@@ -161,7 +161,8 @@ def test_partial_snapshot_on_full_disk_is_deleted() -> None:
     cluster.tick(RECEIVE_TIMEOUT_TICKS + 20)
     dump_state(cluster.nodes["n3"])
     assert not cluster.nodes_with_event(SnapshotInstalled)
-    cluster.message_filter, policy.disk_pressure = lambda *_: True, lambda _: DiskPressure.NORMAL
+    cluster.message_filter = lambda *_: True
+    policy.disk_pressure = lambda _: DiskPressure.NORMAL
     cluster.tick(SEND_TIMEOUT_TICKS)
     assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
     assert_converged(cluster)
@@ -308,8 +309,10 @@ def test_snapshot_from_newer_build_stops_node_before_install() -> None:
 def test_chunk_staged_during_term_change_is_garbage_collected() -> None:
     cluster = make_lagging_cluster(4000)
     deliver_partial_snapshot(cluster, 1)
-    node, leader = cluster.nodes["n3"], cluster.leader.replica
-    receiver, term = node.replica._snapshots.receiver, leader.core.term
+    node = cluster.nodes["n3"]
+    leader = cluster.leader.replica
+    receiver = node.replica._snapshots.receiver
+    term = leader.core.term
     cluster.partitioned.add("n3")
     receiver.discard()
     cluster.settle()

@@ -25,7 +25,8 @@ from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.three_replicas import ReplicaCluster
 from tests.support.generators import run_to_completion
 
-N1, N4 = NodeId("n1"), NodeId("n4")
+N1 = NodeId("n1")
+N4 = NodeId("n4")
 CLUSTER = "c-1"
 FIVE_VOTERS = Membership(tuple(Member(NodeId(f"n{number}"), number, f"host:{number}") for number in range(1, 6)))
 CORRUPTION = "000012.log is corrupt"

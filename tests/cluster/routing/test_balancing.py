@@ -29,7 +29,8 @@ def reports_of(leaders: list[str], eligible: str = "abc") -> dict[int, LeaderRep
 @pytest.mark.parametrize("shard_count", [2, 3, 4, 6])
 def test_every_placement_converges_and_moves_each_shard_at_most_once(shard_count: int) -> None:
     for placement in product("abc", repeat=shard_count):
-        leaders, moved = list(placement), set()
+        leaders = list(placement)
+        moved = set()
         while (move := choose_move(reports_of(leaders))) is not None:
             assert move.shard not in moved
             moved.add(move.shard)

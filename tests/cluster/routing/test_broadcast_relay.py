@@ -14,7 +14,8 @@ class RelayedNode:
     """A node's broadcaster, with what its subscribers and its peers have received."""
 
     def __init__(self, node: ShardNode) -> None:
-        self.received, self.sent_to_peers = list[bytes](), node.transport.broadcasts
+        self.received = list[bytes]()
+        self.sent_to_peers = node.transport.broadcasts
         self.broadcaster = node.world.core.broadcaster
         self.broadcaster.subscribe(self, lambda _topic, payload: self.received.append(payload))
 

@@ -49,7 +49,9 @@ async def start_cluster(deployment: Deployment, shard: int, kv: StallingKv, cach
 async def stop_and_recover(node: ShardNode, *, is_restore: bool = False) -> StallingKv:
     """Stop a node, and change its group state as an unsafe recovery or a restore does."""
     await node.stop()
-    kv, applied, batch = node.world.kv, node.group.view.applied, WriteBatch()
+    kv = node.world.kv
+    applied = node.group.view.applied
+    batch = WriteBatch()
     group = skip_lost_generations(applied.group, 0)
     applied = replace(applied, group=replace(group, deployment="") if is_restore else group)
     batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
@@ -126,7 +128,8 @@ async def test_restarted_node_serves_and_routes_while_shard_0_is_down() -> None:
 @pytest.mark.parametrize("keeps_cache", [False, True])
 async def test_old_directory_of_a_moved_shard_never_serves(keeps_cache: bool) -> None:
     async with running_shards(2) as deployment:
-        old, path = deployment.shards[1], deployment.path_on(1)
+        old = deployment.shards[1]
+        path = deployment.path_on(1)
         await old.stop()
         moved = ShardEntry("c1", (ShardMember("n1", "moved:1", ""),))
         registration = Registration(1, 2, moved, moved_from=("c1:1",))
@@ -153,7 +156,8 @@ async def test_restarted_node_serves_as_soon_as_shard_0_confirms_it() -> None:
 @pytest.mark.parametrize("keeps_cache", [False, True])
 async def test_empty_cluster_cannot_take_over_a_shard(keeps_cache: bool) -> None:
     async with running_shards(2) as deployment:
-        previous, path = deployment.shards[1], deployment.path_on(1)
+        previous = deployment.shards[1]
+        path = deployment.path_on(1)
         await previous.stop()
         cache = previous.cache if keeps_cache else MemoryDirectoryCache()
         node = await start_cluster(deployment, 1, StallingKv(), cache)
@@ -167,7 +171,9 @@ async def test_empty_cluster_cannot_take_over_a_shard(keeps_cache: bool) -> None
 @pytest.mark.parametrize("shard", [0, 1])
 async def test_recovered_shard_replaces_its_predecessor_in_the_same_deployment(shard: int) -> None:
     async with running_shards(2) as deployment:
-        previous, other, path = deployment.shards[shard], deployment.shards[1 - shard], deployment.path_on(shard)
+        previous = deployment.shards[shard]
+        other = deployment.shards[1 - shard]
+        path = deployment.path_on(shard)
         await other.router.submit(create(path))
         node = await start_cluster(deployment, shard, await stop_and_recover(previous), previous.cache)
         assert node.world.fatal == []
@@ -235,7 +241,8 @@ async def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses()
 
 async def test_refused_cluster_does_not_route_to_the_deployment() -> None:
     async with running_shards(2) as deployment:
-        kv, path = await stop_and_recover(deployment.shards[1]), deployment.path_on(0)
+        kv = await stop_and_recover(deployment.shards[1])
+        path = deployment.path_on(0)
         await deployment.shards[0].router.submit(create(path))
         node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
         with pytest.raises(Unavailable):
@@ -245,7 +252,8 @@ async def test_refused_cluster_does_not_route_to_the_deployment() -> None:
 
 async def test_link_without_deployment_id_serves_only_the_directory() -> None:
     async with running_shards(2) as deployment:
-        dial, path = partial(deployment.dial, deployment.shards[1], 0, lambda: ""), deployment.path_on(0)
+        dial = partial(deployment.dial, deployment.shards[1], 0, lambda: "")
+        path = deployment.path_on(0)
         client = ShardClient(0, lambda: ["seed:1"], dial, deployment.limits, Metrics(), cache_bytes=0)
         assert (await anext(client.stream(WATCH, True))).deployment == "c0"
         for request in (

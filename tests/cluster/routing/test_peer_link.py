@@ -52,7 +52,8 @@ def echo_node(certificates: TlsReloader | None = None) -> Node:
 async def test_delivers_frames_in_order_until_the_listener_stops(tmp_path: Path, has_tls: bool) -> None:
     files = CertificateAuthority(tmp_path).files("n1", verify_peers=True)
     certificates = TlsReloader(files) if has_tls else None
-    node, frames = echo_node(certificates), [b"small", bytes(MAX_FRAME_BYTES), b"last"]
+    node = echo_node(certificates)
+    frames = [b"small", bytes(MAX_FRAME_BYTES), b"last"]
     async with started(node):
         channel = await PeerLinkDialer(2, lambda: "", PeerLimits(), certificates)(str(node.address))
         recorder = Recorder(channel)
@@ -73,7 +74,8 @@ async def test_rejects_other_shard_or_deployment(shard: int, deployment_id: str,
 
 @pytest.mark.parametrize("deployment_id", ["", "d1"])
 async def test_reports_the_deployment_id_of_the_dialer(deployment_id: str) -> None:
-    node, presented = Node("n1"), list[str]()
+    node = Node("n1")
+    presented = list[str]()
     node.transport.accept_links(PeerLinkAcceptor(2, lambda: "d1", lambda _, remote_id: presented.append(remote_id)))
     async with started(node):
         (await PeerLinkDialer(2, lambda: deployment_id, PeerLimits(), None)(str(node.address))).close()

@@ -34,7 +34,8 @@ async def list_pages(streams: StreamService, prefix: str, limit: int, *, descend
 async def test_any_router_keeps_pipelined_writes_in_order_on_the_owning_shard() -> None:
     async with running_shards(3) as deployment:
         for owner in range(3):
-            path, router = deployment.path_on(owner), deployment.shards[1].router
+            path = deployment.path_on(owner)
+            router = deployment.shards[1].router
             writes = [router.submit(create(path)), *(router.submit(append(path, b"%d" % n)) for n in range(10))]
             for write in writes:
                 await write
@@ -46,7 +47,8 @@ async def test_any_router_keeps_pipelined_writes_in_order_on_the_owning_shard() 
 
 async def test_unreachable_shard_makes_only_its_own_streams_unavailable() -> None:
     async with running_shards(3) as deployment:
-        router, paths = deployment.shards[0].router, [deployment.path_on(shard) for shard in range(3)]
+        router = deployment.shards[0].router
+        paths = [deployment.path_on(shard) for shard in range(3)]
         for path in paths:
             await router.submit(create(path))
         deployment.cut(2)
@@ -76,7 +78,8 @@ async def test_listing_has_full_pages_in_byte_order_even_if_one_shard_has_most_s
 
 async def test_http_listing_names_the_shard_of_each_stream() -> None:
     async with running_shards(2) as deployment:
-        router, paths = deployment.shards[0].router, [deployment.path_on(shard) for shard in (0, 1)]
+        router = deployment.shards[0].router
+        paths = [deployment.path_on(shard) for shard in (0, 1)]
         for path in paths:
             await router.submit(create(path))
         rows = json.loads(listing(await router.list_streams("", "", 10)).body)["streams"]
@@ -85,7 +88,8 @@ async def test_http_listing_names_the_shard_of_each_stream() -> None:
 
 async def test_listing_omits_nothing_if_pages_end_at_the_byte_limit() -> None:
     async with running_shards(2) as deployment:
-        router, metadata = deployment.shards[0].router, json.dumps({"a": "x" * 4000})
+        router = deployment.shards[0].router
+        metadata = json.dumps({"a": "x" * 4000})
         paths = [f"a/-/{n}" for n in range(260)] + [f"b{n}" for n in range(20)]
         for write in [router.submit(replace(create(path), user_metadata=metadata)) for path in paths]:
             await write
@@ -96,7 +100,8 @@ async def test_listing_omits_nothing_if_pages_end_at_the_byte_limit() -> None:
 
 async def test_few_listings_hold_rows_while_a_shard_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_shards(2) as deployment:
-        node, count = deployment.shards[0], 5 * routing.MAX_MERGES
+        node = deployment.shards[0]
+        count = 5 * routing.MAX_MERGES
         list_locally = Mock(wraps=node.local.list_streams)
         monkeypatch.setattr(node.local, "list_streams", list_locally)
         deployment.cut(1)
@@ -109,7 +114,8 @@ async def test_few_listings_hold_rows_while_a_shard_is_down(monkeypatch: pytest.
 
 async def test_listing_under_a_routing_key_needs_only_its_shard() -> None:
     async with running_shards(3) as deployment:
-        router, parent = deployment.shards[0].router, deployment.path_on(1)
+        router = deployment.shards[0].router
+        parent = deployment.path_on(1)
         await router.submit(create(f"{parent}/-/draft"))
         deployment.cut(2)
         assert await list_pages(router, f"{parent}/-/", 10) == [[f"{parent}/-/draft"]]

@@ -115,7 +115,8 @@ async def test_large_read_waits_while_other_readers_hold_the_page_budget() -> No
 
 async def test_results_equal_those_of_the_local_service() -> None:
     async with running_link() as link:
-        client, local = link.client, link.world.streams
+        client = link.client
+        local = link.world.streams
         for body in (b"one", bytes(100 * KIB), b"three"):
             assert isinstance(await client.submit(append("s", body)), Appended)
         assert isinstance(await client.submit(ReplaceMetadata("s", "{}")), MetadataReplaced)
@@ -151,7 +152,8 @@ async def test_errors_keep_their_type_and_fields(error: Exception) -> None:
 
 async def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
     async with running_link() as link:
-        channel, tasks = link.channels["a"], asyncio.all_tasks()
+        channel = link.channels["a"]
+        tasks = asyncio.all_tasks()
         frames = channel.sent_frames, channel.other.sent_frames
         futures = [link.client.submit(append("s")) for _ in range(100)]
         await settle()
@@ -202,7 +204,8 @@ async def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
 
 async def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() -> None:
     async with running_link() as link:
-        submit, refusals = link.world.streams.submit, [b"2"]
+        submit = link.world.streams.submit
+        refusals = [b"2"]
 
         def refuse_once(command: Append) -> WriteFuture:
             if command.body in refusals:
@@ -249,7 +252,8 @@ async def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fa
             link.channels["a"].sever()
         link.elect("")
         await asyncio.sleep(0.5)
-        client, started_s = link.client, now_s()
+        client = link.client
+        started_s = now_s()
         requests = [client.submit(append("s")), client.head("s"), client.read("s", START), client.read("s", START)]
         requests.append(link.calls.call(1, ECHO, "", timeout_s=60))
         errors = await asyncio.gather(*requests, return_exceptions=True)
@@ -273,7 +277,8 @@ async def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fa
 
 async def test_live_reader_misses_nothing_across_failovers() -> None:
     async with running_link() as link:
-        received, expected = bytearray(), b""
+        received = bytearray()
+        expected = b""
         reader = asyncio.create_task(follow(link.client, "s", received))
         for step in range(60):
             body = bytes([step]) * (100 * KIB if step % 7 == 0 else 3)
@@ -320,7 +325,8 @@ async def test_large_append_on_a_slow_network_delays_only_its_own_stream() -> No
 
 async def test_large_pages_on_a_slow_network_are_bounded_and_delay_nothing_small() -> None:
     async with running_link() as link:
-        paths, received = [f"large{number}" for number in range(10)], bytearray()
+        paths = [f"large{number}" for number in range(10)]
+        received = bytearray()
         for path in paths:
             await link.world.streams.submit(create(path))
             await link.world.streams.submit(append(path, bytes(MIB)))
@@ -338,7 +344,9 @@ async def test_large_pages_on_a_slow_network_are_bounded_and_delay_nothing_small
 
 async def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has_gone() -> None:
     async with running_link() as link:
-        read, read_paths, may_finish = link.world.streams.read, [], asyncio.Event()
+        read = link.world.streams.read
+        read_paths = []
+        may_finish = asyncio.Event()
 
         async def stall_repeated_read(path: str, *args: Any, **kwargs: Any) -> Any:
             if path in read_paths:
@@ -442,7 +450,8 @@ async def test_call_returns_the_response_or_the_error_and_is_never_repeated() ->
 @pytest.mark.parametrize("ending", ["complete", "cancel", "sever", "drain"])
 async def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: str) -> None:
     async with running_link() as link:
-        produced, finished = [], asyncio.Event()
+        produced = []
+        finished = asyncio.Event()
 
         async def chunks(count: int) -> AsyncGenerator[bytes, None]:
             try:

@@ -132,7 +132,8 @@ class CacheSimulation:
         if page.bodies or page.closed or (page.up_to_date and not self.was_up_to_date):
             had_end = self.cache.end is not None
             assert self.cache.add(page) or (had_end and not page.bodies and not page.closed)
-            self.upstream_offset, self.was_up_to_date = page.next, page.up_to_date
+            self.upstream_offset = page.next
+            self.was_up_to_date = page.up_to_date
 
     def trim(self) -> None:
         max_bytes = self.rng.choice([0, 10, 20])
@@ -163,14 +164,16 @@ class CacheSimulation:
             return
         reader.is_done = page.closed or page.stream_id != reader.stream.name
         if page.stream_id == reader.stream.name:
-            reader.offset, reader.is_lagging = page.next, not page.up_to_date
+            reader.offset = page.next
+            reader.is_lagging = not page.up_to_date
 
     def _check(self, page: Page, reader: Reader, max_bytes: int | None) -> None:
         """Check a page from the cache against the model."""
         history = self.streams[page.stream_id]
         assert page.start == reader.offset
         assert page.stream_id == reader.stream.name, "page belongs to a different stream"
-        first, last = history.ends.index(page.start), history.ends.index(page.next)
+        first = history.ends.index(page.start)
+        last = history.ends.index(page.next)
         assert page.bodies == history.bodies[first:last]
         assert page.after_cr == (bool(page.bodies) and history.follows_cr(first))
         is_sliceable = page.start.generation == page.next.generation
@@ -223,7 +226,8 @@ class CountedBytes(bytes):
 
 def test_trim_releases_evicted_bodies() -> None:
     """Regression test: the cache referenced the newest page twice, and only one reference was evicted."""
-    cache, stream = TailCache(), StreamModel("1", 1, "x/y")
+    cache = TailCache()
+    stream = StreamModel("1", 1, "x/y")
     for _ in range(3):
         stream.append(CountedBytes(b"0123456789"))
         cache.add(stream.page(stream.ends[-2], None))
@@ -239,7 +243,8 @@ def test_trim_releases_evicted_bodies() -> None:
 
 
 def test_ignores_observed_offset_past_tail() -> None:
-    cache, stream = TailCache(), StreamModel("1", 1, "x/y")
+    cache = TailCache()
+    stream = StreamModel("1", 1, "x/y")
     stream.append(b"one")
     cache.add(stream.page(START, None))
     end = stream.ends[-1]
@@ -257,7 +262,8 @@ def make_stream(*bodies: bytes, name: str = "1") -> StreamModel:
 
 
 def test_serves_offsets_until_evicted() -> None:
-    cache, stream = TailCache(), make_stream(b"zero", b"one", b"two", b"three", b"four")
+    cache = TailCache()
+    stream = make_stream(b"zero", b"one", b"two", b"three", b"four")
     offset = stream.ends[1]
     while offset != stream.ends[-1]:
         page = stream.page(offset, 8)
@@ -269,7 +275,8 @@ def test_serves_offsets_until_evicted() -> None:
 
 
 def test_keeps_only_the_newest_pages() -> None:
-    cache, stream = TailCache(), StreamModel("1", 1, "x/y")
+    cache = TailCache()
+    stream = StreamModel("1", 1, "x/y")
     for _ in range(MAX_PAGES + 3):
         stream.append(b"x")
         cache.add(stream.page(stream.ends[-2], None))
@@ -279,7 +286,8 @@ def test_keeps_only_the_newest_pages() -> None:
 
 
 def test_non_contiguous_page_resets_cache() -> None:
-    cache, stream = TailCache(), make_stream(b"one", b"two", b"three")
+    cache = TailCache()
+    stream = make_stream(b"one", b"two", b"three")
     first, second, third = (stream.page(end, 1) for end in stream.ends[:3])
     cache.add(first)
     assert cache.add(third), "a gap must reset the cache and notify readers"
@@ -290,7 +298,8 @@ def test_non_contiguous_page_resets_cache() -> None:
 
 def test_misses_if_reader_may_be_on_another_stream() -> None:
     """Successive streams at one path share the start offset, and two forks of one source share further offsets."""
-    cache, stream = TailCache(), make_stream(b"one")
+    cache = TailCache()
+    stream = make_stream(b"one")
     cache.add(stream.page(START, None))
     end = stream.ends[-1]
     assert cache.get(START, None) is None
@@ -300,6 +309,7 @@ def test_misses_if_reader_may_be_on_another_stream() -> None:
 
 
 def test_misses_at_end_if_not_up_to_date() -> None:
-    cache, stream = TailCache(), make_stream(b"one")
+    cache = TailCache()
+    stream = make_stream(b"one")
     cache.add(replace(stream.page(START, None), up_to_date=False))
     assert cache.get(stream.ends[-1], None) is None

@@ -35,7 +35,8 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.support.multiplex import URL as MULTIPLEX_URL
 from tests.support.server_process import LOOPBACK
 
-ISSUER_SECRET, GATEWAY_TOKEN = "s" * 32, "the-gateway-token"
+ISSUER_SECRET = "s" * 32
+GATEWAY_TOKEN = "the-gateway-token"
 MAX_BYTES = 2000
 """The ``max-bytes`` prefix policy of every path."""
 TIMEOUT_S = 60
@@ -158,7 +159,8 @@ class Tenant:
 
     async def multiplex(self, body: object) -> str:
         """Return the result of a multiplexed read, or else that of its first event."""
-        url, headers = self._endpoint.url + MULTIPLEX_URL, {"authorization": self.bearer()}
+        url = self._endpoint.url + MULTIPLEX_URL
+        headers = {"authorization": self.bearer()}
         async with self._endpoint.http.stream("POST", url, headers=headers, json=body) as response:
             if response.is_error:
                 await response.aread()
@@ -177,7 +179,8 @@ class Tenant:
             return str(response.status_code)
         if "location" not in response.headers:
             return "not recorded"
-        self.response_url, offset = response.headers["location"].removeprefix(self._endpoint.url), "-1"
+        self.response_url = response.headers["location"].removeprefix(self._endpoint.url)
+        offset = "-1"
         while "stream-closed" not in response.headers:
             response = (await self.send(f"GET {self.response_url}&live=long-poll&offset={offset}")).raise_for_status()
             offset = response.headers["stream-next-offset"]
@@ -226,7 +229,9 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         await web.TCPSite(upstream, LOOPBACK, 0).start()
         upstream_url = f"http://{LOOPBACK}:{upstream.addresses[0][1]}"
 
-        path, clock, any_port = directory / "auth.toml", SystemClock(), f"{LOOPBACK}:0"
+        path = directory / "auth.toml"
+        clock = SystemClock()
+        any_port = f"{LOOPBACK}:0"
         path.write_text(auth_file())
         security = Security(str(path), None, clock=clock, supervisor=Supervisor(Metrics()))
         flags = {"http": any_port, "grpc": any_port, "ops": any_port, "auth-file": str(path)}

@@ -57,13 +57,19 @@ pytestmark = pytest.mark.slow
 Action = Callable[[Tenant], Awaitable[str]]
 
 # The checks that apply only to some rows. Authentication, revocation, permissions and the request rate apply to all.
-BYTE_RATE, LIVE_READS, STREAM_QUOTA, BYTE_QUOTA, POLICY = "byte rate", "live reads", "streams", "stored bytes", "policy"
+BYTE_RATE = "byte rate"
+LIVE_READS = "live reads"
+STREAM_QUOTA = "streams"
+BYTE_QUOTA = "stored bytes"
+POLICY = "policy"
 APPENDS = (BYTE_RATE, BYTE_QUOTA, POLICY)
 CREATES = (*APPENDS, STREAM_QUOTA)
-UNAUTHENTICATED, FORBIDDEN = ("401", "UNAUTHENTICATED"), ("403", "PERMISSION_DENIED")
+UNAUTHENTICATED = ("401", "UNAUTHENTICATED")
+FORBIDDEN = ("403", "PERMISSION_DENIED")
 FENCED = ("409", "SUBSCRIPTION")
 OVER_QUOTA = ("413", "QUOTA_EXCEEDED")
-OVERLOADED, FULL = ("429", "OVERLOADED"), ("413", "STREAM_FULL", "too-large")
+OVERLOADED = ("429", "OVERLOADED")
+FULL = ("413", "STREAM_FULL", "too-large")
 
 
 @pytest.fixture(autouse=True)
@@ -100,8 +106,10 @@ class Row:
         return (*usual, *FENCED) if self.uses_lease else usual
 
 
-STREAM, DOCUMENT = "/v1/stream/{t}/s", "/v1/yjs/{t}/docs/d"
-AWARENESS, SUBSCRIPTION = f"{DOCUMENT}?awareness=a", "/v1/stream/__ds/subscriptions/{t}"
+STREAM = "/v1/stream/{t}/s"
+DOCUMENT = "/v1/yjs/{t}/docs/d"
+AWARENESS = f"{DOCUMENT}?awareness=a"
+SUBSCRIPTION = "/v1/stream/__ds/subscriptions/{t}"
 SUBSCRIBE = "read subscribe"
 METADATA_HEADER = {"stream-metadata": '{"a":1}'}
 HOLDER_HEADERS = {"producer-id": "p", "producer-epoch": "0"}
@@ -526,16 +534,19 @@ UNDECODABLE = b"\xc1"
 @asynccontextmanager
 async def gateway_link(directory: Path, shard: int, scopes: list[str]) -> AsyncIterator[ClientLink]:
     """Yield a gateway's link to the node of shard 0 of two, which serves every call between shards."""
-    path, peer = directory / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
+    path = directory / "auth.toml"
+    peer = f"{LOOPBACK}:{free_ports(1)[0]}"
     path.write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]')
     flags = {**LISTENERS, "peer": peer, "data-dir": str(directory / "data"), "auth-file": str(path)}
     flags |= {"shards": "2", "shard": "0", "directory": peer}
-    node, ready = await open_node(Config.load(flags, {}, None), security_of(path), Metrics()), list[Addresses]()
+    node = await open_node(Config.load(flags, {}, None), security_of(path), Metrics())
+    ready = list[Addresses]()
     flags |= {"peer": f"{LOOPBACK}:0", "shard": "1", "data-dir": str(directory / "other")}
     other = await open_node(Config.load(flags, {}, None), security_of(path), Metrics())
     try:
         await asyncio.gather(node.start(ready.append), other.start(lambda _: None))
-        target, token = str(ready[0].grpc), tokens.mint(SIGNING_KEY, allow=scopes)
+        target = str(ready[0].grpc)
+        token = tokens.mint(SIGNING_KEY, allow=scopes)
         async with grpc.aio.insecure_channel(target) as channel:
             reports = StreamsStub(channel).WatchTopology(
                 TopologyRequest(), metadata=[("authorization", f"Bearer {token}")]

@@ -42,12 +42,14 @@ class Node:
         self.addresses = {name: f"{LOOPBACK}:{port}" for name, port in zip(LISTENERS, free_ports(4), strict=True)}
         self.peer = self.addresses["peer"]
         self.settings = settings
-        self._stopping, self.ready = asyncio.Event(), asyncio.Event()
+        self._stopping = asyncio.Event()
+        self.ready = asyncio.Event()
         self.running: asyncio.Task[None]
 
     def launch(self) -> None:
         config = Config.load({"data-dir": str(self.path), **self.addresses, **self.settings}, {}, None)
-        self._stopping, self.ready = asyncio.Event(), asyncio.Event()
+        self._stopping = asyncio.Event()
+        self.ready = asyncio.Event()
         self.running = asyncio.create_task(run_node(config, self._stopping, lambda _: self.ready.set()))
 
     async def stop(self) -> None:
@@ -148,8 +150,10 @@ async def test_copy_of_a_running_member_and_swapped_members_exit(
 
 @pytest.mark.parametrize("mistake", ["missing", "restored"])
 async def test_clients_and_gateway_refuse_a_new_cluster(tmp_path: Path, mistake: str) -> None:
-    node, stopping = Node(tmp_path), asyncio.Event()
-    proxy, ready = Node(tmp_path), asyncio.Event()
+    node = Node(tmp_path)
+    stopping = asyncio.Event()
+    proxy = Node(tmp_path)
+    ready = asyncio.Event()
     settings = {"target": node.addresses["grpc"], "http": proxy.addresses["http"], "ops": proxy.addresses["ops"]}
     config = GatewayConfig.load(settings, {}, None)
     gateway = asyncio.create_task(run_gateway(config, stopping, lambda *_: ready.set()))

@@ -220,7 +220,8 @@ async def test_drain_ends_live_reads_but_allows_writes() -> None:
 
 
 async def test_cancelled_start_releases_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    open_started, open_single_node = asyncio.Event(), embedded.open_store.open_single_node
+    open_started = asyncio.Event()
+    open_single_node = embedded.open_store.open_single_node
     loop = asyncio.get_running_loop()
 
     def open_and_signal(config: Any) -> Any:
@@ -289,7 +290,8 @@ async def test_store_failure_is_reported_and_ends_pending_requests(monkeypatch: 
     async def run_until_failure() -> None:
         async with node_with_hung_fsync(monkeypatch) as (node, fail):
             nodes.append(node)
-            tail, append = start_request(node, TAIL), start_request(node, POST)
+            tail = start_request(node, TAIL)
+            append = start_request(node, POST)
             await wait_for_first_chunk(tail)
             assert not node.failed.is_set()
             assert not append.done
@@ -353,7 +355,8 @@ async def test_auth_file_enables_authentication(tmp_path: Path) -> None:
 
 
 async def test_in_process_client_needs_no_listener_and_survives_restart(tmp_path: Path) -> None:
-    node, sockets = EmbeddedNode(tmp_path), listening_sockets()
+    node = EmbeddedNode(tmp_path)
+    sockets = listening_sockets()
     async with node.client() as client:
         stream = client.stream("s", content_type="application/json")
         messages = stream.consume().iter_json()
@@ -391,7 +394,8 @@ async def test_optional_grpc_listener_serves_sdk_health_and_admin() -> None:
             assert (await client.stream("s").read()).text() == "one"
         assert await read(node) == (200, b"one")
         async with grpc.aio.insecure_channel(node.target) as channel:
-            health, admin = HealthStub(channel), AdminStub(channel)
+            health = HealthStub(channel)
+            admin = AdminStub(channel)
             watch: Any = health.Watch(HealthCheckRequest())
             assert (await watch.read()).status == HealthCheckResponse.SERVING
             assert (await admin.Status(StatusRequest())).members[0].member.node == "n1"
@@ -411,7 +415,8 @@ async def test_optional_grpc_listener_serves_sdk_health_and_admin() -> None:
 
 @pytest.mark.slow
 async def test_moves_history_to_bucket_and_reads_it_after_restart(tmp_path: Path) -> None:
-    bucket, body = tmp_path / "bucket", b"token " * 1_000
+    bucket = tmp_path / "bucket"
+    body = b"token " * 1_000
     bucket.mkdir()
     settings = {"bucket": str(bucket), "pack_after": "1ms"}
     async with EmbeddedNode(tmp_path / "data", **settings) as node, node.client() as client, asyncio.timeout(30):

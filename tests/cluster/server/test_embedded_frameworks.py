@@ -80,10 +80,13 @@ def serve_with_h11(app: App, root_path: str = "") -> Any:
 
 @contextlib.asynccontextmanager
 async def serve_with_hypercorn(app: App, root_path: str = "") -> AsyncIterator[str]:
-    listener, stopping, started = socket.create_server(("127.0.0.1", 0)), asyncio.Event(), asyncio.Event()
+    listener = socket.create_server(("127.0.0.1", 0))
+    stopping = asyncio.Event()
+    started = asyncio.Event()
     address = f"http://127.0.0.1:{listener.getsockname()[1]}"
     config = hypercorn.Config()
-    config.bind, config.root_path = [f"fd://{listener.detach()}"], root_path
+    config.bind = [f"fd://{listener.detach()}"]
+    config.root_path = root_path
 
     async def stop() -> None:
         started.set()  # Hypercorn awaits this trigger once it is serving.

@@ -51,7 +51,9 @@ class GatewayFixture:
     """A starting gateway in front of a fake node whose reachability the test controls."""
 
     def __init__(self, gateway: Gateway, node: FakeStub, world: World) -> None:
-        self.gateway, self.node, self.world = gateway, node, world
+        self.gateway = gateway
+        self.node = node
+        self.world = world
         self.ready: list[Addresses] = []
         self.starting = asyncio.ensure_future(gateway.start(self.ready.append))
         self.http = httpx.AsyncClient(timeout=TIMEOUT_S)
@@ -212,7 +214,8 @@ async def test_token_is_renewed_before_expiry_and_after_key_rotation(
 ) -> None:
     counter = iter(range(9))
     monkeypatch.setattr(tokens, "mint", lambda key, **_: f"{key[0]}{next(counter)}")
-    file, clock = tmp_path / "auth.toml", ManualClock()
+    file = tmp_path / "auth.toml"
+    clock = ManualClock()
     file.write_text(f'[signing]\nkeys = ["{32 * "a"}"]')
     security = Security(str(file), None, clock=clock, supervisor=Supervisor(Metrics()))
     token = GatewayTokenProvider(security, clock)
@@ -285,7 +288,8 @@ async def test_rejects_requests_without_credentials(tmp_path: Path) -> None:
 
 async def test_stops_before_cluster_responds() -> None:
     (port,) = free_ports(1)
-    stopping, ready = asyncio.Event(), asyncio.Event()
+    stopping = asyncio.Event()
+    ready = asyncio.Event()
     running = asyncio.ensure_future(run_gateway(config(target=f"{LOOPBACK}:{port}"), stopping, lambda *_: ready.set()))
     await asyncio.sleep(0.1)
     stopping.set()

@@ -61,7 +61,8 @@ async def running_gateway(
     directory: Path, shard_count: int, *, is_gateway_secured: bool = True, **settings: str
 ) -> AsyncIterator[tuple[str, TopologyWatcher]]:
     """Run one node per shard and a gateway that targets shard 0. Yield the gateway's gRPC address and topology."""
-    path, peers = directory / "auth.toml", [f"{LOOPBACK}:{port}" for port in free_ports(shard_count)]
+    path = directory / "auth.toml"
+    peers = [f"{LOOPBACK}:{port}" for port in free_ports(shard_count)]
     path.write_text(auth_file())
     async with contextlib.AsyncExitStack() as stack:
         ready: list[Addresses] = []
@@ -107,7 +108,9 @@ async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
 @pytest.mark.nightly(part="sharding")
 @pytest.mark.loop("asyncio", timeout_s=120)
 async def test_restores_objects_of_each_shard_under_its_own_prefix(tmp_path: Path) -> None:
-    bucket, repository, slots = tmp_path / "bucket", FileRepository(tmp_path / "repository"), SlotMap.even(2)
+    bucket = tmp_path / "bucket"
+    repository = FileRepository(tmp_path / "repository")
+    slots = SlotMap.even(2)
     paths = [next(f"s{n}" for n in itertools.count() if slots.shard_of(f"s{n}") == shard) for shard in range(2)]
     bucket.mkdir()
     async with running_gateway(tmp_path, 2, bucket=str(bucket), pack_after="1s") as (gateway, _):

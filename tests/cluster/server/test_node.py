@@ -121,7 +121,8 @@ async def test_grpc_health_follows_readiness_and_fails_on_drain() -> None:
         watch = stub.Watch(HealthCheckRequest())
         assert (await watch.read()).status == HealthCheckResponse.SERVING
         assert node._services is not None
-        drain, statuses = node._services.drain, []
+        drain = node._services.drain
+        statuses = []
 
         async def draining() -> None:
             statuses.append((await watch.read()).status)

@@ -134,7 +134,8 @@ def test_describes_every_route_at_the_url_of_the_server(server: str, servers: Ma
 
 
 def test_describes_exactly_the_error_codes_of_the_server(document: Json) -> None:
-    errors, described = set(server_errors()), set(described_errors(document))
+    errors = set(server_errors())
+    described = set(described_errors(document))
     assert {(TAGS[api], code, status) for api, code, status in errors - NEVER_SENT} - described == set()
     assert {(code, status) for _, code, status in described} - {(code, status) for _, code, status in errors} == set()
 
@@ -197,7 +198,8 @@ async def test_mount_describes_its_url_and_only_what_it_serves(settings: dict[st
 
 async def test_description_is_revalidated_and_yields_to_slow_readers(tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
-        http, url = deployment.http, f"{deployment.urls['node']}/openapi.json"
+        http = deployment.http
+        url = f"{deployment.urls['node']}/openapi.json"
         cached = {"if-none-match": (await http.head(url)).headers["etag"]}
         assert (await http.get(url, headers=cached)).status_code == 304
         assert (await http.get(url, headers={**cached, "host": "other.test"})).status_code == 200

@@ -49,7 +49,8 @@ async def test_deletes_tenant_with_documents_and_dead_letters(via: str, tmp_path
                 with pytest.raises(PermissionDeniedError, match="yjs/tenants/al/"):
                     await without_documents.delete_prefix("tenants/al/")
 
-            usage, progress = await owner.measure_prefix("tenants/al/"), list[int]()
+            usage = await owner.measure_prefix("tenants/al/")
+            progress = list[int]()
             assert usage.groups[:2] == (
                 PrefixUsage("tenants/al/chats/", 101, 303, 0),
                 PrefixUsage(f"tenants/al/tasks{DEAD_LETTER_INFIX}", 1, 3, 0),

@@ -17,7 +17,8 @@ from tests.support.certificates import CertificateAuthority
 async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = CertificateAuthority(tmp_path)
     (tmp_path / "auth.toml").write_text("[anonymous]\nallow = []")
-    client, peer = authority.files("client"), authority.files("peer", verify_peers=True)
+    client = authority.files("client")
+    peer = authority.files("peer", verify_peers=True)
     security = Security(
         str(tmp_path / "auth.toml"), client, peer, clock=SystemClock(), supervisor=Supervisor(Metrics())
     )

@@ -102,7 +102,8 @@ def one_of_three(transport: Transport, **limits: float) -> tuple[NodeServices, H
 
 async def start_listening(services: NodeServices, http: HttpServer) -> tuple[asyncio.Task[None], str]:
     """Start the services. Once HTTP is listening, return the start task and the URL of a stream."""
-    listen, is_listening = http.start, asyncio.Event()
+    listen = http.start
+    is_listening = asyncio.Event()
 
     async def start_and_signal() -> None:
         await listen()
@@ -131,7 +132,8 @@ async def start_as_follower(services: NodeServices, http: HttpServer) -> tuple[a
     ids=["minority", "majority"],
 )
 async def test_suggests_quorum_loss_only_if_majority_is_unreachable(connected: list[NodeId], advice: str) -> None:
-    config, readiness = Config.load({}, {}, None), Readiness({})
+    config = Config.load({}, {}, None)
+    readiness = Readiness({})
     services = build(
         config, MemoryKv(), SilentTransport(), Environment(), Mock(), connected=connected, readiness=readiness
     )

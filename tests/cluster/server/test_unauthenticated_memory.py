@@ -25,7 +25,8 @@ from tests.support.raw_grpc import raw_grpc_connection
 
 pytestmark = pytest.mark.slow
 
-REQUESTS, REQUEST_BYTES = 4, MIB
+REQUESTS = 4
+REQUEST_BYTES = MIB
 MAX_GROWTH_BYTES = REQUESTS * REQUEST_BYTES // 2
 PUBLIC_RPCS = (
     "grpc.health.v1.Health.Check",

@@ -37,7 +37,8 @@ async def test_concurrent_readers_of_chat_share_one_request(monkeypatch: pytest.
 
 
 async def test_long_read_prefetches_within_memory_limit() -> None:
-    node, rng = await start_cold_node(), Random(1)
+    node = await start_cold_node()
+    rng = Random(1)
     bodies = [rng.randbytes(128 * KIB) for _ in range(256)]
     await node.write("log", len(bodies), iter(bodies).__next__)
     await node.offload()
@@ -120,7 +121,8 @@ async def test_hanging_bucket_delays_no_other_read_and_bounds_abandoned_download
 
 async def test_large_blocks_load_one_at_a_time_and_do_not_delay_small_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     override_shares(monkeypatch, cold_block_bytes=MIB)
-    node, rng = await start_cold_node(), Random(1)
+    node = await start_cold_node()
+    rng = Random(1)
     for path in "ab":
         await node.write(path, 1, lambda: rng.randbytes(3 * MIB))
     await node.write("chat")
@@ -188,7 +190,9 @@ async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(blocks, "MAX_BLOCK_APPENDS", 5)
     monkeypatch.setattr(packing, "MIN_PACK_BYTES", 1)
     override_shares(monkeypatch, cold_block_bytes=2 * KIB, page_cache_bytes=1)
-    rng, cold, plain = Random(rng_seed), await start_cold_node(), await start_node()
+    rng = Random(rng_seed)
+    cold = await start_cold_node()
+    plain = await start_node()
     offsets: list[Offset] = []
     times_ms = [0]
 
@@ -218,7 +222,8 @@ async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPat
             Since(rng.choice(times_ms) + rng.randrange(2)),
             BytePosition(rng.randrange(300)),
         ):
-            max_bytes, limit = rng.choice((None, 30)), rng.choice((None, 3))
+            max_bytes = rng.choice((None, 30))
+            limit = rng.choice((None, 3))
             reads = (node.streams.read(path, start, max_bytes, limit=limit) for node in (plain, cold))
             expected, actual = [await outcome_of(read) for read in reads]  # type: ignore[arg-type]
             assert actual == expected

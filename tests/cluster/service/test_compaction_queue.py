@@ -13,7 +13,8 @@ pytestmark = pytest.mark.loop("virtual")
 
 
 async def test_large_stream_does_not_delay_small_one() -> None:
-    world, started = await start_node(), list[str]()
+    world = await start_node()
+    started = list[str]()
 
     async def compact(path: str, _ref: StreamRef, _meta: StreamMeta) -> None:
         started.append(path)
@@ -36,7 +37,8 @@ async def test_large_stream_does_not_delay_small_one() -> None:
 
 
 async def test_failing_stream_backs_off_while_others_continue() -> None:
-    world, compacted = await start_node(), list[str]()
+    world = await start_node()
+    compacted = list[str]()
 
     async def compact(path: str, _ref: StreamRef, _meta: StreamMeta) -> None:
         if path == "bad":

@@ -16,7 +16,8 @@ pytestmark = pytest.mark.loop("virtual")
 @pytest.mark.parametrize(("error", "submitted"), [(Unavailable("no leader"), 0), (Overloaded(Limit.WRITES, "busy"), 2)])
 async def test_only_an_outage_fails_the_waiting_writes(error: Exception, submitted: int) -> None:
     """Regression: without a quorum, an append after a delete waited for the timeouts of both."""
-    group, submit = Mock(), Mock(return_value=WriteFuture())
+    group = Mock()
+    submit = Mock(return_value=WriteFuture())
     writes = DeferredWrites(group)
 
     async def fail() -> WriteCommand:

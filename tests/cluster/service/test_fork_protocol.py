@@ -52,7 +52,8 @@ class Family:
 
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
-        self.source, self.path = deployment.path_on(0, "source"), deployment.path_on(1, "fork")
+        self.source = deployment.path_on(0, "source")
+        self.path = deployment.path_on(1, "fork")
         self.fork = create(self.path, fork=Fork(self.source, None, 0))
 
     def streams(self, shard: int) -> Any:
@@ -105,7 +106,8 @@ async def test_outcomes_match_those_of_local_fork(
         command = replace(family.fork, fork=Fork(family.source, offset, sub_offset), **changes)
 
         async def observe(shard: int) -> list[object]:
-            streams, path = family.streams(shard), family.deployment.path_on(shard, "fork")
+            streams = family.streams(shard)
+            path = family.deployment.path_on(shard, "fork")
             requests = (command, command, replace(command, ttl_s=77))
             outcomes = [await streams.submit(replace(request, path=path)) for request in requests]
             rows = (await streams.list_streams(path, "", 1)).streams
@@ -156,7 +158,8 @@ async def test_leader_finishes_intent_of_failed_proposer_while_writes_wait() -> 
 @pytest.mark.parametrize("body", [b"", b"g"])
 async def test_request_reports_creation_if_leader_completes_its_intent_first(body: bytes) -> None:
     async with running_family(background=False) as family:
-        source_view, group = family.deployment.shards[0].group.view, family.deployment.shards[1].group
+        source_view = family.deployment.shards[0].group.view
+        group = family.deployment.shards[1].group
 
         def complete_and_append(step: ForkStep) -> None:
             if step is ForkStep.PIN_ANSWERED:
@@ -222,7 +225,8 @@ async def test_delete_of_last_fork_cascades_across_shards_before_it_is_answered(
 async def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("durable_streams_cluster.service.fork_protocol.SWEEP_BATCH_SIZE", 2)
     async with running_family() as family:
-        deployment, other = family.deployment, family.deployment.path_on(2, "source")
+        deployment = family.deployment
+        other = family.deployment.path_on(2, "source")
         await family.streams(2).submit(create(other))
         paths = [deployment.path_on(1, f"fork{number}") for number in range(8)]
         for path, source in zip(paths, [family.source, other] * 4, strict=True):
@@ -289,7 +293,8 @@ async def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
 @pytest.mark.leaves_work_unfinished  # On the node that has crashed.
 async def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
     async with running_family() as family:
-        deployment, restarts = family.deployment, list[asyncio.Task[None]]()
+        deployment = family.deployment
+        restarts = list[asyncio.Task[None]]()
 
         def crash_after_step(shard: int) -> None:
             def listen(reported: ForkStep) -> None:
@@ -331,7 +336,8 @@ async def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypat
 
     monkeypatch.setattr(forking, "_run_slice", run_slice_slowly)
     async with running_family() as family:
-        source, counts = family.deployment.path_on(0, "json"), range(125_000, 45_000, -1_000)
+        source = family.deployment.path_on(0, "json")
+        counts = range(125_000, 45_000, -1_000)
         await family.streams(0).submit(
             Create(source, "application/json", None, None, False, b"1," * 125_000 + b"1", None)
         )
@@ -349,7 +355,8 @@ async def test_forks_that_wait_for_one_shard_do_not_block_others(
 ) -> None:
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 2)
     async with running_family() as family:
-        deployment, streams = family.deployment, family.streams(1)
+        deployment = family.deployment
+        streams = family.streams(1)
         await streams.submit(family.fork)
         deployment.cut(0)
 

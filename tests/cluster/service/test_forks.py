@@ -109,7 +109,8 @@ async def test_repeated_create_needs_no_search_unless_fork_is_deleted(monkeypatc
     world = await start_node()
     await world.streams.submit(replace(create("s"), content_type=JSON, body=b"1,2,3"))
     await world.streams.submit(fork(2))
-    deleted, repeated = world.streams.submit(Delete("f")), world.streams.submit(fork(2))
+    deleted = world.streams.submit(Delete("f"))
+    repeated = world.streams.submit(fork(2))
     assert isinstance(await deleted, Deleted)
     created = await repeated
     assert isinstance(created, Created)

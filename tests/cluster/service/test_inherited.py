@@ -77,7 +77,9 @@ class History:
     """
 
     def __init__(self, deployment: Deployment, seed: int, content_type: str) -> None:
-        self.deployment, self.rng, self.content_type = deployment, Random(seed), content_type
+        self.deployment = deployment
+        self.rng = Random(seed)
+        self.content_type = content_type
         self.paths: list[str] = []
         self.times_ms = [0]
         self.transcript: list[object] = []
@@ -140,7 +142,8 @@ class History:
     async def retain(self, path: str, _page: Page) -> None:
         """Trim as the retention manager does for a size limit."""
         ref, meta = lookup(self.deployment, path)
-        node, position = node_of(self.deployment, path), self.rng.randint(meta.head, (meta.head + meta.tail) // 2)
+        node = node_of(self.deployment, path)
+        position = self.rng.randint(meta.head, (meta.head + meta.tail) // 2)
         if position < meta.remote_upto:
             await self.trim_before(path, await node.local.inherited.last_boundary(meta, position))
         else:
@@ -174,7 +177,8 @@ class History:
             await self.streams(path).submit(Delete(path))
 
     async def observe(self, path: str) -> None:
-        rng, meta = self.rng, lookup(self.deployment, path)[1]
+        rng = self.rng
+        meta = lookup(self.deployment, path)[1]
         self.transcript.append((await self.streams(path).list_streams(path, "", 1)).streams[0].size_bytes)
         whole = await read_page(self.streams(path), path)
         positions = {*end_positions(whole), *(rng.randint(0, meta.tail + 1) for _ in range(4))}
@@ -183,7 +187,8 @@ class History:
         starts += [BytePosition(position) for position in sorted(positions)]
         starts += [Tail(rng.randint(0, 12), before) for before in (None, None, None, *offsets)]
         for at in starts:
-            max_bytes, limit = rng.choice([None, None, 1, 10, 30]), rng.choice([None, None, 1, 4])
+            max_bytes = rng.choice([None, None, 1, 10, 30])
+            limit = rng.choice([None, None, 1, 4])
             try:
                 result = await self.streams(path).read(path, at, max_bytes, limit=limit)
             except BadRequest as error:
@@ -249,7 +254,8 @@ async def build_chain(deployment: Deployment, *parts: tuple[int, list[bytes]]) -
     """Create a stream for each ``(shard, appends)``, each forked from the tail of the previous one."""
     paths: list[str] = []
     for index, (shard, bodies) in enumerate(parts):
-        path, streams = deployment.path_on(shard, f"chain/{index}"), deployment.shards[shard].local
+        path = deployment.path_on(shard, f"chain/{index}")
+        streams = deployment.shards[shard].local
         assert isinstance(await streams.submit(create(path, fork=Fork(paths[-1], None, 0) if paths else None)), Created)
         for body in bodies:
             assert isinstance(await streams.submit(append(path, body)), Appended)
@@ -267,14 +273,16 @@ async def test_returns_chain_that_alternates_between_shards_in_one_page() -> Non
 @pytest.mark.parametrize("shard", [0, 1], ids=["same shard", "other shard"])
 async def test_byte_position_in_compacted_prefix_resolves_to_end_of_next_append(shard: int) -> None:
     async with running_shards(2, background=False) as deployment:
-        node, source = deployment.shards[0], deployment.path_on(0)
+        node = deployment.shards[0]
+        source = deployment.path_on(0)
         await node.local.submit(replace(create(source), content_type=JSON))
         for _ in range(5):
             await node.local.submit(Append(source, JSON, b"11", False, None, None))
         ends = end_positions(await read_page(node.local, source))
         kept = (CompactedRecord(ends[0], b"11", 0), CompactedRecord(ends[2], b"1", 0))
         await node.group.propose(Compact(source, lookup(deployment, source)[0].id, 0, kept, ends[3]), 0)
-        path, streams = deployment.path_on(shard, "fork"), deployment.shards[shard].local
+        path = deployment.path_on(shard, "fork")
+        streams = deployment.shards[shard].local
         await streams.submit(replace(create(path, fork=Fork(source, None, 0)), content_type=None))
         assert (await read_page(streams, path)).compacted_upto == ends[3]
 
@@ -285,8 +293,10 @@ async def test_byte_position_in_compacted_prefix_resolves_to_end_of_next_append(
 async def test_only_inherited_data_is_unavailable_while_ancestor_shard_is_down() -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"ab", b"c\r"]), (1, []))
-        streams, (ref, meta) = deployment.shards[1].local, lookup(deployment, path)
-        fork_point, inside = meta.tail_offset, meta.offset_at(2)
+        streams = deployment.shards[1].local
+        (ref, meta) = lookup(deployment, path)
+        fork_point = meta.tail_offset
+        inside = meta.offset_at(2)
         deployment.cut(0)
 
         assert isinstance(await streams.submit(append(path, b"\nd")), Appended)
@@ -337,9 +347,11 @@ async def test_sse_from_fork_point_joins_crlf_unless_ancestor_shard_is_down(is_d
 
 async def test_state_view_and_event_offsets_include_inherited_events() -> None:
     async with running_shards(2) as deployment:
-        fork, offsets = None, []
+        fork = None
+        offsets = []
         for shard in (0, 1):
-            node, path = deployment.shards[shard], deployment.path_on(shard)
+            node = deployment.shards[shard]
+            path = deployment.path_on(shard)
             event = b'{"type":"t","key":"%d","value":{},"headers":{"operation":"upsert"}}' % shard
             await node.local.submit(replace(create(path, fork=fork), content_type=JSON, body=event))
             fork = Fork(path, None, 0)
@@ -375,7 +387,9 @@ class GatedCalls:
     """A proxy for the calls of a node, which holds segment queries until ``gate`` is set."""
 
     def __init__(self, node: ShardNode, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.gate, self.count, self._call = asyncio.Event(), 0, node.calls.call
+        self.gate = asyncio.Event()
+        self.count = 0
+        self._call = node.calls.call
         monkeypatch.setattr(node.calls, "call", self.call)
 
     async def call(self, shard: int, method: Any, request: Any, *, timeout_s: float) -> Any:
@@ -388,7 +402,8 @@ class GatedCalls:
 async def test_coalesces_and_limits_queries_to_unresponsive_shard(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a"]), (1, []))
-        streams, calls = deployment.shards[1].local, GatedCalls(deployment.shards[1], monkeypatch)
+        streams = deployment.shards[1].local
+        calls = GatedCalls(deployment.shards[1], monkeypatch)
         reads = [asyncio.ensure_future(streams.read(path, START)) for _ in range(10)]
         await settle()
         assert calls.count == 1
@@ -428,7 +443,8 @@ async def test_rejects_read_while_other_pages_hold_too_much_memory(monkeypatch: 
 async def test_lagging_replica_runs_read_barrier_before_reporting_segment_missing() -> None:
     async with running_shards(1) as deployment:
         (path,) = await build_chain(deployment, (0, [b"a"]))
-        node, (ref, meta) = deployment.shards[0], lookup(deployment, path)
+        node = deployment.shards[0]
+        (ref, meta) = lookup(deployment, path)
         barriers = 0
 
         async def catch_up() -> None:
@@ -477,7 +493,8 @@ async def test_inherited_data_ages_from_creation_of_fork() -> None:
     ) as deployment:
         (source,) = await build_chain(deployment, (0, [b"a", b"b"]))
         await asyncio.sleep(100)
-        path, streams = deployment.path_on(1, "chain/1"), deployment.shards[1].local
+        path = deployment.path_on(1, "chain/1")
+        streams = deployment.shards[1].local
         await streams.submit(create(path, fork=Fork(source, None, 0)))
         await asyncio.sleep(50)
         await streams.submit(append(path, b"c"))

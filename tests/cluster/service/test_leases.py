@@ -86,7 +86,8 @@ async def test_shortened_lease_expires_at_its_new_deadline() -> None:
 
 
 async def test_restart_grants_full_duration_to_all_leases() -> None:
-    kv, paths = StallingKv(), ["s", *map(str, range(2 * BATCH_SIZE))]
+    kv = StallingKv()
+    paths = ["s", *map(str, range(2 * BATCH_SIZE))]
     async with serve(kv) as world:
         await asyncio.gather(*(world.streams.submit(create(path)) for path in paths))
         await asyncio.sleep(DURATION_S - 1)

@@ -34,10 +34,8 @@ async def test_readers_of_same_range_share_a_page() -> None:
     world = await start_node()
     await world.streams.submit(create("s"))
     await world.streams.submit(append("s", b"1"))
-    one, two = (
-        await world.streams.read("s", OffsetSentinel.START),
-        await world.streams.read("s", OffsetSentinel.START),
-    )
+    one = await world.streams.read("s", OffsetSentinel.START)
+    two = await world.streams.read("s", OffsetSentinel.START)
     assert one is two
     await world.streams.submit(append("s", b"2"))
     assert await content(world, "s") == b"12"

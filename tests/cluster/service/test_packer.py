@@ -105,7 +105,9 @@ async def test_keeps_data_deleted_during_build_out_of_log(monkeypatch: pytest.Mo
     world = await start_node()
     await write(world, "chat")
     await asyncio.sleep(AGE_S + 1)
-    group, run, deleted_at = world.driver.group, Pacer.run, []
+    group = world.driver.group
+    run = Pacer.run
+    deleted_at = []
 
     async def run_and_delete(pacer: Pacer, slices: Generator[None, None, object]) -> object:
         result = await run(pacer, slices)
@@ -147,7 +149,9 @@ async def test_packs_early_on_low_disk_but_never_uses_reserve(
 
 @pytest.mark.parametrize(("traffic", "share"), [("none", 1), ("writes", BUSY_SHARE), ("reads", BUSY_SHARE)])
 async def test_pacer_limits_work_only_under_traffic(traffic: str, share: float) -> None:
-    loop, metrics, work_s = asyncio.get_running_loop(), Metrics(), 0.0
+    loop = asyncio.get_running_loop()
+    metrics = Metrics()
+    work_s = 0.0
     started_s = loop.time()
     metrics.monotonic_ns = lambda: round((loop.time() - started_s + work_s) * 1e9)
     pacer = Pacer(metrics)

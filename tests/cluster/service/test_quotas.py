@@ -167,7 +167,8 @@ async def test_quota_holds_for_concurrent_writes_through_several_nodes() -> None
 
 async def test_repeated_create_is_charged_if_stream_is_deleted_in_flight() -> None:
     world = await start_node()
-    streams, command = quota_service(world), replace(create("s"), owner=OWNER)
+    streams = quota_service(world)
+    command = replace(create("s"), owner=OWNER)
     await streams.submit(command)
     streams.submit(Delete("s"))
     with pytest.raises(OverQuota, match="storage quota exceeded"):
@@ -245,7 +246,8 @@ async def test_in_flight_writes_count_toward_quota() -> None:
 
 async def test_write_over_quota_is_not_replicated() -> None:
     world = await start_node()
-    streams, group = quota_service(world), world.driver.group
+    streams = quota_service(world)
+    group = world.driver.group
     await streams.submit(replace(create("s"), owner=OWNER, body=b"1234567890"))
     with mock.patch.object(type(group), "propose", side_effect=AssertionError("proposed")):
         for write in (streams.submit(append("s")), streams.submit(replace(create("t"), owner=OWNER))):
@@ -276,7 +278,8 @@ async def test_quota_freed_before_read_barrier_admits_writes_in_order() -> None:
 async def test_charges_streams_and_forks_to_the_tenant_in_their_path() -> None:
     policy = QUOTA_POLICY + "[tenants]\nstreams = 1\noverrides.big = { streams = 3 }"
     async with grpc_node(authenticator=make_authenticator(policy)) as server:
-        backend, gateway = auth_metadata(), auth_metadata("all:* all:__ds/", "gateway")
+        backend = auth_metadata()
+        gateway = auth_metadata("all:* all:__ds/", "gateway")
         for path in ("tenants/me/a", "tenants/big/a", "tenants/big/b"):
             await server.stub.Create(create_request(path, body=b"123"), metadata=backend)
         await server.stub.Create(create_request("tenants/big/c", fork={"source": "tenants/me/a"}), metadata=backend)

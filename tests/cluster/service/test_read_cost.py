@@ -27,7 +27,9 @@ class CountingNodeKv(CountingKv, StallingKv):
 
 @pytest.mark.parametrize("at", [OffsetSentinel.START, Tail(10), Since(0)])
 async def test_chain_of_forks_loads_one_chunk_per_ancestor(at: ReadStart) -> None:
-    kv, depth, offset = CountingNodeKv(), 3, START
+    kv = CountingNodeKv()
+    depth = 3
+    offset = START
     streams = (await start_node(kv)).streams
     await streams.submit(create("0"))
     for level in range(depth):
@@ -75,7 +77,8 @@ async def test_finds_end_of_huge_append_without_loading_it() -> None:
 
 
 async def test_few_listings_hold_rows_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    streams, paths = (await start_node()).streams, "abc"
+    streams = (await start_node()).streams
+    paths = "abc"
     for path in paths:
         await streams.submit(create(path))
     describe = Mock(wraps=describe_listed_stream)

@@ -60,7 +60,8 @@ class Scene:
 
     def copy_store(self, shard: int) -> StallingKv:
         """Return the store of a replica that receives nothing from now on."""
-        copy, batch = StallingKv(), WriteBatch()
+        copy = StallingKv()
+        batch = WriteBatch()
         for family in (ColumnFamily.LOG, ColumnFamily.DATA):
             for key, value in self.deployment.shards[shard].world.kv.scan(family, b"", b"\xff"):
                 batch.put(family, key, value)
@@ -68,7 +69,8 @@ class Scene:
         return copy
 
     async def recover(self, shard: int, kv: StallingKv, jitter: int = 0) -> None:
-        applied, batch = StreamReader(kv).applied, WriteBatch()
+        applied = StreamReader(kv).applied
+        batch = WriteBatch()
         recovered = replace(applied, group=recover_group(applied.group, jitter))
         batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(recovered))
         kv.write(batch)

@@ -46,7 +46,8 @@ async def test_stream_quota_counts_all_shards() -> None:
 
 async def test_storage_quota_counts_all_shards() -> None:
     async with running_shards(2, authenticator=make_authenticator()) as deployment:
-        router, path = deployment.shards[0].router, path_on(deployment, 1)
+        router = deployment.shards[0].router
+        path = path_on(deployment, 1)
         await create_on(deployment, 0, b"1234567")
         await create_on(deployment, 1)
         await asyncio.sleep(EXCHANGE_S)

@@ -55,9 +55,12 @@ async def test_listing_forks_requires_scope_for_source(scope: str, status: int) 
 @pytest.mark.parametrize("template_shard", [None, 0, 1])
 async def test_reuses_deleted_path_only_with_policy(fork_shard: int, template_shard: int | None) -> None:
     async with running_shards(2, config=REUSING) as deployment:
-        streams, view = deployment.shards[1].router, deployment.shards[0].group.view
-        path, blocked = deployment.path_on(0, "reused/a"), deployment.path_on(0, "blocked")
-        fork, template = deployment.path_on(fork_shard, "fork"), deployment.path_on(template_shard or 0, "template")
+        streams = deployment.shards[1].router
+        view = deployment.shards[0].group.view
+        path = deployment.path_on(0, "reused/a")
+        blocked = deployment.path_on(0, "blocked")
+        fork = deployment.path_on(fork_shard, "fork")
+        template = deployment.path_on(template_shard or 0, "template")
         for source, retainer in ((path, fork), (blocked, f"{fork}/-/2")):
             for command in (create(source, b"old"), create(retainer, source=source), Delete(source)):
                 await streams.submit(command)
@@ -76,7 +79,9 @@ async def test_reuses_deleted_path_only_with_policy(fork_shard: int, template_sh
 
 async def test_recovery_finds_deleted_fork_whose_path_was_reused() -> None:
     async with running_shards(2, config=REUSING) as deployment:
-        node, source, path = deployment.shards[0], deployment.path_on(0), deployment.path_on(1, "reused/a")
+        node = deployment.shards[0]
+        source = deployment.path_on(0)
+        path = deployment.path_on(1, "reused/a")
         commands = create(source, b"x"), create(path, source=source), create(f"{path}/-/fork", source=path)
         for command in (*commands, Delete(path), create(path)):
             await node.router.submit(command)

@@ -89,7 +89,8 @@ async def test_scan_trims_streams_that_predate_the_policy() -> None:
     await world.streams.submit(append("other", b"x" * 100))
     world.driver._ready_loop.stop()
     world = await start_node(world.kv, prefixes="logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s")
-    original, scan.STREAMS_PER_ROUND = scan.STREAMS_PER_ROUND, 3
+    original = scan.STREAMS_PER_ROUND
+    scan.STREAMS_PER_ROUND = 3
     try:
         for _ in range(6):
             await world.streams.retention.run_round()
@@ -291,7 +292,8 @@ async def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
     assert [info.path for info in (await world.streams.list_streams("a", "a.b", 1)).streams] == ["a/10"]
     assert (await world.streams.list_streams("a", "b", 5)).streams == []
     assert (await world.streams.list_streams("nothing", "", 5)).streams == []
-    paged, after = [], ""
+    paged = []
+    after = ""
     while page := (await world.streams.list_streams("", after, 2)).streams:
         paged += page
         after = page[-1].path

@@ -24,7 +24,8 @@ class ProposalSpy:
 
     def propose(self, command: Command) -> WriteFuture:
         future = self._propose(command)
-        self.proposed, self.in_flight = self.proposed + 1, self.in_flight + 1
+        self.proposed = self.proposed + 1
+        self.in_flight = self.in_flight + 1
         self.peak = max(self.peak, self.in_flight)
         future.add_done_callback(self._on_done)
         return future

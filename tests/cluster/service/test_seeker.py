@@ -44,7 +44,9 @@ class History:
     """A random chain of streams. Each append starts with a JSON message that holds its expected wall time."""
 
     def __init__(self, world: World, rng: Random, content_type: str) -> None:
-        self.world, self.rng, self.content_type = world, rng, content_type
+        self.world = world
+        self.rng = rng
+        self.content_type = content_type
         self.paths = ["0"]
 
     async def run(self, operations: list[str]) -> None:

@@ -34,7 +34,8 @@ LIMITS = replace(
     max_read_bytes=40,
     max_pending_proposals=30,
 )
-STABLE_PATHS, VOLATILE_PATHS = ("k0", "k1"), ("w0", "w1", "w2")
+STABLE_PATHS = ("k0", "k1")
+VOLATILE_PATHS = ("w0", "w1", "w2")
 EXPIRY_HEADERS = ("", "stream-ttl: 1\n", "stream-ttl: 6\n", "stream-expires-at: 2025-06-15T15:06:50Z\n")
 STEPS = 250
 FIRST_PRODUCER_TOKEN = 10_000
@@ -134,7 +135,8 @@ class StressRun:
         attempts.append(self.post(path, f"{FIRST_PRODUCER_TOKEN + acked};", *headers))
 
     def act_on_volatile(self) -> None:
-        path, source = self.random.choice(VOLATILE_PATHS), self.random.choice((*VOLATILE_PATHS, *STABLE_PATHS))
+        path = self.random.choice(VOLATILE_PATHS)
+        source = self.random.choice((*VOLATILE_PATHS, *STABLE_PATHS))
         verb = self.random.choice(["append", "close", "delete", "create", "create", "fork", "fork", "get"])
         if verb == "append":
             self.append(path)
@@ -209,7 +211,8 @@ def check_appends(run: StressRun, path: str, content: str) -> None:
     for tracked in run.appends:
         if tracked.path != path:
             continue
-        token, status = tracked.token[:-1], tracked.exchange.status
+        token = tracked.token[:-1]
+        status = tracked.exchange.status
         if status == 204:
             assert token in positions, f"{token} was acknowledged but is not stored"
             acked.append(tracked)

@@ -17,7 +17,8 @@ from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.rocksdb.wal_recovery import INITIAL_SEQS, SEQ_WINDOW, seq_key
 
 MIB = 1024 * 1024
-LOG, DATA = ColumnFamily.LOG, ColumnFamily.DATA
+LOG = ColumnFamily.LOG
+DATA = ColumnFamily.DATA
 PAGE = 4096
 
 
@@ -157,7 +158,9 @@ def write_and_persist(kv: RocksKv, clock: ManualClock, count: int) -> None:
 
 def header_offsets(path: Path) -> list[int]:
     """Return the offsets of the record headers in a WAL or MANIFEST."""
-    content, offsets, offset = path.read_bytes(), [], 0
+    content = path.read_bytes()
+    offsets = []
+    offset = 0
     while offset + 7 <= len(content):
         offsets.append(offset)
         offset += 7 + int.from_bytes(content[offset + 4 : offset + 6], "little")

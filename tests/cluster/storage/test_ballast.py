@@ -122,8 +122,11 @@ def test_disk_without_free_inodes_counts_as_full(tmp_path: Path, monkeypatch: py
     stats = {name: getattr(real, name) for name in ("f_bavail", "f_frsize", "f_blocks")}
 
     class FewInodes:
-        f_files, f_favail = 1000, 63
-        f_bavail, f_frsize, f_blocks = stats["f_bavail"], stats["f_frsize"], stats["f_blocks"]
+        f_files = 1000
+        f_favail = 63
+        f_bavail = stats["f_bavail"]
+        f_frsize = stats["f_frsize"]
+        f_blocks = stats["f_blocks"]
 
     monkeypatch.setattr(os, "statvfs", lambda _: FewInodes)
     assert stat_disk(tmp_path).free_bytes == 0

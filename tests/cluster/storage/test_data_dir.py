@@ -167,7 +167,8 @@ class SyscallRecorder:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.events: list[tuple[str, Path]] = []
-        fsync, replace = os.fsync, Path.replace
+        fsync = os.fsync
+        replace = Path.replace
 
         def record_fsync(fd: int) -> None:
             self.events.append(("fsync", Path(os.readlink(f"/proc/self/fd/{fd}"))))

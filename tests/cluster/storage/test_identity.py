@@ -11,7 +11,8 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1 = NodeId("n1")
+N2 = NodeId("n2")
 INITIAL_MEMBERS = (Member(N1, 7, "host:1"), Member(N2, 2**63 - 1, "[::1]:2", is_voter=False, auto_promote=True))
 
 
@@ -98,7 +99,8 @@ def with_checksum(text: str) -> bytes:
 
 
 def test_detects_every_bit_flip_and_truncation(tmp_path: Path) -> None:
-    file, path = IdentityFile(tmp_path), tmp_path / "identity"
+    file = IdentityFile(tmp_path)
+    path = tmp_path / "identity"
     file.write(StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS, bootstrapped=True, peers=((N2, "host:2"),)))
     content = path.read_bytes()
     for bit in range(8 * len(content)):

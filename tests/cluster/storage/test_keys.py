@@ -55,7 +55,8 @@ def test_keys_never_collide(family: st.SearchStrategy[tuple[str, bytes, tuple[ob
 
 @given(U64, U64)
 def test_entries_sort_by_index(index: int, other_index: int) -> None:
-    one, other = keys.entry(index), keys.entry(other_index)
+    one = keys.entry(index)
+    other = keys.entry(other_index)
     assert (one < other) == (index < (other_index))
     assert keys.entry_index(one) == index
 
@@ -68,7 +69,8 @@ def test_records_sort_by_end_position(stream: tuple[int, int, int], end: int, ot
 
 @given(STREAM, U64, PRODUCER)
 def test_record_range_contains_only_records(stream: tuple[int, int, int], end: int, producer: str) -> None:
-    low, high = keys.record(*stream, 0), keys.records_end(*stream)
+    low = keys.record(*stream, 0)
+    high = keys.records_end(*stream)
     assert low <= keys.record(*stream, end) < high
     assert not low <= keys.meta(*stream) < high
     assert not low <= keys.producer(*stream, producer) < high

@@ -18,7 +18,8 @@ from tests.support.kv import has_key
 
 MAX_EXAMPLES = settings().max_examples * 3 // 2
 MIB = 1024 * 1024
-LOG, DATA = ColumnFamily.LOG, ColumnFamily.DATA
+LOG = ColumnFamily.LOG
+DATA = ColumnFamily.DATA
 Pair = tuple[bytes, bytes]
 
 

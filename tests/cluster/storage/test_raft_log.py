@@ -19,7 +19,8 @@ def entry(index: int, term: int = 2) -> Entry:
 
 
 def write_log(kv: MemoryKv, *indexes: int, hard_state: HardState | None = VOTE) -> RaftLogStore:
-    log, batch = RaftLogStore(kv), WriteBatch()
+    log = RaftLogStore(kv)
+    batch = WriteBatch()
     log.stage(batch, Ready(1, hard_state, entries=tuple(entry(index) for index in indexes)))
     kv.write(batch)
     return log
@@ -42,7 +43,8 @@ def test_round_trip() -> None:
 
 
 def test_stage_only_adds_to_batch() -> None:
-    kv, batch = MemoryKv(), WriteBatch()
+    kv = MemoryKv()
+    batch = WriteBatch()
     RaftLogStore(kv).stage(batch, Ready(1, None, entries=()))
     assert not batch
     RaftLogStore(kv).stage(batch, Ready(1, VOTE, entries=(entry(1),)))

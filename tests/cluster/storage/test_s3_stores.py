@@ -19,7 +19,8 @@ from tests.support.fake_s3 import PREFIX, URL, FakeS3, running_fake_s3
 pytestmark = pytest.mark.slow
 
 ERRORS = (RepositoryError, Unavailable, ConfigError)
-NAME, CONTENT = "files/a", b"content"
+NAME = "files/a"
+CONTENT = b"content"
 
 
 class BucketClient:

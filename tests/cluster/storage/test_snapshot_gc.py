@@ -48,7 +48,9 @@ def copy_to_epoch(kv: MemoryKv, epoch: int) -> None:
 
 def run_gc(kv: MemoryKv, keep: frozenset[int], max_keys: int) -> int:
     """Run a complete garbage collection pass and return the number of steps."""
-    gc, steps, done = SnapshotEpochGc(kv), 0, False
+    gc = SnapshotEpochGc(kv)
+    steps = 0
+    done = False
     while not done:
         batch = WriteBatch()
         done = gc.step(batch, keep, max_keys)

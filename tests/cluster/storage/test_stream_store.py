@@ -92,7 +92,8 @@ class StoreHarness:
         self.store.finish(self.batch, index, 1, 10 * index)
         self.kv.write(self.batch)
         self.store.commit()
-        written, self.batch = self.batch, WriteBatch()
+        written = self.batch
+        self.batch = WriteBatch()
         return written
 
     def data_keys(self) -> list[bytes]:
@@ -110,7 +111,8 @@ def harness_with_stream(records: int = 3, kv: MemoryKv | None = None) -> StoreHa
 
 def test_staged_writes_are_hidden_from_readers() -> None:
     harness = harness_with_stream()
-    store, committed = harness.store, harness.store.committed
+    store = harness.store
+    committed = harness.store.committed
     harness.stage(
         PutMeta(REF, meta(4)), PutRecord(REF, Record(4, b"y"), 6, 0), PutProducer(REF, "p", ProducerState(1, 0, 4))
     )
@@ -233,7 +235,9 @@ def test_history_and_trim_of_multi_append_record() -> None:
 
 def harness_with_chunked_records() -> tuple[StoreHarness, list[Record]]:
     """Return a store with small and chunked records next to each other, and those records."""
-    harness, records, end = StoreHarness(), list[Record](), 0
+    harness = StoreHarness()
+    records = list[Record]()
+    end = 0
     for size, boundaries in ((3 * RECORD_CHUNK_BYTES + 1, ()), (2 * RECORD_CHUNK_BYTES, (1, 300_000)), (2, ())) * 2:
         end += size
         records.append(Record(end, Random(end).randbytes(size), boundaries))
@@ -512,7 +516,8 @@ def test_reads_are_correct_with_small_cache(monkeypatch: pytest.MonkeyPatch) -> 
     for _ in range(2):
         for number, ref in enumerate(refs, 1):
             assert harness.store.find(f"s{number}") == ref
-            stream_meta, state = harness.store.meta(ref), harness.store.producer(ref, "p")
+            stream_meta = harness.store.meta(ref)
+            state = harness.store.producer(ref, "p")
             assert stream_meta is not None
             assert state is not None
             assert (stream_meta.path, state.seq) == (f"s{number}", number)

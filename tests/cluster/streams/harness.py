@@ -60,7 +60,8 @@ class Machine:
     def __init__(self, step_length: int | None = 1) -> None:
         self.kv = MemoryKv()
         self.store = StreamStore(self.kv)
-        self.cluster_ms, self.wall_ms = 1_000, 1_000_000
+        self.cluster_ms = 1_000
+        self.wall_ms = 1_000_000
         self.woken: list[str] = []
         self._step_length = step_length
         self._batch = WriteBatch()
@@ -115,7 +116,8 @@ class Machine:
         self.store.finish(self._batch, self.applied, 1, self.cluster_ms)
         self.kv.write(self._batch)
         self.store.commit()
-        self._batch, self._commands_in_step = WriteBatch(), 0
+        self._batch = WriteBatch()
+        self._commands_in_step = 0
         assert self.snapshot(self.store.committed, content_of) == staged, "the cached view differs from the staged one"
         assert self.snapshot(StreamReader(self.kv), content_of) == staged, "the disk differs from the cached view"
         self._changed.clear()
@@ -218,19 +220,24 @@ class Script(Machine):
         return "\n".join(getattr(self, f"do_{command.name}")(command))
 
     def do_create(self, command: Command) -> Iterator[str]:
-        closed, path, kind = command.flag("closed"), command.word(), _type(command)
+        closed = command.flag("closed")
+        path = command.word()
+        kind = _type(command)
         fork = None
         if command.has("from"):
             at = parse(command.text("at")) if command.has("at") else None
             fork = c.Fork(command.text("from"), at, command.number("sub", 0))
-        ttl_s, expires_at_ms = _optional(command, "ttl"), _optional(command, "expires")
+        ttl_s = _optional(command, "ttl")
+        expires_at_ms = _optional(command, "expires")
         policy_defaults = _optional(command, "default_ttl"), _optional(command, "max")
         owner = command.text("owner") if command.has("owner") else None
         create = c.Create(path, kind, ttl_s, expires_at_ms, closed, _body(command, kind), fork, *policy_defaults, owner)
         yield format_outcome(self.apply(create))
 
     def do_append(self, command: Command) -> Iterator[str]:
-        close, path, kind = command.flag("close"), command.word(), _type(command)
+        close = command.flag("close")
+        path = command.word()
+        kind = _type(command)
         producer = None
         if command.has("producer"):
             producer_id, epoch, seq = command.text("producer").split("/")
@@ -270,8 +277,10 @@ class Script(Machine):
             yield str(run_to_completion(retention.trim_position_by_age(view, ref, meta, command.number("before"))))
 
     def do_compact(self, command: Command) -> Iterator[str]:
-        path, draft = command.word(), command.number("draft", 0)
-        upto, head = command.number("upto", 0), command.number("head", 0)
+        path = command.word()
+        draft = command.number("draft", 0)
+        upto = command.number("upto", 0)
+        head = command.number("head", 0)
         records = tuple(
             c.CompactedRecord(int(end), body.encode()) for end, body in map(str.split, command.input.splitlines())
         )
@@ -362,7 +371,8 @@ class Script(Machine):
         yield f"generation_floor={state.generation_floor}"
 
     def do_batches(self, command: Command) -> Iterator[str]:
-        path, producer_id = command.word(), command.word()
+        path = command.word()
+        producer_id = command.word()
         epoch, first, last = (int(command.word()) for _ in range(3))
         lines: dict[str, None] = {}
         for seq in range(first, last + 1):
@@ -372,7 +382,9 @@ class Script(Machine):
         yield from (next(iter(lines)), f"... {len(lines)} outcomes", list(lines)[-1])
 
     def do_chain(self, command: Command) -> Iterator[str]:
-        source, name, count = command.word(), command.word(), int(command.word())
+        source = command.word()
+        name = command.word()
+        count = int(command.word())
         for number in range(1, count + 1):
             fork = c.Fork(source, None, 0)
             source = f"{name}{number}"
@@ -381,7 +393,9 @@ class Script(Machine):
         yield format_outcome(outcome)
 
     def do_delete_chain(self, command: Command) -> Iterator[str]:
-        name, first, last = command.word(), int(command.word()), int(command.word())
+        name = command.word()
+        first = int(command.word())
+        last = int(command.word())
         yield from dict.fromkeys(
             format_outcome(self.apply(c.Delete(f"{name}{number}"))) for number in range(first, last + 1)
         )

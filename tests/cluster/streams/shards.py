@@ -68,11 +68,14 @@ class Shard(Machine):
 
     def checkpoint(self) -> "Shard":
         self.end_step()
-        copy, batch = Shard(), WriteBatch()
+        copy = Shard()
+        batch = WriteBatch()
         for key, value in self.dump():
             batch.put(ColumnFamily.DATA, key, value)
         copy.kv.write(batch)
-        copy.store, copy.refs, copy.cluster_ms = StreamStore(copy.kv), dict(self.refs), self.cluster_ms
+        copy.store = StreamStore(copy.kv)
+        copy.refs = dict(self.refs)
+        copy.cluster_ms = self.cluster_ms
         return copy
 
 

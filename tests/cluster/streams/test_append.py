@@ -66,7 +66,8 @@ INITIAL_STATES = st.sampled_from(["missing", "fresh", "written", "bounded", "for
 @example("fresh", [make_append(b"", close=True), make_append(b"", close=True)])
 @example("bounded", [make_append(b"xx"), make_append(b"xx"), make_append(b"x"), make_append(b"x")])
 def test_batch_is_equivalent_to_sequential_appends(initial_state: str, commands: list[c.Append]) -> None:
-    sequential, batched = make_machine(initial_state), make_machine(initial_state)
+    sequential = make_machine(initial_state)
+    batched = make_machine(initial_state)
     expected = []
     woken = False
     batch = WriteBatch()
@@ -93,7 +94,8 @@ def split_records(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]
     pairs = []
     for key, value in stored:
         if key[:1] == b"S" and key[15:16] == b"R":
-            record, times = codecs.decode_record(keys.record_end(key), value), codecs.record_times(value)
+            record = codecs.decode_record(keys.record_end(key), value)
+            times = codecs.record_times(value)
             end = record.start
             for body in record.appends:
                 end += len(body)
@@ -127,7 +129,8 @@ def test_fork_is_unaffected_by_append_batching(
     kind = TEXT if isinstance(sent[0], bytes) else "application/json"
     bodies = [item if isinstance(item, bytes) else b",".join(item) for item in sent]
     commands = [c.Append("s", kind, body, False, None, None) for body in bodies]
-    sequential, batched = Machine(), Machine()
+    sequential = Machine()
+    batched = Machine()
     for machine in (sequential, batched):
         machine.apply(c.Create("s", kind, None, None, False, b"", None))
     ends = [sequential.apply(command) for command in commands]

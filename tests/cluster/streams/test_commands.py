@@ -50,7 +50,8 @@ def test_every_command_has_a_row() -> None:
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
 def test_row_agrees_with_its_command(command: Any) -> None:
-    properties, fields = COMMAND_PROPERTIES[type(command)], command.__struct_fields__
+    properties = COMMAND_PROPERTIES[type(command)]
+    fields = command.__struct_fields__
     assert properties.needs_quota == ("quota" in fields) == ("quota" in properties.node_only_fields)
     variable_bytes = properties.payload_bytes(command) + properties.other_bytes(command)
     if getattr(command, "session", None) is None:
@@ -78,7 +79,8 @@ async def test_services_reject_internal_and_unknown_commands() -> None:
 @pytest.mark.parametrize("command", NOT_SUBMITTABLE, ids=lambda command: type(command).__name__)
 async def test_server_closes_link_that_carries_internal_or_unknown_command(command: Any) -> None:
     async with running_link() as link:
-        admitted_writes, client_link = link.world.driver.admission.admitted_writes, link.client._link
+        admitted_writes = link.world.driver.admission.admitted_writes
+        client_link = link.client._link
         client_link.send(encode(Write(1000, command)), "s")
         await settle()
         assert client_link.close_reason is not None

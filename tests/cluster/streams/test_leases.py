@@ -163,7 +163,8 @@ def test_append_that_ends_lease_may_use_its_reserved_quota(
     start(machine, holder)
     machine.apply(batch(0))
     ref, meta = machine.lookup("s")
-    used_bytes, reserved = machine.store.usage("ann").stored_bytes, bytes(lease_bytes(meta.leases))
+    used_bytes = machine.store.usage("ann").stored_bytes
+    reserved = bytes(lease_bytes(meta.leases))
     quota = c.AppendQuota(ref.id, used_bytes - excess_bytes)
     last = replace(batch(1, reserved, close=close, release=not close), quota=quota)
     other_writer = replace(last, body=b"x", close=False, release_lease=True, producer=c.Producer("q", 0, 0))

@@ -172,7 +172,8 @@ class StreamsMachine(RuleBasedStateMachine):
         inherited = {end: offset for end, offset in original.offsets.items() if end <= cut}
         model = Model(original.data[:cut], inherited, original.head, source=original)
         if cut:
-            model.compacted, model.compacted_upto = original.compacted, original.compacted_upto
+            model.compacted = original.compacted
+            model.compacted_upto = original.compacted_upto
         original.forks += 1
         self.streams[path] = model
         if cut not in inherited:  # A fork point inside an append gets a new offset in that append's generation.
@@ -224,7 +225,8 @@ class StreamsMachine(RuleBasedStateMachine):
         is_compactable = not (existing.deleted or existing.forks or existing.source)
         reaches_tail = upto < len(existing.data) or upto in [record.end for record in records[pick % 4 :]]
         if is_compactable and upto in candidates and head < upto and reaches_tail:
-            existing.compacted, existing.compacted_upto = [(record.end, record.body) for record in records], upto
+            existing.compacted = [(record.end, record.body) for record in records]
+            existing.compacted_upto = upto
             existing.head = max(existing.head, head)
             assert self.machine.lookup(path)[1].draft is None
             assert meta.compacted_prefix != self.machine.lookup(path)[1].compacted_prefix

@@ -38,9 +38,11 @@ class ColdReplica(Replica):
         return c.AddObject(ObjectRow(self.view.bucket_state().last_object + 1, "p", "name", 100), ())
 
     def build_offload(self, block_id: BlockId, block: blocks.Block) -> c.Offload:
-        key, (_, cluster_ms, wall_ms) = b"%d" % len(self.view.cold_blocks), block.timing
+        key = b"%d" % len(self.view.cold_blocks)
+        (_, cluster_ms, wall_ms) = block.timing
         self.view.cold_blocks[key] = blocks.encode_block(block)
-        number, times = self.view.bucket_state().last_object, (cluster_ms[-1], wall_ms[0], wall_ms[-1])
+        number = self.view.bucket_state().last_object
+        times = (cluster_ms[-1], wall_ms[0], wall_ms[-1])
         return c.Offload(ColdExtent(block_id.start, block_id.end, block_id, number, 0, 1, key, *times, False))
 
     def build_next(self, path: str, before_ms: int = 2**62) -> c.Offload | None:
@@ -184,10 +186,15 @@ def run(kv: Kv, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_store, "MAX_POINT_DELETE_KEYS", 4)
     monkeypatch.setattr(stream_store, "MIN_RECLAIM_HINT_BYTES", 1)
     rng = random.Random(seed)
-    plain, cold, follower = Replica(MemoryKv()), ColdReplica(kv), ColdReplica(MemoryKv())
-    log, delayed, extent_keys = list[Entry](), list[c.Command](), set[bytes]()
+    plain = Replica(MemoryKv())
+    cold = ColdReplica(kv)
+    follower = ColdReplica(MemoryKv())
+    log = list[Entry]()
+    delayed = list[c.Command]()
+    extent_keys = set[bytes]()
     for now_ms in range(1_000, 1_500):
-        path, stamp = rng.choices(PATHS, (9, 4, 1, 1, 1))[0], c.Stamp(now_ms, 10**12 + now_ms + rng.randrange(5))
+        path = rng.choices(PATHS, (9, 4, 1, 1, 1))[0]
+        stamp = c.Stamp(now_ms, 10**12 + now_ms + rng.randrange(5))
         command = draw_command(rng, cold.view, path)
         if isinstance(command, c.Trim) and not read.is_boundary(cold.view, *cold.view.find_live(path), command.before):  # type: ignore[misc]
             continue  # No node proposes this, and replicas cannot check it in the bucket.

@@ -67,7 +67,8 @@ def test_rejects_writes_for_other_shards(path: str) -> None:
 
 
 def test_rejects_commands_for_stored_stream_in_slot_of_other_shard() -> None:
-    machine, path = Machine(), path_on(2)
+    machine = Machine()
+    path = path_on(2)
     machine.apply(create(path))
     ref, _ = machine.lookup(path)
     state = replace(machine.store.group_state(), shard=1, shard_count=4, slots=SLOT_MAP.ranges_of(1))
@@ -97,7 +98,8 @@ def test_shard_zero_owns_the_directory() -> None:
 
 @pytest.mark.parametrize("shard", range(4))
 def test_ids_and_generations_are_congruent_to_the_shard_number(shard: int) -> None:
-    machine, first = new_shard(shard), shard or MAX_SHARDS
+    machine = new_shard(shard)
+    first = shard or MAX_SHARDS
     for index in range(3):
         path = f"{path_on(shard)}/-/{index}"
         machine.apply(create(path))

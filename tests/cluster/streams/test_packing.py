@@ -21,7 +21,8 @@ from tests.cluster.streams.test_packing_model import Replica, split
 from tests.support.generators import run_to_completion
 
 STAMP = c.Stamp(10**6, 10**6)
-SMALL, LARGE = bytes(4 * KIB), bytes(200 * KIB)
+SMALL = bytes(4 * KIB)
+LARGE = bytes(200 * KIB)
 
 
 class Stream(Replica):
@@ -109,7 +110,8 @@ def test_does_not_propose_block_that_differs_from_its_records(monkeypatch: pytes
 
 def test_ignores_command_beyond_tail() -> None:
     stream = Stream([SMALL, SMALL])
-    command, before = stream.build(), stream.dump()
+    command = stream.build()
+    before = stream.dump()
     assert command is not None
     stream.apply([(replace(command, end=command.end + 1, block=b""), STAMP)])
     assert stream.dump() == before
@@ -117,7 +119,8 @@ def test_ignores_command_beyond_tail() -> None:
 
 def test_ignores_command_beyond_range_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     stream = Stream([SMALL, SMALL])
-    command, before = stream.build(), stream.dump()
+    command = stream.build()
+    before = stream.dump()
     assert command is not None
     monkeypatch.setattr(packing, "MAX_PACKED_RANGES", 0)
     stream.apply([(command, STAMP)])
@@ -126,7 +129,8 @@ def test_ignores_command_beyond_range_limit(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_ignores_damaged_command() -> None:
     stream = Stream([SMALL, SMALL])
-    command, before = stream.build(), stream.dump()
+    command = stream.build()
+    before = stream.dump()
     assert command is not None
     stream.apply([(replace(command, block=command.block[:-1]), STAMP), (replace(command, end=len(SMALL)), STAMP)])
     assert stream.dump() == before
@@ -135,7 +139,8 @@ def test_ignores_damaged_command() -> None:
 @pytest.mark.parametrize("index", range(2))
 @pytest.mark.parametrize("damage", ["missing", "checksum", "stored under"])
 def test_read_detects_damaged_extent(damage: str, index: int) -> None:
-    stream, batch = Stream([SMALL] * 65), WriteBatch()
+    stream = Stream([SMALL] * 65)
+    batch = WriteBatch()
     stream.pack()
     extents = [pair for pair in stream.dump().items() if pair[0][15:16] == b"X"]
     key, value = extents[index]
@@ -162,7 +167,8 @@ def test_decoded_blocks_stay_within_memory_budget(monkeypatch: pytest.MonkeyPatc
 
 def test_snapshot_copies_blocks_and_collects_the_replaced_ones() -> None:
     bodies = [Random(0).randbytes(4 * KIB), LARGE, SMALL, b"unpacked"]
-    stream, batch = Stream(bodies), WriteBatch()
+    stream = Stream(bodies)
+    batch = WriteBatch()
     stream.pack()
     for key, value in SnapshotExport(stream.kv, 0).next_chunk(MIB, 100):
         batch.put(ColumnFamily.DATA, keys.with_epoch(key, 1), value)

@@ -40,14 +40,16 @@ class Replica:
     """A state machine whose batches are checked against the rules for deleted ranges."""
 
     def __init__(self, kv: Kv) -> None:
-        self.kv, self.store = kv, StreamStore(kv)
+        self.kv = kv
+        self.store = StreamStore(kv)
         self.view = self.store.committed
         self.block_count = 0
         self._checker = ReclaimedRangeChecker()
 
     def apply(self, entries: Iterable[Entry]) -> list[object]:
         """Apply the entries in one batch, and return their outcomes."""
-        batch, outcomes = WriteBatch(), list[object]()
+        batch = WriteBatch()
+        outcomes = list[object]()
         for command, stamp in entries:
             if isinstance(command, list):
                 run_outcomes, writes = apply_appends(self.store, command, stamp)
@@ -78,7 +80,8 @@ def observe(view: StreamReader, path: str, seed: float) -> object:
     """Return the results of every kind of read and search, at random positions."""
     if (found := view.find_live(path)) is None:
         return None
-    (ref, meta), rng = found, random.Random(seed)
+    (ref, meta) = found
+    rng = random.Random(seed)
     meta.check()
     appends = list(split(read.records(view, ref, meta, meta.head)))
     start, end = sorted(rng.choices([meta.head, *(end for end, _ in appends)], k=2))
@@ -153,10 +156,14 @@ def pack_during_reads(rng: random.Random, replica: Replica, pack: c.Pack, stamp:
 def run(kv: Kv, seed: int) -> None:
     """Compare three replicas. The follower applies the log of the packing replica in batches of random length."""
     rng = random.Random(seed)
-    plain, packed, follower = Replica(MemoryKv()), Replica(kv), Replica(MemoryKv())
-    log, packs = list[Entry](), list[c.Pack]()
+    plain = Replica(MemoryKv())
+    packed = Replica(kv)
+    follower = Replica(MemoryKv())
+    log = list[Entry]()
+    packs = list[c.Pack]()
     for now_ms in range(1_000, 1_600):
-        path, stamp = rng.choices(PATHS, (9, 4, 1, 1, 1))[0], c.Stamp(now_ms, 10**12 + now_ms + rng.randrange(5))
+        path = rng.choices(PATHS, (9, 4, 1, 1, 1))[0]
+        stamp = c.Stamp(now_ms, 10**12 + now_ms + rng.randrange(5))
         log.append((draw_command(rng, packed.view, path), stamp))
         assert packed.apply(log[-1:]) == plain.apply(log[-1:])
         if rng.random() < 0.3 and (found := packed.view.find_live(path)):

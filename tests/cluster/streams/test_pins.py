@@ -11,7 +11,9 @@ from durable_streams_cluster.streams import outcomes as o
 from durable_streams_cluster.streams.view import ForkPin
 from tests.cluster.streams.shards import ALL, Shard, Shards, append, create, path_on
 
-SOURCE, FORK, LEAF = path_on(0, "source"), path_on(1, "fork"), path_on(2, "leaf")
+SOURCE = path_on(0, "source")
+FORK = path_on(1, "fork")
+LEAF = path_on(2, "leaf")
 
 
 @pytest.fixture
@@ -104,7 +106,8 @@ def test_wrong_shard_does_not_answer_pin_or_unpin(shards: Shards) -> None:
 
 
 def test_cascade_crosses_shards_and_local_chains(shards: Shards) -> None:
-    local, back = path_on(1, "local"), path_on(0, "back")
+    local = path_on(1, "local")
+    back = path_on(0, "back")
     shards.fork(FORK, SOURCE, b"d")
     shards.apply(create(local, b"e", FORK))
     pin = shards.fork(back, local, b"f")
@@ -143,7 +146,8 @@ def test_quota_holds_for_concurrent_intents(shards: Shards) -> None:
 
 def test_hold_defers_pin_and_unpin_until_last_release(shards: Shards) -> None:
     source = shards.of(SOURCE)
-    old, new = shards.fork(FORK, SOURCE), shards.start_fork(create(LEAF, source=SOURCE))
+    old = shards.fork(FORK, SOURCE)
+    new = shards.start_fork(create(LEAF, source=SOURCE))
     shards.apply(c.Delete(FORK))
     holds = {backup: source.apply(c.Hold(backup)) for backup in ("a", "b")}
     assert isinstance(shards.apply(append(SOURCE, b"d")), o.Appended)
@@ -212,7 +216,8 @@ class Interleaving:
 
     def _answer(self, message: c.Command, outcome: object) -> None:
         if isinstance(message, c.Pin):
-            path, fork_id = message.fork_path, message.fork_ref.id
+            path = message.fork_path
+            fork_id = message.fork_ref.id
             is_pinned = isinstance(outcome, o.Pinned)
             self.messages.append(
                 c.CompleteFork(path, fork_id, outcome.origin) if is_pinned else c.AbortFork(path, fork_id)

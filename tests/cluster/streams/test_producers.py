@@ -33,13 +33,16 @@ class ReferenceProducer:
 
     def store(self, epoch: int, end: int) -> None:
         if epoch != self.epoch:
-            self.epoch, self.ends = epoch, []
+            self.epoch = epoch
+            self.ends = []
         self.ends.append(end)
 
 
 @given(BATCHES)
 def test_any_batch_sequence_matches_reference(batches: list[tuple[int, int]]) -> None:
-    reference, state, end = ReferenceProducer(), None, 0
+    reference = ReferenceProducer()
+    state = None
+    end = 0
     for epoch, seq in batches:
         producer = Producer("p", epoch, seq)
         verdict = producers.check_batch(state, producer)
@@ -53,7 +56,8 @@ def test_any_batch_sequence_matches_reference(batches: list[tuple[int, int]]) ->
 
 @given(st.integers(0, 200), st.integers(0, 220))
 def test_tracks_window_of_recent_batches(stored: int, retried: int) -> None:
-    reference, state = ReferenceProducer(), None
+    reference = ReferenceProducer()
+    state = None
     for seq in range(stored):
         state = producers.advance_state(state, Producer("p", 0, seq), seq**7)
         reference.store(0, seq**7)

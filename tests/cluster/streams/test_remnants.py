@@ -61,7 +61,8 @@ def test_record_keeps_only_bytes_that_are_readable(repeats: int, state: str, ste
             if not is_one_batch:
                 machine.end_step()
             machine.apply(command)
-        stored, readable = stored_bytes(machine), steps[step_count - 1][1]
+        stored = stored_bytes(machine)
+        readable = steps[step_count - 1][1]
         assert {letter for letter, marker in markers.items() if marker in stored} == set("".join(readable.values()))
         assert all(content(machine, path) == data(letters) for path, letters in readable.items())
         dumps.append(machine.dump())
@@ -69,7 +70,8 @@ def test_record_keeps_only_bytes_that_are_readable(repeats: int, state: str, ste
 
 
 def test_fork_inside_large_append_retains_only_that_append() -> None:
-    machine, size = Machine(), forks.MAX_CUT_APPEND_BYTES + 1
+    machine = Machine()
+    size = forks.MAX_CUT_APPEND_BYTES + 1
     machine.apply(create("s"))
     machine.apply_run([append("s", b"x" * size), append("s", b"secret")])
     machine.apply(create("f", fork=c.Fork("s", START, 1)))

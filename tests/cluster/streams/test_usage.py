@@ -49,7 +49,8 @@ def test_charges_fork_for_its_part_of_append_that_it_splits() -> None:
 @pytest.mark.parametrize("step_length", [1, None], ids=["committed", "staged"])
 @pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
 def test_keeps_only_data_that_remaining_forks_pay_for(order: tuple[str, ...], step_length: int | None) -> None:
-    machine, positions = with_source(step_length), {"a": 1, "b": 11, "c": 111}
+    machine = with_source(step_length)
+    positions = {"a": 1, "b": 11, "c": 111}
     machine.apply(fork("empty", at=START))
     for path, position in positions.items():
         machine.apply(fork(path, at=Offset(1, position)))

@@ -6,7 +6,8 @@ from durable_streams_cluster.telemetry.metrics import LAG_BUCKETS_S, GcPauseMoni
 
 
 def test_times_older_generations_until_stopped() -> None:
-    histogram, now = Histogram(LAG_BUCKETS_S), iter(range(0, 10**12, 7_000_000))
+    histogram = Histogram(LAG_BUCKETS_S)
+    now = iter(range(0, 10**12, 7_000_000))
     monitor = GcPauseMonitor(lambda: next(now), histogram)
     monitor.start()
     gc.collect(2)

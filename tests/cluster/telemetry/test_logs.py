@@ -78,7 +78,8 @@ def test_text_format_quotes_ambiguous_field_values(value: object, written: str) 
 
 @pytest.mark.parametrize("style", ["text", "json"])
 def test_truncates_long_field_values(style: str) -> None:
-    stream, longest = io.StringIO(), "a" * MAX_FIELD_CHARS
+    stream = io.StringIO()
+    longest = "a" * MAX_FIELD_CHARS
     logs.configure(style, "info", stream)
     logging.getLogger("x").info("event", extra={"fields": {"path": longest, "error": "b" * 100_000}})
     line = stream.getvalue()

@@ -69,7 +69,8 @@ def test_histograms_are_cumulative_and_their_bounds_inclusive() -> None:
 
 
 def test_registered_collectors_are_read_at_scrape_time() -> None:
-    metrics, sizes = Metrics(), {"a": 1}
+    metrics = Metrics()
+    sizes = {"a": 1}
     metrics.register(lambda: [gauge("size", "", sizes, "name"), counter("sent", "", {("n2", "bulk"): 5}, "to", "via")])
     sizes["a"] = 7
     samples = scrape(metrics)
@@ -77,7 +78,8 @@ def test_registered_collectors_are_read_at_scrape_time() -> None:
 
 
 def test_registries_are_independent() -> None:
-    first, second = Metrics(), Metrics()
+    first = Metrics()
+    second = Metrics()
     first.appends += 1
     assert scrape(second)["appends_total{}"] == 0
     assert not any(family.name.startswith("durable_streams") for family in REGISTRY.collect())
@@ -85,7 +87,9 @@ def test_registries_are_independent() -> None:
 
 def run_events(metrics: Metrics, clock: ManualClock, latencies_ms: list[int]) -> int:
     """Start all events at once, end each after its latency, and return the number of samples."""
-    sampler, started_ms, timers = metrics.commit_sampler, clock.ms, []
+    sampler = metrics.commit_sampler
+    started_ms = clock.ms
+    timers = []
     for latency_ms in latencies_ms:
         if sampler.skip:
             sampler.skip -= 1
@@ -107,7 +111,8 @@ def test_sampler_times_every_event_at_a_low_rate() -> None:
 
 
 def test_weighted_samples_estimate_the_count_and_the_distribution() -> None:
-    clock, rng = ManualClock(), Random(1)
+    clock = ManualClock()
+    rng = Random(1)
     metrics = Metrics(clock)
     for _ in range(10):
         assert run_events(metrics, clock, rng.choices([2, 200], [9, 1], k=10_000)) < 160

@@ -20,7 +20,9 @@ async def test_counts_logs_and_restarts_failing_task(
     caplog: pytest.LogCaptureFixture, error: Exception, outcome: str, is_leader_task: bool
 ) -> None:
     caplog.set_level("INFO")
-    world, errors, recovered = await start_node(), [error] * 3, asyncio.Event()
+    world = await start_node()
+    errors = [error] * 3
+    recovered = asyncio.Event()
 
     async def flaky() -> None:
         if errors:
@@ -44,7 +46,8 @@ async def test_counts_logs_and_restarts_failing_task(
 
 
 async def test_storage_error_stops_node() -> None:
-    world, error = await start_node(), StorageError("cannot read")
+    world = await start_node()
+    error = StorageError("cannot read")
     with world.driver.supervisor.report_errors("task"):
         raise error
     assert world.fatal == [error]

@@ -53,7 +53,8 @@ class Collector(TraceServiceServicer):
 
 @contextmanager
 def running_collector() -> Iterator[tuple[Collector, int]]:
-    server, collector = grpc.server(futures.ThreadPoolExecutor(2)), Collector()
+    server = grpc.server(futures.ThreadPoolExecutor(2))
+    collector = Collector()
     add_TraceServiceServicer_to_server(collector, server)
     port = server.add_insecure_port(f"{LOOPBACK}:0")
     server.start()
@@ -89,7 +90,8 @@ def test_trace_spans_gateway_and_node_write_path(tmp_path: Path, monkeypatch: py
                 assert httpx.post(url, content=b"x", headers=TEXT | {"traceparent": parent}).status_code == 204
         # Both processes flushed their spans before they exited.
         spans = collector.spans
-        request, write = spans["front", "POST /v1/stream/{path}"], spans["durable-streams", "append"]
+        request = spans["front", "POST /v1/stream/{path}"]
+        write = spans["durable-streams", "append"]
         assert request.parent_span_id.hex() == f"{9:016x}"
         assert write.parent_span_id == request.span_id
         for step in ("propose", "replicate", "sync", "apply"):

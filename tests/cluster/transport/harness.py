@@ -217,7 +217,8 @@ async def connected(*nodes: Node) -> AsyncIterator[None]:
 
 async def main(peer: Address, limits: PeerLimits) -> None:
     """Run as n2, a peer of n1, until standard input closes. Print the port first."""
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
     loop.add_reader(sys.stdin, ended.set)
     node = Node("n2", "n1", limits=limits)
     async with started(node):

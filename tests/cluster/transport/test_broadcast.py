@@ -37,13 +37,18 @@ def collect_messages(node: Broadcaster) -> Messages:
 
 
 async def test_delivers_once_to_all_subscribers_except_publisher() -> None:
-    outbound, return_path, raft = FakeTransport(), FakeTransport(), list[bytes]()
-    one, other = Broadcaster(outbound.broadcast), Broadcaster(return_path.broadcast)
+    outbound = FakeTransport()
+    return_path = FakeTransport()
+    raft = list[bytes]()
+    one = Broadcaster(outbound.broadcast)
+    other = Broadcaster(return_path.broadcast)
     deliver = other.intercept(lambda _, __, payload: raft.append(payload))
     outbound.receivers.append(lambda payload: deliver(NodeId("n1"), 1, payload))
-    publisher, echoed = object(), Messages()
+    publisher = object()
+    echoed = Messages()
     one.subscribe(publisher, lambda topic, message: echoed.append((topic, message)))
-    local, remote = collect_messages(one), collect_messages(other)
+    local = collect_messages(one)
+    remote = collect_messages(other)
     for number in range(3):
         one.publish(publisher, "a", b"%d" % number)
     published = [("a", b"0"), ("a", b"1"), ("a", b"2")]
@@ -83,7 +88,8 @@ def test_drops_malformed_broadcast(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 async def test_broadcast_reaches_connected_peers() -> None:
-    one, two = Node("one", "two"), Node("two", "one")
+    one = Node("one", "two")
+    two = Node("two", "one")
     async with AsyncExitStack() as stack:
         for node in (one, two):
             await node.start()

@@ -30,7 +30,8 @@ from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.send_queue import Lane, SendQueue
 
-N2, MAX_INT = NodeId("n2"), 2**63 - 1
+N2 = NodeId("n2")
+MAX_INT = 2**63 - 1
 
 
 @pytest.mark.parametrize(

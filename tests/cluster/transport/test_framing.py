@@ -19,7 +19,8 @@ def test_decodes_frames_split_at_any_boundary(number: int) -> None:
     rng = random.Random(number)
     sent = [(rng.choice((PAYLOAD, PING, 250)), rng.randbytes(rng.choice((0, 1, 3, 4, 5, 900)))) for _ in range(60)]
     stream = b"".join(encode_frame(kind, body) for kind, body in sent)
-    decoder, decoded = FrameDecoder(900), []
+    decoder = FrameDecoder(900)
+    decoded = []
     while stream:
         cut = rng.choice((1, 2, 4, 5, 50, 2000))
         decoded += decoder.feed(stream[:cut])

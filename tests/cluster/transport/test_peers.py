@@ -37,7 +37,8 @@ def numbered(count: int, start: int = 0) -> list[bytes]:
     ],
 )
 async def test_delivers_in_order_on_both_lanes_in_both_directions() -> None:
-    one, two = Node("n1", "n2", instance_id=11), Node("n2", "n1", instance_id=22)
+    one = Node("n1", "n2", instance_id=11)
+    two = Node("n2", "n1", instance_id=22)
     async with connected(one, two):
         for small, large in zip(numbered(2000), numbered(2000, 5000), strict=True):
             for node, other in ((one, two), (two, one)):
@@ -67,7 +68,8 @@ async def test_heartbeat_does_not_wait_for_entries() -> None:
 
 async def test_delivers_largest_payload_and_rejects_larger() -> None:
     limits = PeerLimits()
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         large = random.Random(1).randbytes(limits.bulk_payload_bytes)
         assert one.send(two, large, Lane.BULK)
@@ -110,7 +112,8 @@ async def test_full_queue_drops_payloads_and_reports_loss_once() -> None:
 
 
 async def test_reconnects_to_restarted_peer() -> None:
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         port = two.transport.port
         await two.transport.stop()
@@ -130,7 +133,8 @@ async def test_reconnects_to_restarted_peer() -> None:
 
 async def test_send_during_disconnect_does_not_raise() -> None:
     """The loop sees the close before the dialer's task does, and uvloop raises on a write in that window."""
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         stopping = asyncio.ensure_future(two.transport.stop())
         while any_connected(one, two):
@@ -152,7 +156,8 @@ async def test_backoff_has_jitter_and_one_second_cap() -> None:
         await one.until(lambda: len(one.backoffs) >= 12 * len(Lane))
         assert one.error("n2").startswith("unreachable: ")
     assert max(one.backoffs) <= 1.0
-    first, later = one.backoffs[:2], one.backoffs[-8:]
+    first = one.backoffs[:2]
+    later = one.backoffs[-8:]
     assert all(0.025 <= pause <= 0.05 for pause in first)
     assert all(0.5 <= pause <= 1.0 for pause in later)
     assert len(set(later)) == len(later)
@@ -164,7 +169,8 @@ async def test_warns_about_stopped_peer_only_after_grace_period(
 ) -> None:
     monkeypatch.setattr("durable_streams_cluster.transport.dialer.OUTAGE_GRACE_S", grace_s)
     caplog.set_level(logging.INFO)
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         caplog.clear()
         await two.transport.stop()
@@ -174,7 +180,8 @@ async def test_warns_about_stopped_peer_only_after_grace_period(
 
 
 async def test_dials_updated_address() -> None:
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         moved = Node("n2", "n1")
         async with started(moved):
@@ -233,9 +240,11 @@ async def test_stop_during_sends_leaks_nothing() -> None:
                 continue
         return count
 
-    before, loops = 0, 6
+    before = 0
+    loops = 6
     for _ in range(loops):
-        one, two = Node("n1", "n2"), Node("n2", "n1")
+        one = Node("n1", "n2")
+        two = Node("n2", "n1")
         async with connected(one, two):
             for _ in range(100):
                 one.send(two, bytes(50 * KIB), Lane.BULK)
@@ -269,14 +278,13 @@ async def test_keeps_dialing_after_handler_exception(caplog: pytest.LogCaptureFi
             raise RuntimeError("not yet")
         return None
 
-    one, two = (
-        Node("n1", "n2", accept=accept),
-        Node("n2", accept=lambda _: HandshakeError(RejectionReason.INSTANCE_ID, "not you")),
-    )
+    one = Node("n1", "n2", accept=accept)
+    two = Node("n2", accept=lambda _: HandshakeError(RejectionReason.INSTANCE_ID, "not you"))
     async with started(two), started(one):
         one.transport.update_address(two.id, Address("localhost", two.transport.port))
         await one.until(lambda: one.error("n2").startswith("rejected: instance_id: not you"))
-    one, two = Node("n1", "n2", accept=accept), Node("n2", "n1")
+    one = Node("n1", "n2", accept=accept)
+    two = Node("n2", "n1")
     async with started(two), started(one):
         one.dial(two)
         await one.until(lambda: one.is_connected(two))
@@ -315,14 +323,16 @@ async def test_unresolvable_listen_host_raises_config_error() -> None:
 async def test_ignores_proxy_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         assert one.send(two, b"direct")
         await two.until(lambda: two.received[one.id] == [b"direct"])
 
 
 async def test_exports_peer_metrics() -> None:
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         one.send(two, b"12345", Lane.BULK)
         await two.until(lambda: len(two.received[one.id]) == 1)

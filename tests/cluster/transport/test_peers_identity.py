@@ -28,7 +28,8 @@ INVALID_PEERS = {
 async def test_rejects_payloads_from_invalid_peers(reason: str) -> None:
     identity = INVALID_PEERS.get(reason, PeerIdentity("c1", NodeId("n2"), 1))
     target = NodeId("n3" if reason == "target" else "n1")
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
         for lane in Lane:
             for extra_frame in (b"", encode_frame(PAYLOAD, b"let me in")):
@@ -72,7 +73,8 @@ async def test_rejected_dialer_warns_once_and_keeps_retrying(
 
 
 async def test_dialer_rejects_changed_instance_id() -> None:
-    one, two = Node("n1", "n2", instance_id=1), Node("n2", "n1", instance_id=1)
+    one = Node("n1", "n2", instance_id=1)
+    two = Node("n2", "n1", instance_id=1)
     async with connected(one, two):
         port = two.transport.port
         await two.transport.stop()
@@ -110,7 +112,8 @@ async def test_stale_peer_is_rejected_in_both_directions_and_notified() -> None:
             else None
         )
 
-    one, two = Node("n1", accept=accept), Node("n2")
+    one = Node("n1", accept=accept)
+    two = Node("n2")
     async with started(one, two):
         one.join_cluster(two)
         two.transport.join_cluster(PeerIdentity("c1", two.id, 1, str(two.address), stale_state), {one.id: one.address})
@@ -124,7 +127,8 @@ async def test_stale_peer_is_rejected_in_both_directions_and_notified() -> None:
 
 @pytest.mark.parametrize("reason", [r for r in RejectionReason if r is not RejectionReason.STALE_DATA_DIR])
 async def test_other_rejections_do_not_report_stale_data_dir(reason: RejectionReason) -> None:
-    one, two = Node("n1", accept=lambda _: HandshakeError(reason, "no")), Node("n2", "n1")
+    one = Node("n1", accept=lambda _: HandshakeError(reason, "no"))
+    two = Node("n2", "n1")
     async with started(one, two):
         await two.until(lambda: two.error("n1") == f"rejected: {reason.value}: no")
         assert two.stale_notices == []

@@ -57,7 +57,9 @@ class RecordingRpcHandler:
 
 
 async def test_dials_members_and_drops_former_members() -> None:
-    one, two, three = Node("n1", "n2"), Node("n2", "n1"), Node("n3")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
+    three = Node("n3")
     async with connected(one, two), started(three):
         one.transport.set_members({three.id: three.address})
         three.transport.set_members({one.id: one.address})
@@ -73,7 +75,9 @@ async def test_dials_members_and_drops_former_members() -> None:
 
 
 async def test_set_members_updates_address() -> None:
-    one, two, moved = Node("n1", "n2"), Node("n2", "n1"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
+    moved = Node("n2", "n1")
     async with connected(one, two), started(moved):
         one.connected.clear()
         one.transport.set_members({moved.id: moved.address})
@@ -85,7 +89,8 @@ async def test_set_members_updates_address() -> None:
 async def test_unjoined_node_rejects_handshakes_but_serves_rpcs() -> None:
     info = BootstrapInfo(NodeId("n1"), 1)
     handler = RecordingRpcHandler(info)
-    one, two = Node("n1", cluster="", rpc_handler=handler), Node("n2", "n1")
+    one = Node("n1", cluster="", rpc_handler=handler)
+    two = Node("n2", "n1")
     async with started(one, two):
         await two.until(lambda: two.error("n1") == "rejected: cluster: this node has not joined a cluster yet")
         other = BootstrapInfo(N2, 2, "c1", bootstrapped=True)
@@ -138,7 +143,8 @@ async def test_rejects_invalid_rpc_requests() -> None:
 
 
 async def test_failed_rpc_raises_connection_error() -> None:
-    client, info = PeerRpcClient(PeerLimits()), BootstrapInfo(NodeId("n1"), 1)
+    client = PeerRpcClient(PeerLimits())
+    info = BootstrapInfo(NodeId("n1"), 1)
     for address in ("127.0.0.1:1", "nowhere", "no-such-host.invalid:1"):
         with pytest.raises(ConnectionError, match=r"^(127|nowhere|no-such)"):
             await client.exchange_bootstrap_info(address, info)
@@ -151,7 +157,9 @@ async def test_failed_rpc_raises_connection_error() -> None:
 
 
 async def test_dials_unknown_peer_that_advertises_address() -> None:
-    one, added, silent = Node("n1"), Node("n4", cluster=""), Node("n5", "n1")
+    one = Node("n1")
+    added = Node("n4", cluster="")
+    silent = Node("n5", "n1")
     async with started(one, added, silent):
         added.join_cluster(one)
         silent.dial(one)
@@ -164,7 +172,8 @@ async def test_dials_unknown_peer_that_advertises_address() -> None:
 
 
 async def test_redials_peer_that_advertises_new_address() -> None:
-    one, moved = Node("n1", "n2"), Node("n2", cluster="")
+    one = Node("n1", "n2")
+    moved = Node("n2", cluster="")
     async with started(one, moved):
         one.transport.update_address(N2, UNREACHABLE)
         moved.join_cluster(one)
@@ -177,7 +186,8 @@ async def test_disconnects_former_member_with_reason() -> None:
     removed: set[str] = set()
     rejection = HandshakeError(RejectionReason.INSTANCE_ID, "it was removed")
     one = Node("n1", "n2", "n3", accept=lambda identity: rejection if identity.node in removed else None)
-    two, three = Node("n2", "n1"), Node("n3", "n1")
+    two = Node("n2", "n1")
+    three = Node("n3", "n1")
     async with started(one, two, three):
         for node in (two, three):
             await node.until(lambda node=node: node.is_connected(one))  # type: ignore[misc]
@@ -195,7 +205,8 @@ async def test_disconnects_former_member_with_reason() -> None:
 
 async def test_keeps_connected_peer_missing_from_membership() -> None:
     """Regression: a new member replayed a membership without the current leader, disconnected it, and stalled."""
-    joined, leader = Node("n1", cluster=""), Node("n2", cluster="")
+    joined = Node("n1", cluster="")
+    leader = Node("n2", cluster="")
     async with started(joined, leader):
         joined.join_cluster()
         leader.join_cluster(joined)
@@ -219,9 +230,11 @@ async def test_dials_at_most_max_peers() -> None:
 
 
 async def test_membership_churn_leaks_no_tasks_or_threads() -> None:
-    one, two = Node("n1", "n2"), Node("n2", "n1")
+    one = Node("n1", "n2")
+    two = Node("n2", "n1")
     async with connected(one, two):
-        tasks, threads = len(asyncio.all_tasks()), threading.active_count()
+        tasks = len(asyncio.all_tasks())
+        threads = threading.active_count()
         for number in range(60):
             others = {NodeId(f"m{number}{index}"): Address("127.0.0.1", 1 + index) for index in range(4)}
             one.transport.set_members({two.id: two.address, **others})

@@ -33,7 +33,8 @@ def stale_dns(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_redials_restarted_peer_immediately() -> None:
     """In a rolling restart the peer may become the leader at once, and cannot commit until this node can reply."""
-    one, stopped = Node("n1", "n2"), Node("n2")
+    one = Node("n1", "n2")
+    stopped = Node("n2")
     one.backoff_expires = False
     async with started(one):
         async with started(stopped):
@@ -64,7 +65,8 @@ async def test_keeps_backoff_for_peer_that_closes_connections() -> None:
 @pytest.mark.usefixtures("stale_dns")
 async def test_dials_source_ip_of_peer_whose_name_is_stale() -> None:
     """Regression: a restarted pod had no leader until its old IP address had expired from the DNS cache."""
-    one, two = Node("n1"), Node("n2", cluster="")
+    one = Node("n1")
+    two = Node("n2", cluster="")
     one.backoff_expires = False
     async with started(one, two):
         address = Address(STALE_NAME, two.address.port)
@@ -86,7 +88,9 @@ async def test_dials_source_ip_of_peer_whose_name_is_stale() -> None:
     ],
 )
 async def test_source_ip_neither_overrides_configured_ip_nor_bypasses_handshake(host: str, error: str) -> None:
-    one, two, three = Node("n1"), Node("n2", cluster=""), Node("n3")
+    one = Node("n1")
+    two = Node("n2", cluster="")
+    three = Node("n3")
     async with started(one, two, three):
         address = Address(host, three.address.port)
         two.transport.join_cluster(PeerIdentity("c1", N2, 1, str(address)), {one.id: one.address})

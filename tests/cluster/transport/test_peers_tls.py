@@ -36,7 +36,8 @@ async def test_delivers_small_and_large_payloads_over_tls(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("certificate", ["other CA", "none"])
 async def test_rejects_peer_without_trusted_certificate(tmp_path: Path, certificate: str) -> None:
-    authority, other = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "other")
+    authority = CertificateAuthority(tmp_path)
+    other = CertificateAuthority(tmp_path, "other")
     one = Node("n1", "n2", certificates=TlsReloader(authority.files("n1", verify_peers=True)))
     certificates = TlsReloader(other.files("n2", verify_peers=True)) if certificate != "none" else None
     two = Node("n2", "n1", certificates=certificates)

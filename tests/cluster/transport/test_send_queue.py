@@ -100,7 +100,10 @@ def test_clear_counts_dropped_payloads() -> None:
 def test_matches_reference_queue(seed: int) -> None:
     """Random puts and pops must keep the order, duplicate nothing, and account for every payload."""
     rng = random.Random(seed)
-    queue, expected, put_count, popped_count = SendQueue(Lane.RAFT, SMALL_LIMITS), deque[bytes](), 0, 0
+    queue = SendQueue(Lane.RAFT, SMALL_LIMITS)
+    expected = deque[bytes]()
+    put_count = 0
+    popped_count = 0
     for number in range(2000):
         if rng.random() < 0.7:
             payload = b"%04d" % number + bytes(rng.randrange(120))

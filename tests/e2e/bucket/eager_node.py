@@ -39,7 +39,8 @@ class EvictingReader(ColdReader):
     """A cold reader that evicts each block as soon as no operation holds it."""
 
     def _release(self, extents: Iterable[ColdExtent]) -> None:
-        max_bytes, self._max_bytes = self._max_bytes, 0
+        max_bytes = self._max_bytes
+        self._max_bytes = 0
         super()._release(extents)
         self._max_bytes = max_bytes
 
@@ -57,10 +58,12 @@ def await_rounds_before(method: Callable[..., Awaitable[T]], rounds: int) -> Cal
 
 
 if __name__ == "__main__":
-    background.INTERVAL_S, packing.MIN_PACK_BYTES = float(sys.argv[1]), 1
+    background.INTERVAL_S = float(sys.argv[1])
+    packing.MIN_PACK_BYTES = 1
     if awaited_rounds := int(sys.argv[2]):
         local.LocalStreamService.read = await_rounds_before(local.LocalStreamService.read, awaited_rounds)
         EvictingReader.run = await_rounds_before(EvictingReader.run, awaited_rounds)
     assert (local.ColdReader, tier.Offloader) == (ColdReader, Offloader), "the patched classes have moved"
-    local.ColdReader, tier.Offloader = EvictingReader, SignallingOffloader
+    local.ColdReader = EvictingReader
+    tier.Offloader = SignallingOffloader
     sys.exit(main(sys.argv[3:]))

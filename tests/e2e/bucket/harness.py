@@ -47,7 +47,8 @@ def wait_until_offloaded(servers: Collection[Server], total_bytes: int) -> None:
     """Wait until the members of a shard have uploaded ``total_bytes``, and have deleted the local copy of that data."""
     wait_until(lambda: count_uploaded_bytes(servers) >= total_bytes, "the data was not uploaded")
     # The leader starts an upload only after it has applied the extents of the previous object.
-    uploaded_bytes, marker = count_uploaded_bytes(servers), next(iter(servers)).stream(f"markers/{uuid.uuid4()}")
+    uploaded_bytes = count_uploaded_bytes(servers)
+    marker = next(iter(servers)).stream(f"markers/{uuid.uuid4()}")
     wait_until(lambda: httpx.put(marker, content=bytes(MIN_PACK_BYTES)).is_success, "the marker was rejected")
     wait_until(lambda: count_uploaded_bytes(servers) > uploaded_bytes, "the marker was not uploaded")
     httpx.delete(marker).raise_for_status()
@@ -55,7 +56,9 @@ def wait_until_offloaded(servers: Collection[Server], total_bytes: int) -> None:
 
 def write_cold_streams(servers: Collection[Server], *paths: str) -> dict[str, bytes]:
     """Write incompressible streams of two blocks each, wait until they are in the bucket, and return their content."""
-    server, uploaded_bytes, streams = next(iter(servers)), count_uploaded_bytes(servers), {}
+    server = next(iter(servers))
+    uploaded_bytes = count_uploaded_bytes(servers)
+    streams = {}
     with httpx.Client(headers=BINARY) as client:
         for path in paths:
             rng = Random(path)

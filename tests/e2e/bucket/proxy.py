@@ -62,7 +62,8 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def _relay(self) -> None:
-        proxy, size = self.server, int(self.headers.get("content-length", 0))
+        proxy = self.server
+        size = int(self.headers.get("content-length", 0))
         body = self.rfile.read(size)
         if len(body) < size:
             raise ConnectionResetError
@@ -75,7 +76,9 @@ class _Handler(BaseHTTPRequestHandler):
             proxy.healed.wait()
         status, headers, content = (503, [], b"") if fault == "fail" else self._forward(body)
         if fault == "lose-response":
-            status, headers, content = 500, [], b""
+            status = 500
+            headers = []
+            content = b""
         elif fault == "corrupt" and status < 300:
             content = corrupt(content)
         self.send_response_only(status)

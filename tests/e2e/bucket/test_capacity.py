@@ -24,7 +24,8 @@ from tests.support.server_process import LOOPBACK, Server, peak_resident_mb, wai
 pytestmark = pytest.mark.nightly(part="bucket")
 
 DISK_MIB = 240
-MEMORY_BUDGET_MIB, PROCESS_OVERHEAD_MIB = 256, 90
+MEMORY_BUDGET_MIB = 256
+PROCESS_OVERHEAD_MIB = 90
 """The limit on a node's memory is their sum (docs/operations/sizing.md)."""
 STALL_TIMEOUT_S = 120
 """Time after which the cluster counts as stuck if it keeps rejecting an append."""
@@ -52,7 +53,8 @@ class Writer:
         self._connection = Connection(LOOPBACK, server.ports["http"])
 
     async def write(self, min_bytes: int, max_bytes: int, total_bytes: int) -> None:
-        rng, seq = Random(self.path), 0
+        rng = Random(self.path)
+        seq = 0
         with contextlib.closing(self._connection):
             await self._send("PUT", BINARY, b"")
             while self.size < total_bytes:
@@ -86,7 +88,8 @@ async def verify_all(server: Server, writers: Sequence[Writer]) -> None:
     """Read all streams concurrently from one node, and compare them with what was written."""
 
     async def verify(writer: Writer) -> None:
-        digest, offset = hashlib.sha256(), "-1"
+        digest = hashlib.sha256()
+        offset = "-1"
         with contextlib.closing(Connection(LOOPBACK, server.ports["http"])) as connection:
             while True:
                 response = await connection.request("GET", f"{writer.path}?offset={offset}", timeout_s=STALL_TIMEOUT_S)
@@ -125,7 +128,8 @@ def test_stores_five_times_the_disk_and_replaces_a_node_without_downloads(
             f"longest wait for an append: {max(writer.longest_wait_s for writer in writers):.1f} s"
         )
         wait_until_offloaded(nodes, total_bytes - MIB)
-        sizes, applied_index = seaweedfs.list_sizes(bucket), max(map(read_applied_index, nodes))
+        sizes = seaweedfs.list_sizes(bucket)
+        applied_index = max(map(read_applied_index, nodes))
         wait_until(lambda: min(map(read_applied_index, nodes)) >= applied_index, "a follower is stuck on its full disk")
 
         started_s = time.monotonic()
@@ -138,7 +142,8 @@ def test_stores_five_times_the_disk_and_replaces_a_node_without_downloads(
         )
 
         name = next(name for name, node in servers.items() if "leader: follower" in get_readiness(node))
-        replaced, others = servers[name], [node for node in nodes if node is not servers[name]]
+        replaced = servers[name]
+        others = [node for node in nodes if node is not servers[name]]
         replaced.kill()
         shutil.rmtree(replaced.folder / "data")
         replaced.arguments = ["--node", name, "--join", f"{LOOPBACK}:{others[0].ports['peer']}"]

@@ -19,9 +19,11 @@ def run_suite(server: Server, report: Callable[[str], None]) -> tuple[int, int]:
     """Require that the suite passes. Return the number of uploads, and that of the downloads for reads."""
     with running(server):
         outcome = runner.run(server.url)
-        puts, gets = count_requests(server, "put"), count_requests(server, "get")
+        puts = count_requests(server, "put")
+        gets = count_requests(server, "get")
     # The leader downloads each upload once to verify it, and the access check makes one request of each kind.
-    uploads, downloads = puts - 1, gets - puts
+    uploads = puts - 1
+    downloads = gets - puts
     report(f"{outcome} in {outcome.seconds:.0f} s, with {uploads} uploads and {downloads} downloads for reads")
     assert outcome.green, "\n\n".join([str(outcome), *outcome.problems])
     return uploads, downloads

@@ -50,7 +50,8 @@ def test_copy_of_sole_node_keeps_the_objects_of_the_original(tmp_path: Path, dir
     original = Server(tmp_path / "original", bucket=str(directory), **FAST_SWEEPS)
     with running(original):
         streams = write_cold_streams([original], "a", "b")
-    original_files, copy = list_files(directory), copy_stopped(original, tmp_path / "copy")
+    original_files = list_files(directory)
+    copy = copy_stopped(original, tmp_path / "copy")
     if port == "same":
         copy.ports = original.ports
     with running(copy):

@@ -108,7 +108,8 @@ def test_lost_object_is_reported_and_can_be_put_back(
     tmp_path: Path, seaweedfs: SeaweedFs, bucket: str, loss: str
 ) -> None:
     with running(Server(tmp_path, bucket=bucket, pack_after="1s")) as server:
-        streams, store = write_cold_streams([server], "cold"), seaweedfs.open(bucket)
+        streams = write_cold_streams([server], "cold")
+        store = seaweedfs.open(bucket)
         objects = {path: bytes(obstore.get(store, path).bytes()) for path in seaweedfs.list_sizes(bucket)}
         for path, content in objects.items():
             if loss == "deleted":

@@ -16,7 +16,8 @@ from tests.e2e.bucket.proxy import FaultyProxy
 from tests.support.raw_http import Connection, RequestError, Response
 from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S
 
-WRITERS, READERS = 6, 4
+WRITERS = 6
+READERS = 4
 MAX_STREAMS_PER_WRITER = 4
 MAX_FORK_DEPTH = 2
 PAUSE_S = 0.05
@@ -110,7 +111,8 @@ class Workload:
         self.completed["append"] += 1
 
     async def _fork(self, source: StreamModel) -> StreamModel:
-        path, count = f"/v1/stream/load/{next(self._numbers)}", self._rng.randint(1, len(source.ends))
+        path = f"/v1/stream/load/{next(self._numbers)}"
+        count = self._rng.randint(1, len(source.ends))
         position, offset = source.ends[count - 1]
         fork = {"stream-forked-from": source.path, "stream-fork-offset": offset}
         response = await self._request("PUT", path, {200, 201}, BINARY | fork)
@@ -136,7 +138,8 @@ class Workload:
                 await self._read(self._rng.choice(self.streams))
 
     async def _read(self, stream: StreamModel) -> None:
-        (position, offset), acknowledged = self._rng.choice(stream.ends), stream.ends[-1][0]
+        (position, offset) = self._rng.choice(stream.ends)
+        acknowledged = stream.ends[-1][0]
         response = await self._request("GET", f"{stream.path}?offset={offset}", {200, *GONE})
         if response.status in GONE:
             assert position < stream.discarded_upto, f"{stream.path} has lost the data at {offset}: {response}"
@@ -157,9 +160,11 @@ class Workload:
         *,
         port: int | None = None,
     ) -> Response:
-        deadline_s, failure = asyncio.get_running_loop().time() + READY_TIMEOUT_S, ""
+        deadline_s = asyncio.get_running_loop().time() + READY_TIMEOUT_S
+        failure = ""
         while asyncio.get_running_loop().time() < deadline_s:
-            corruptions, was_corrupting = self._proxy.injected["corrupt"], self._proxy.fault == "corrupt"
+            corruptions = self._proxy.injected["corrupt"]
+            was_corrupting = self._proxy.fault == "corrupt"
             try:
                 with contextlib.closing(Connection(LOOPBACK, port or self._rng.choice(self._ports))) as connection:
                     response = await connection.request(

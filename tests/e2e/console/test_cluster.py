@@ -122,7 +122,8 @@ def test_shows_loss_of_quorum(console: Console, open_deployment: Deployment) -> 
 
 def test_transfers_leadership_only_after_confirmation(console: Console, deployment: Deployment) -> None:
     page = console.open(deployment, "#/cluster")
-    leader, transferee = deployment.leader(), followers(deployment)[-1]
+    leader = deployment.leader()
+    transferee = followers(deployment)[-1]
     expect(leader_row(page)).to_contain_text(leader)
     transfer = page.get_by_role("button", name="Transfer leadership")
 

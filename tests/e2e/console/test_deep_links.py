@@ -19,7 +19,8 @@ ERRORS_BY_LINK = {
 
 
 def test_link_cannot_send_request_to_another_route(console: Console, open_deployment: Deployment) -> None:
-    page, paths = console.page, set()
+    page = console.page
+    paths = set()
     page.on("request", lambda request: paths.add(urlsplit(request.url).path))
     for link, error in ERRORS_BY_LINK.items():
         page.goto("about:blank")

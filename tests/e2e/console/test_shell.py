@@ -69,7 +69,9 @@ def test_view_first_opened_during_outage_recovers(console: Console, empty_deploy
 
 
 def test_sign_in_keeps_deep_link_and_token_stays_out_of_urls(console: Console, secured_deployment: Deployment) -> None:
-    page, token, urls = console.page, secured_deployment.token(), []
+    page = console.page
+    token = secured_deployment.token()
+    urls = []
     page.on("request", lambda request: urls.append(request.url))
     page.goto(f"{secured_deployment.url}/console/#/cluster")
     expect(page.get_by_label("Token")).to_be_focused()
@@ -122,7 +124,9 @@ def test_works_through_gateway(console: Console, open_deployment: Deployment, pr
 
 def test_works_under_mount_prefix(console: Console, tmp_path: Path) -> None:
     with running(MountedServer(tmp_path)) as server:
-        base_url, page, urls = f"{server.url}/app/streams/", console.page, []
+        base_url = f"{server.url}/app/streams/"
+        page = console.page
+        urls = []
         httpx.put(f"{base_url}v1/stream/mounted", json="hello", trust_env=False).raise_for_status()
         page.on("request", lambda request: urls.append(request.url))
         page.goto(base_url)

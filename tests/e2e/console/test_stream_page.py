@@ -33,7 +33,8 @@ def test_creates_appends_forks_closes_and_deletes(console: Console, deployment: 
     path = prefix + HOSTILE_NAME
     url = stream_url(path)
     page = console.open(deployment, list_link(prefix))
-    title, details = page.get_by_role("heading", level=1), page.get_by_label("Stream details")
+    title = page.get_by_role("heading", level=1)
+    details = page.get_by_label("Stream details")
 
     dialog = open_dialog(page, "New stream")
     dialog.get_by_label("Path").fill(path)

@@ -45,7 +45,8 @@ def test_measures_and_deletes_prefix(console: Console, deployment: Deployment, p
     for name in ("alice/1", "al/tasks", *(f"al/chats/{number}" for number in range(101))):
         create_stream(deployment, prefix + name, "1")
     page = console.open(deployment, list_link(f"{prefix}al"))
-    usage, dialog = page.get_by_role("button", name="Usage"), page.get_by_role("dialog")
+    usage = page.get_by_role("button", name="Usage")
+    dialog = page.get_by_role("dialog")
     expect(usage).to_be_disabled()
     page.get_by_label("Path prefix").fill(f"{prefix}al/")
     usage.click()

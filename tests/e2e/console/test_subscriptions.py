@@ -83,7 +83,8 @@ def test_shows_last_error(console: Console, deployment: Deployment, prefix: str)
 
 
 def test_shows_failing_message_and_dead_letters(console: Console, deployment: Deployment, prefix: str) -> None:
-    name, path = f"{prefix}workers", f"{prefix}jobs/a"
+    name = f"{prefix}workers"
+    path = f"{prefix}jobs/a"
     route = subscribe(deployment, name, prefix)
     add_work(deployment, path, 100)
     add_work(deployment, f"{path}.dead-letters/{name}", 1)
@@ -118,7 +119,8 @@ def test_filter_is_part_of_the_address(console: Console, open_deployment: Deploy
 
 
 def test_shows_markup_as_text(console: Console, deployment: Deployment, prefix: str) -> None:
-    name, path = prefix + HOSTILE, f"{prefix}jobs/{HOSTILE}"
+    name = prefix + HOSTILE
+    path = f"{prefix}jobs/{HOSTILE}"
     route = subscribe(deployment, name, prefix, description=HOSTILE)
     add_work(deployment, path, 1)
     deployment.http.post(f"{route}/claim", json={"worker": HOSTILE}).raise_for_status()

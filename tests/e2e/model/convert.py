@@ -29,7 +29,8 @@ def add_architecture(writer: Any, config: dict[str, Any]) -> None:
 
 def add_tokenizer(writer: Any, config: dict[str, Any]) -> None:
     tokenizer = json.loads(download("tokenizer.json"))
-    vocabulary, merges = tokenizer["model"]["vocab"], tokenizer["model"]["merges"]
+    vocabulary = tokenizer["model"]["vocab"]
+    merges = tokenizer["model"]["merges"]
     tokens = sorted(vocabulary, key=vocabulary.get)
     special = {token["content"] for token in tokenizer["added_tokens"]}
     writer.add_tokenizer_model("gpt2")
@@ -63,7 +64,8 @@ def add_tensors(writer: Any, config: dict[str, Any]) -> None:
 
 
 def main(output: str) -> None:
-    config, writer = json.loads(download("config.json")), gguf.GGUFWriter(output, "llama")
+    config = json.loads(download("config.json"))
+    writer = gguf.GGUFWriter(output, "llama")
     add_architecture(writer, config)
     add_tokenizer(writer, config)
     add_tensors(writer, config)

@@ -29,7 +29,8 @@ QUESTION = "What is the capital of France?"
 PROMPT = [{"role": "user", "content": QUESTION}]
 ENDLESS = {"extra_body": {"ignore_eos": True, "cache_prompt": False}}
 LONG_ANSWER_TOKENS = 300
-STARTED, ENDED = "processing task", "stop processing"
+STARTED = "processing task"
+ENDED = "stop processing"
 """The messages that llama.cpp logs once per request."""
 
 
@@ -113,7 +114,8 @@ async def call_as_source(create: Callable[..., Any], prompt: list[Any], /, **opt
 
 @each_helper
 async def test_stores_same_answers_as_direct_calls(model: ModelServer, node: Server, helper: type[Helper]) -> None:
-    chat_id, expected = uuid4().hex, []
+    chat_id = uuid4().hex
+    expected = []
     async with Client(grpc_target(node)) as client, model.connect() as direct, model.connect(node) as proxied:
         for question in (QUESTION, "And of Italy?"):
             async with helper(client, drain_timeout_s=120) as chats:
@@ -150,7 +152,8 @@ async def test_stores_tool_call(model: ModelServer, node: Server, helper: type[H
 async def test_stop_cancels_generation(
     model: ModelServer, node: Server, gateway: Server, helper: type[Helper], mode: str
 ) -> None:
-    chat_id, call_count = uuid4().hex, model.count_in_log(STARTED) + 1
+    chat_id = uuid4().hex
+    call_count = model.count_in_log(STARTED) + 1
     options = {"stream": mode != "whole", "max_tokens": LONG_ANSWER_TOKENS, **ENDLESS}
     async with (
         Client(grpc_target(node)) as client,

@@ -56,7 +56,8 @@ class Pipeline:
         self.stream = client.stream(f"postgres/{database.name}", content_type="application/json")
         self.client = client
         self.slot = default_slot_name(self.stream.path)
-        self._target, self._arguments = target, arguments
+        self._target = target
+        self._arguments = arguments
         self._folder = folder
         self._config_file = folder / "connector.toml"
         self._connectors: list[Process] = []

@@ -17,7 +17,10 @@ import psycopg
 
 from tests.support.postgres import Database
 
-TENANTS, CLIENTS, ACCOUNTS, NOTES = 12, 3, 3_000, 600
+TENANTS = 12
+CLIENTS = 3
+ACCOUNTS = 3_000
+NOTES = 600
 LEDGER_TABLES = ("accounts", "branches", "history")
 """The tables of which every change must be replicated. Within a tenant, their amounts always have the same sum."""
 TABLES = (*LEDGER_TABLES, "notes")
@@ -38,7 +41,8 @@ SET lock_timeout = '1s';
 INSERT INTO notes VALUES (:note, :tenant) ON CONFLICT (id) DO UPDATE SET org_id = :tenant, amount = notes.amount + 1;
 SELECT sum(amount) FROM accounts WHERE org_id = :tenant;
 """
-_TRANSACTION_INTERVAL_S, _MIGRATION_INTERVAL_S = 0.02, 1.0
+_TRANSACTION_INTERVAL_S = 0.02
+_MIGRATION_INTERVAL_S = 1.0
 _NOTES_MIGRATIONS = (
     ("TRUNCATE notes",),
     ("ALTER TABLE notes REPLICA IDENTITY DEFAULT",),
@@ -67,10 +71,12 @@ class Workload:
     """
 
     def __init__(self, database: Database, seed: int) -> None:
-        self._database, self._seed = database, seed
+        self._database = database
+        self._seed = seed
         self._client_locks = [threading.Lock() for _ in range(CLIENTS + 1)]
         """The lock of each client. The last one is that of pgbench."""
-        self._is_stopped, self._is_server_up = threading.Event(), threading.Event()
+        self._is_stopped = threading.Event()
+        self._is_server_up = threading.Event()
         self._is_server_up.set()
         self._restarts = 0
         self.completed: Counter[str] = Counter()
@@ -124,7 +130,8 @@ class Workload:
         """Run a session that holds the locks of ``clients`` during each step, and reconnect after errors."""
         rng = random.Random(f"{self._seed} {clients}")
         while not self._is_stopped.is_set():
-            restarts, statement = self._restarts, "connect"
+            restarts = self._restarts
+            statement = "connect"
             self._is_server_up.wait()
             try:
                 with self._database.connect() as connection:
@@ -154,7 +161,8 @@ def _plan_transaction(client: int, rng: random.Random) -> list[str]:
             INSERT INTO history (org_id, amount) SELECT * FROM {source}
         """
 
-    tenant, amount = rng.randrange(TENANTS), rng.randint(-5_000, 5_000)
+    tenant = rng.randrange(TENANTS)
+    amount = rng.randint(-5_000, 5_000)
     if rng.random() < 0.2:
         statements = [book("-amount"), f"UPDATE accounts SET org_id = {tenant} WHERE id = {account}", book("amount")]
     else:
@@ -175,7 +183,9 @@ def _plan_migration(rng: random.Random) -> Sequence[str]:
     """Return the transactions of a migration. Each is valid whichever earlier ones a restart has interrupted."""
     if rng.random() < 0.3:
         return rng.choice(_NOTES_MIGRATIONS)
-    table, column, value = rng.choice(TABLES), f"extra_{rng.randrange(2)}", rng.randrange(1_000)
+    table = rng.choice(TABLES)
+    column = f"extra_{rng.randrange(2)}"
+    value = rng.randrange(1_000)
     alter = f"ALTER TABLE {table}"
     drop = f"{alter} DROP IF EXISTS {column}"
     return rng.choice(

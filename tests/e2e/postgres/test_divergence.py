@@ -105,7 +105,8 @@ def test_values_do_not_depend_on_settings(database: Database, pipeline: Pipeline
         "default_transaction_read_only": "on",
         "default_transaction_isolation": "serializable",
     }
-    role, environment = f"{database.name}_role", {}
+    role = f"{database.name}_role"
+    environment = {}
     database.execute(f"CREATE ROLE {role} LOGIN SUPERUSER")
     if source == "environment":
         options = " ".join(f"-c {name}={value}" for name, value in settings.items())
@@ -116,7 +117,8 @@ def test_values_do_not_depend_on_settings(database: Database, pipeline: Pipeline
         for name, value in settings.items():
             database.execute(f"ALTER ROLE {role} SET {name} = '{value}'")
     columns = ", ".join(f"c{index} {type_}" for index, (type_, _, _) in enumerate(VALUES))
-    insert, literals = f"INSERT INTO typed VALUES (%s{', %s' * len(VALUES)})", [literal for _, literal, _ in VALUES]
+    insert = f"INSERT INTO typed VALUES (%s{', %s' * len(VALUES)})"
+    literals = [literal for _, literal, _ in VALUES]
     database.execute(f"CREATE TABLE typed (id int PRIMARY KEY, {columns})")
     database.execute(insert, [1, *literals])
     pipeline.configure("typed", dsn=database.server.dsn(database.name, role))

@@ -179,10 +179,12 @@ def test_partition_maintenance_is_reconciled(database: Database, pipeline: Pipel
 
 
 def test_memory_does_not_grow_with_the_transaction(database: Database, pipeline: Pipeline) -> None:
-    rows, row_bytes = 3_000, 100_000
+    rows = 3_000
+    row_bytes = 100_000
     database.execute("CREATE TABLE big (id int PRIMARY KEY, body text)")
     connector = pipeline.start("big")
-    offset, idle_mb = pipeline.stream.head().offset, peak_resident_mb(connector.pid)
+    offset = pipeline.stream.head().offset
+    idle_mb = peak_resident_mb(connector.pid)
     database.execute(f"INSERT INTO big SELECT id, repeat('x', {row_bytes}) FROM generate_series(1, {rows}) id")
     keys = []
     for page in pipeline.stream.consume(offset):
@@ -289,7 +291,8 @@ VALUES = [
 
 def test_values_are_exact_in_snapshot_and_replication(database: Database, pipeline: Pipeline) -> None:
     columns = ", ".join(f"c{index} {type_}" for index, (type_, _, _) in enumerate(VALUES))
-    insert, literals = f"INSERT INTO typed VALUES (%s{', %s' * len(VALUES)})", [literal for _, literal, _ in VALUES]
+    insert = f"INSERT INTO typed VALUES (%s{', %s' * len(VALUES)})"
+    literals = [literal for _, literal, _ in VALUES]
     database.execute(f"CREATE TABLE typed (id int PRIMARY KEY, {columns})")
     for default in (
         "DateStyle = 'German'",

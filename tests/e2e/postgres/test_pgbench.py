@@ -49,7 +49,9 @@ class FaultInjector:
     """The faults of a deployment with an active connector and a standby."""
 
     def __init__(self, pipeline: Pipeline, workload: Workload, nodes: Mapping[str, Server], active: Process) -> None:
-        self._pipeline, self._workload, self._nodes = pipeline, workload, nodes
+        self._pipeline = pipeline
+        self._workload = workload
+        self._nodes = nodes
         self._connectors = [active, self._launch()]
 
     def run(self, rng: random.Random) -> None:
@@ -113,7 +115,8 @@ def find_leader(nodes: Mapping[str, Server]) -> Server:
 
 def read_reference(database: Database) -> tuple[list[str], dict[int, list[Change]]]:
     """Return the IDs of all transactions in commit order, and each tenant's changes of the ledger tables."""
-    txids, changes = [], defaultdict(list)
+    txids = []
+    changes = defaultdict(list)
     query = "SELECT xid::text, data FROM pg_logical_slot_get_changes('reference', NULL, NULL)"
     for txid, line in database.execute(query):
         if line.startswith("COMMIT"):
@@ -121,7 +124,9 @@ def read_reference(database: Database) -> tuple[list[str], dict[int, list[Change
         elif (match := re.match(r"table public\.(\w+): (\w+): ", line)) and match[1] in LEDGER_TABLES:
             # An update has the old row and the new row.
             rows = re.findall(r" id\[integer\]:(\d+) org_id\[integer\]:(\d+) amount\[integer\]:(-?\d+)", line)
-            (key, old_tenant, _), (_, tenant, amount), operation = rows[0], rows[-1], match[2].lower()
+            (key, old_tenant, _) = rows[0]
+            (_, tenant, amount) = rows[-1]
+            operation = match[2].lower()
             if old_tenant != tenant:
                 changes[int(old_tenant)].append(Change(txid, match[1], "delete", key, None))
                 operation = "insert"
@@ -200,7 +205,8 @@ def pipeline(nodes: Mapping[str, Server], tmp_path: Path) -> Iterator[Pipeline]:
 def test_faults_and_migrations_harm_neither_the_application_nor_the_tenant_streams(
     pipeline: Pipeline, nodes: Mapping[str, Server], pytestconfig: pytest.Config
 ) -> None:
-    seed, database = pytestconfig.getoption("--seed") or 0, pipeline.database
+    seed = pytestconfig.getoption("--seed") or 0
+    database = pipeline.database
     workload = Workload(database, seed)
     tables = [{"name": table, "stream": ROUTE} for table in TABLES]
     connector = pipeline.start(*tables, takeover_timeout=f"{TAKEOVER_TIMEOUT_S}s")

@@ -71,14 +71,16 @@ def test_each_stream_gets_its_part_of_transaction_in_one_append(database: Databa
 
 def test_kills_repeat_no_change_in_any_stream(database: Database, pipeline: Pipeline) -> None:
     """After a kill, each stream is at another position in the WAL."""
-    rows, orgs = 20_000, 20
+    rows = 20_000
+    orgs = 20
     database.execute(TODOS + "TRUNCATE todos")
     pipeline.start(routed(pipeline), max_append_bytes="4096").kill()
     for first in range(0, rows, 1_000):
         database.execute(f"INSERT INTO todos SELECT id, id % {orgs} FROM generate_series({first}, {first} + 999) id")
     path = tenant(pipeline, "0")
     for _ in range(3):
-        written, connector = len(pipeline.events("todos", path)), pipeline.launch()
+        written = len(pipeline.events("todos", path))
+        connector = pipeline.launch()
         pipeline.wait_until(lambda old=written: len(pipeline.events("todos", path)) > old, "no change was written")
         connector.kill()
     pipeline.launch()

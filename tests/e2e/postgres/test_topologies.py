@@ -41,12 +41,14 @@ def test_syncs_over_grpc(database: Database, pipeline: Pipeline) -> None:
 @contextlib.contextmanager
 def open_authenticated_pipeline(database: Database, folder: Path, route: str) -> Iterator[tuple[Pipeline, str]]:
     """Yield a pipeline whose token has only the documented scopes, and its target. The node validates all events."""
-    auth_file, config_file = folder / "auth.toml", folder / "node.toml"
+    auth_file = folder / "auth.toml"
+    config_file = folder / "node.toml"
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     config_file.write_text(
         "".join(f'[prefixes."{name}/"]\nvalidate-state-events = "on"\n' for name in ("postgres", "org"))
     )
-    paths, auth = [f"postgres/{database.name}", f"postgres/{database.name}/", "org/"], ["--auth-file", str(auth_file)]
+    paths = [f"postgres/{database.name}", f"postgres/{database.name}/", "org/"]
+    auth = ["--auth-file", str(auth_file)]
     token = tokens.mint(KEY, read=paths, append=paths, create=paths)
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_server(*auth, "--config", str(config_file)))

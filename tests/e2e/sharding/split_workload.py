@@ -36,7 +36,8 @@ class Workload:
     """
 
     def __init__(self, clients: Mapping[str, Client], tasks: asyncio.TaskGroup) -> None:
-        self._clients, self._tasks = clients, tasks
+        self._clients = clients
+        self._tasks = tasks
         self.produced: dict[str, list[int]] = {}
         self._read: dict[str, list[int]] = {}
         self._processed = {path: list[int]() for path in paths_on_all_shards(f"{PREFIX}jobs/job")}
@@ -51,7 +52,8 @@ class Workload:
             for path in paths_on_all_shards(PREFIX + name):
                 stream = client.stream(path, content_type="application/json")
                 await stream.create()
-                self.produced[path], self._read[path] = [], []
+                self.produced[path] = []
+                self._read[path] = []
                 self._stream_tasks += map(self._tasks.create_task, (self._produce(stream), self._consume(stream)))
 
     async def wait_for_progress(self) -> None:

@@ -54,7 +54,8 @@ def _wait_until_healthy(cluster: LocalCluster) -> None:
 
 def admin(target: str, *argv: str) -> tuple[int, str, str]:
     """Run an admin command, and return its exit code, standard output and standard error."""
-    out, err = io.StringIO(), io.StringIO()
+    out = io.StringIO()
+    err = io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         code = command.main(["admin", *argv, "--target", target], {})
     return code, out.getvalue(), err.getvalue()
@@ -132,7 +133,8 @@ def test_nodes_count_routed_traffic_once(cluster: LocalCluster, gateway: Gateway
 
 
 def test_reports_hung_shard_and_the_others(cluster: LocalCluster, gateway: GatewayServer, http: httpx.Client) -> None:
-    target, pids = cluster.address("n1", "grpc", 0), cluster.shard_pids(1)
+    target = cluster.address("n1", "grpc", 0)
+    pids = cluster.shard_pids(1)
     observers = [cluster.address("n1", "ops", 0), f"{LOOPBACK}:{gateway.ports['ops']}"]
     try:
         for name in ("n2", "n3"):

@@ -134,7 +134,8 @@ async def test_fork_chain_reads_through_all_shards(deployment: Deployment, route
         stream = client.stream(paths[0], content_type=JSON)
         await stream.create(body=paths[0])
         for path in paths[1:]:
-            source, stream = stream, await stream.fork(path)
+            source = stream
+            stream = await stream.fork(path)
             await stream.append(path)
             await source.delete()
         assert (await stream.read_all()).json() == paths
@@ -162,7 +163,8 @@ async def test_poison_messages_wait_for_a_token_that_may_dead_letter(
     deployment: Deployment, route: tuple[str, str]
 ) -> None:
     name, target = route
-    paths, done = deployment.paths(f"poison/{name}/job"), list[int]()
+    paths = deployment.paths(f"poison/{name}/job")
+    done = list[int]()
 
     async def handle(work: WorkItem) -> None:
         done.append(6 // work.json()[0])
@@ -289,10 +291,13 @@ async def test_any_endpoint_serves_response_that_another_records(deployment: Dep
             headers = {"upstream-url": f"{upstream_url}/3", "upstream-method": "POST"}
             created = http.post(f"{recorder}/v1/proxy", headers=headers, content=b"{}")
             assert created.status_code == 201, created.text
-            location, body, offset = httpx.URL(created.headers["location"]).raw_path.decode(), b"", "-1"
+            location = httpx.URL(created.headers["location"]).raw_path.decode()
+            body = b""
+            offset = "-1"
             while True:
                 page = http.get(f"{reader}{location}&offset={offset}&live=long-poll").raise_for_status()
-                body, offset = body + page.content, page.headers["stream-next-offset"]
+                body = body + page.content
+                offset = page.headers["stream-next-offset"]
                 if "stream-closed" in page.headers:
                     return body
 

@@ -32,7 +32,9 @@ pytestmark = pytest.mark.nightly(part="sharding")
 SHARDS = 2
 JSON = "application/json"
 TEXT = {"content-type": "text/plain"}
-LOGS, FAMILIES, BACKUPS = 4, 6, 2
+LOGS = 4
+FAMILIES = 6
+BACKUPS = 2
 
 
 def path_on(shard: int, prefix: str) -> str:
@@ -127,7 +129,8 @@ async def poll(condition: Callable[[], bool]) -> None:
 
 @pytest.fixture(scope="module")
 def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
-    repository, before = tmp_path_factory.mktemp("repository"), list[Acknowledged]()
+    repository = tmp_path_factory.mktemp("repository")
+    before = list[Acknowledged]()
     logs = [path_on(number, f"log/{number}") for number in range(LOGS)]
 
     async def main(targets: list[str]) -> tuple[Load, dict[str, str]]:
@@ -188,12 +191,14 @@ def check_logs(server: Server, target: str, backups: Backups, acknowledged: Ackn
 
 def check_forks(server: Server, backups: Backups, acknowledged: Acknowledged) -> None:
     """Check that pins equal forks: a fork outlives the deletion of its source, and no source outlives its forks."""
-    live, soft_deleted = set[str](), set[str]()
+    live = set[str]()
+    soft_deleted = set[str]()
     with httpx.Client(timeout=60) as http:
         for path in sorted(backups.load.chain_paths):  # Sources come first.
             if http.head(server.stream(path)).status_code == 404:
                 continue
-            response, depth = request(server, "GET", path), int(path.split("/")[1])
+            response = request(server, "GET", path)
+            depth = int(path.split("/")[1])
             if response.status_code == 410:
                 soft_deleted.add(path)
             elif response.status_code != 404:  # A fork that was being created may have been aborted meanwhile.

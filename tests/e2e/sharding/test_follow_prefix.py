@@ -18,7 +18,8 @@ KEY = "5a" * 32
 
 
 async def test_follows_prefix_across_shards_and_gateway_restart(tmp_path: Path) -> None:
-    auth_file, grpc = tmp_path / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
+    auth_file = tmp_path / "auth.toml"
+    grpc = f"{LOOPBACK}:{free_ports(1)[0]}"
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     token = tokens.mint(KEY, list="runs/", read="runs/")
     with running_cluster(1, tmp_path / "cluster", shards=2, auth_file=str(auth_file)) as cluster:

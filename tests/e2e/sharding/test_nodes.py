@@ -44,7 +44,8 @@ def test_leaders_spread_and_a_graceful_stop_fails_no_routed_append() -> None:
                 assert (await http.get(url)).text == expected
 
         async def main() -> None:
-            started, stopped = [asyncio.Event() for _ in range(12)], asyncio.Event()
+            started = [asyncio.Event() for _ in range(12)]
+            stopped = asyncio.Event()
             async with asyncio.TaskGroup() as tasks:
                 for number, event in enumerate(started):
                     tasks.create_task(write(f"{origin}/v1/stream/{cluster.path_on(1, f'w{number}')}", event, stopped))
@@ -107,7 +108,8 @@ def assert_refused(server: Server, problem: str, **settings: str) -> None:
 
 
 def test_refuses_settings_that_contradict_the_data_or_the_deployment(tmp_path: Path) -> None:
-    first, unsharded = Server(tmp_path / "first", shards="2", shard="0"), Server(tmp_path / "unsharded")
+    first = Server(tmp_path / "first", shards="2", shard="0")
+    unsharded = Server(tmp_path / "unsharded")
     directory = peer_address(first)
     second = Server(tmp_path / "second", shards="2", shard="1", directory=directory)
     with running(first), running(second):

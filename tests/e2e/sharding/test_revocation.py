@@ -29,13 +29,16 @@ DEADLINE_S = 5
 
 class Deployment:
     def __init__(self, cluster: LocalCluster, gateway: GatewayServer, gateway_target: str) -> None:
-        self.cluster, self.gateway, self.gateway_target = cluster, gateway, gateway_target
+        self.cluster = cluster
+        self.gateway = gateway
+        self.gateway_target = gateway_target
         self.paths = [cluster.path_on(shard, "chats/c") for shard in (0, 1)]
 
 
 @pytest.fixture
 def deployment(tmp_path: Path) -> Iterator[Deployment]:
-    auth_file, grpc = tmp_path / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
+    auth_file = tmp_path / "auth.toml"
+    grpc = f"{LOOPBACK}:{free_ports(1)[0]}"
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     cluster = LocalCluster(tmp_path / "cluster", 3, shards=2, auth_file=str(auth_file))
     with running_interactively(cluster):
@@ -98,11 +101,15 @@ class User:
 
 
 async def test_logout_ends_live_reads_everywhere(deployment: Deployment) -> None:
-    cluster, gateway, loop = deployment.cluster, deployment.gateway, asyncio.get_running_loop()
-    token, whoami = tokens.mint(KEY, allow=["revoke"]), f"{gateway.url}/v1/whoami"
+    cluster = deployment.cluster
+    gateway = deployment.gateway
+    loop = asyncio.get_running_loop()
+    token = tokens.mint(KEY, allow=["revoke"])
+    whoami = f"{gateway.url}/v1/whoami"
     async with AsyncExitStack() as stack:
         backend = await stack.enter_async_context(Client(gateway.url, token=token))
-        ann, bob = User(stack, "ann"), User(stack, "bob")
+        ann = User(stack, "ann")
+        bob = User(stack, "bob")
         (await ann.http.put(gateway.url + DOCUMENT)).raise_for_status()
         for path in deployment.paths:
             (await ann.http.put(gateway.stream(path), json=["hello"])).raise_for_status()
@@ -138,7 +145,8 @@ async def test_logout_ends_live_reads_everywhere(deployment: Deployment) -> None
 async def test_rejects_revocable_tokens_while_shard_zero_is_down(deployment: Deployment) -> None:
     url = deployment.gateway.stream(deployment.paths[1])
     async with AsyncExitStack() as stack:
-        ann, service = User(stack, "ann"), User(stack, "")
+        ann = User(stack, "ann")
+        service = User(stack, "")
         (await ann.http.put(url, json=["hello"])).raise_for_status()
         for user in (ann, service):
             await user.read_sse(f"{url}?offset=-1&live=sse")
@@ -158,7 +166,8 @@ def is_rejected(url: str, user: User) -> bool:
 
 
 async def test_revokes_while_read_only_but_not_while_sealed(deployment: Deployment) -> None:
-    cluster, gateway = deployment.cluster, deployment.gateway
+    cluster = deployment.cluster
+    gateway = deployment.gateway
     token = tokens.mint(KEY, allow=["admin"])
     async with AsyncExitStack() as stack:
         admin = Admin(cluster.targets, 60, token=token)

@@ -30,7 +30,8 @@ class Deployment:
     """A secured cluster and a gateway in front of it."""
 
     def __init__(self, setup: SecuritySetup, cluster: LocalCluster, gateway: GatewayServer) -> None:
-        self.setup, self.cluster = setup, cluster
+        self.setup = setup
+        self.cluster = cluster
         self.gateway_target = f"{LOOPBACK}:{gateway.ports['grpc']}"
 
     def connect(self, target: str) -> Client:
@@ -114,7 +115,8 @@ async def test_producer_writes_to_stream_that_was_just_created(deployment: Deplo
 
 
 def test_blocking_client_and_command_line_reach_every_shard(deployment: Deployment) -> None:
-    setup, target = deployment.setup, deployment.follower_target(0)
+    setup = deployment.setup
+    target = deployment.follower_target(0)
     with sync.Client(target, token=setup.mint_token, tls=setup.tls) as client:
         for shard in SHARDS:
             stream = client.stream(path := deployment.cluster.path_on(shard, "blocking"))

@@ -152,7 +152,8 @@ async def test_only_streams_of_shard_without_quorum_are_unavailable(
     tmp_path: Path, down: int, restart_survivor: bool
 ) -> None:
     with cluster_with_gateway(tmp_path) as (cluster, supervisor, urls):
-        existing, missing = cluster.path_on(down, "existing"), cluster.path_on(down, "missing")
+        existing = cluster.path_on(down, "existing")
+        missing = cluster.path_on(down, "missing")
         # A connection per request spreads the requests over all processes behind a node's address.
         limits = httpx.Limits(max_keepalive_connections=0)
         async with (

@@ -206,7 +206,9 @@ async def test_clients_continue_when_one_shard_becomes_two(tmp_path: Path) -> No
 async def test_everything_continues_when_one_shard_becomes_two_and_four(tmp_path: Path, database: Database) -> None:
     async with AsyncExitStack() as stack:
         operator = stack.enter_context(running_deployment(tmp_path, 2))
-        token, host, gateway_target = operator.token, operator.hosts[1], f"{LOOPBACK}:{free_ports(1)[0]}"
+        token = operator.token
+        host = operator.hosts[1]
+        gateway_target = f"{LOOPBACK}:{free_ports(1)[0]}"
         options = ["--auth-file", str(operator.auth_file), "--grpc", gateway_target]
         gateway = stack.enter_context(running(GatewayServer(tmp_path / "gateway", operator.targets, options)))
         origin = request("GET", f"{host.url}/v1/whoami", token).headers["stream-deployment"]
@@ -224,7 +226,8 @@ async def test_everything_continues_when_one_shard_becomes_two_and_four(tmp_path
         revoked_token = tokens.mint(KEY, all="*", subject="ann", ttl_s=7200)
         await clients["grpc"].revoke_tokens("ann")
         tabs = await follow_in_browser(stack, tmp_path, [host, gateway], token)
-        tasks, stopping = await stack.enter_async_context(asyncio.TaskGroup()), asyncio.Event()
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+        stopping = asyncio.Event()
         inserting = tasks.create_task(insert_rows(database, stopping))
         workload = Workload(clients, tasks)
         await workload.start()

@@ -16,14 +16,17 @@ async def wipe(ctx: FaultContext) -> None:
     The other minority is paused or killed, so it lags. If no quorum remains, appends must wait for the lagging nodes.
     In that case the outage is measured from the moment they are resumed.
     """
-    nodes, max_minority = ctx.cluster.nodes, (len(ctx.cluster.nodes) - 1) // 2
-    lagging_count, wiped_count = ctx.rng.randint(1, max_minority), ctx.rng.randint(1, max_minority)
+    nodes = ctx.cluster.nodes
+    max_minority = (len(ctx.cluster.nodes) - 1) // 2
+    lagging_count = ctx.rng.randint(1, max_minority)
+    wiped_count = ctx.rng.randint(1, max_minority)
     leader = await ctx.cluster.leader()
     # If the leader was not picked, include it half of the time, either as a lagging or as a wiped node.
     targets = ctx.rng.sample(nodes, lagging_count + wiped_count)
     if leader not in targets and ctx.rng.random() < 0.5:
         targets[ctx.rng.randrange(lagging_count + wiped_count)] = leader
-    lagging, wiped = targets[:lagging_count], targets[lagging_count:]
+    lagging = targets[:lagging_count]
+    wiped = targets[lagging_count:]
     killed = ctx.rng.random() < 0.5
     injection = ctx.monitor.begin_fault("wipe", [node.name for node in targets])
     lagging_names, wiped_names = (" and ".join(node.name for node in group) for group in (lagging, wiped))
@@ -66,7 +69,8 @@ async def _kill_and_wipe(ctx: FaultContext, nodes: list[Node]) -> None:
 
 async def resize(ctx: FaultContext) -> None:
     """Add or remove two nodes, so that the cluster size cycles through 1, 3, 5, 3, 1."""
-    env, size = ctx.scaling_env, len(ctx.cluster.nodes)
+    env = ctx.scaling_env
+    size = len(ctx.cluster.nodes)
     if size in {1, env.max_nodes}:
         env.is_growing = size == 1
     await (_grow(ctx) if env.is_growing else _shrink(ctx))
@@ -74,7 +78,8 @@ async def resize(ctx: FaultContext) -> None:
 
 async def _grow(ctx: FaultContext) -> None:
     """Add two nodes with ``serve --join``, concurrently or sequentially."""
-    env, size = ctx.scaling_env, len(ctx.cluster.nodes)
+    env = ctx.scaling_env
+    size = len(ctx.cluster.nodes)
     free = [node for node in (*env.nodes, *env.spares) if node not in ctx.cluster.nodes]
     targets = ctx.rng.sample(free, 2)
     concurrent = ctx.rng.random() < 0.5
@@ -87,7 +92,8 @@ async def _grow(ctx: FaultContext) -> None:
 
 async def _shrink(ctx: FaultContext) -> None:
     """Remove the leader and one follower with ``admin remove``, in random order."""
-    size, leader = len(ctx.cluster.nodes), await ctx.cluster.leader()
+    size = len(ctx.cluster.nodes)
+    leader = await ctx.cluster.leader()
     targets = [leader, await ctx.cluster.follower(ctx.rng.choice)]
     ctx.rng.shuffle(targets)
     injection = ctx.monitor.begin_fault(f"shrink {size} to {size - 2}", [node.name for node in targets])
@@ -122,7 +128,8 @@ async def replace_in_place(ctx: FaultContext) -> None:
 
 async def replace_with_new_member(ctx: FaultContext) -> None:
     """Add a node under a new name, then remove the oldest member, so that no voter is ever missing."""
-    node, name = ctx.cluster.nodes[0], ctx.snapshot_env.new_name()
+    node = ctx.cluster.nodes[0]
+    name = ctx.snapshot_env.new_name()
     spare = next(
         candidate
         for candidate in (*ctx.snapshot_env.nodes, *ctx.snapshot_env.spares)

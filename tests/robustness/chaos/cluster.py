@@ -146,7 +146,8 @@ class Cluster:
     async def restart(self, *nodes: Node) -> None:
         """Start the stopped nodes concurrently, and wait until each has applied all previously committed entries."""
         # Each node needs its own thread, because a new deployment serves only once all its shards have started.
-        stopped, loop = [node for node in nodes if not node.running], asyncio.get_running_loop()
+        stopped = [node for node in nodes if not node.running]
+        loop = asyncio.get_running_loop()
         threads = ThreadPoolExecutor(len(self.nodes))
         try:
             await asyncio.gather(*(loop.run_in_executor(threads, node.start, START_TIMEOUT_S) for node in stopped))
@@ -213,7 +214,9 @@ class Cluster:
         match = RAFT_STATE_PATTERN.search(response.body)
         if match is None:
             return "unknown", 0, ""
-        role, term, leader = match[1].decode(), int(match[2]), (match[3] or b"").decode()
+        role = match[1].decode()
+        term = int(match[2])
+        leader = (match[3] or b"").decode()
         if leader and (node.shard, term) not in self._observed_terms:
             self._observed_terms.add((node.shard, term))
             self.leader_changes.append((self._now(), term, leader))

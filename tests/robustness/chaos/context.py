@@ -28,7 +28,8 @@ The outage limit of each fault kind, ``FaultKind.max_outage_s``, is lower and is
 """
 RECOVERY_APPENDS = 500
 """Number of appends that must be acknowledged before the next fault."""
-TARGET_RATE, RATE_ATTEMPTS = 500.0, 5
+TARGET_RATE = 500.0
+RATE_ATTEMPTS = 5
 """The append rate per second to wait for before the next fault, and the maximum number of times to measure it.
 
 If a busy machine never reaches the rate, the run continues anyway.

@@ -21,9 +21,11 @@ from tests.support.server_process import ROOT
 CLOCK_SOURCE: Final = Path(__file__).with_name("clock.c")
 OFFSET: Final = struct.Struct("=q")
 CLOCK_TIMEOUT_S = 20.0
-FLUSH_BYTES, RETAINED_LOG_BYTES = 4 << 20, 4 << 20
+FLUSH_BYTES = 4 << 20
+RETAINED_LOG_BYTES = 4 << 20
 """Smaller than the defaults, so that memtable flushes and log compaction overlap with faults."""
-SHORT_LOG_BYTES, PER_TICK_BYTES = 64 << 10, 256 << 10
+SHORT_LOG_BYTES = 64 << 10
+PER_TICK_BYTES = 256 << 10
 """The retained log size, and the snapshot bytes sent per 50 ms tick (5 MiB/s).
 
 The log is so short that a node needs a snapshot after a few seconds of downtime.
@@ -56,7 +58,8 @@ class SnapshotEnvironment(Environment):
     def __init__(self, folder: Path, count: int) -> None:
         names = _node_names(count + 1)
         all_nodes = [Node(folder / name, name) for name in names]
-        self.nodes, self.spares = all_nodes[:count], all_nodes[count:]
+        self.nodes = all_nodes[:count]
+        self.spares = all_nodes[count:]
         self._last_number = len(names) - 1
         for node in all_nodes:
             node.module = (
@@ -79,7 +82,8 @@ class ScalingEnvironment(SnapshotEnvironment):
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count - 1)
         all_nodes = [*self.nodes, *self.spares]
-        self.nodes, self.spares = all_nodes[:1], all_nodes[1:]
+        self.nodes = all_nodes[:1]
+        self.spares = all_nodes[1:]
         self.max_nodes = count
         self.is_growing = True
 
@@ -119,7 +123,8 @@ class UpgradeEnvironment(Environment):
         package = self._next_build / "durable_streams_cluster"
         shutil.copytree(ROOT / "cluster" / package.name, package, ignore=shutil.ignore_patterns("__pycache__"))
         core = package / "raft" / "core.py"
-        source, definition = core.read_text(), f"\nFEATURE_LEVEL = {FEATURE_LEVEL}\n"
+        source = core.read_text()
+        definition = f"\nFEATURE_LEVEL = {FEATURE_LEVEL}\n"
         assert definition in source, "FEATURE_LEVEL is no longer defined in raft/core.py"
         core.write_text(source.replace(definition, f"\nFEATURE_LEVEL = {FEATURE_LEVEL + 1}\n"))
 
@@ -180,7 +185,8 @@ class PowerLossEnvironment(DiskEnvironment):
 
         Half of the cuts drop all unsynced data, so that a prematurely acknowledged write survives on no disk.
         """
-        loss, weights = LossStats(), rng.choice([RANDOM_LOSS, DROP_ALL])
+        loss = LossStats()
+        weights = rng.choice([RANDOM_LOSS, DROP_ALL])
         for disk in self.disks:
             loss.add(disk.cut(rng, weights))
         return loss

@@ -103,7 +103,9 @@ class Forker(Writer):
         """
         while True:
             op = Op(kind=KINDS[method], path=path, client=self.name, sent=self.monitor.now())
-            op.start, op.source, op.at = start, source, at
+            op.start = start
+            op.source = source
+            op.at = at
             detail = await self._attempt(method, self.monitor.recorder.add(op))
             if op.outcome == "unknown":
                 expected = {*expected, *after_unknown}
@@ -116,7 +118,8 @@ class Forker(Writer):
     async def _attempt(self, method: str, op: Op) -> str:
         """Send the request once, store the outcome in ``op``, and return a description of the response."""
         index = self.balancer.choose(self._random.randrange(len(self.balancer.nodes)))
-        op.node, headers = self.balancer.nodes[index].name, {"content-type": CONTENT_TYPE}
+        op.node = self.balancer.nodes[index].name
+        headers = {"content-type": CONTENT_TYPE}
         if op.source:
             headers |= {"stream-forked-from": PREFIX + op.source, "stream-fork-offset": op.at}
         if method == "POST":
@@ -128,19 +131,26 @@ class Forker(Writer):
                 method, target, headers, op.body.encode(), timeout_s=TIMEOUT_S
             )
         except NotSentError as error:
-            op.outcome, op.reason, op.completed_at = "rejected", "unavailable", self.monitor.now()
+            op.outcome = "rejected"
+            op.reason = "unavailable"
+            op.completed_at = self.monitor.now()
             return str(error)
         except IncompleteResponseError as error:
             return str(error)
-        detail, op.status = f"{response.status}: {response.body[:300]!r}", response.status
+        detail = f"{response.status}: {response.body[:300]!r}"
+        op.status = response.status
         if response.status == 504 or response.code == "outcome_unknown":
             return detail
         op.completed_at = self.monitor.now()
         if response.status >= 300:
             reason = "gone" if response.status in GONE_STATUSES else "other"
-            op.outcome, op.reason = "rejected", "unavailable" if response.status in RETRYABLE_STATUSES else reason
+            op.outcome = "rejected"
+            op.reason = "unavailable" if response.status in RETRYABLE_STATUSES else reason
             return detail
-        op.outcome, op.next, op.existed = "acked", response.offset, method == "PUT" and response.status == 200
+        op.outcome = "acked"
+        op.next = response.offset
+        op.existed = method == "PUT" and response.status == 200
         if op.kind == "read":
-            op.body, op.up_to_date = response.body.decode(), method == "HEAD" or response.up_to_date
+            op.body = response.body.decode()
+            op.up_to_date = method == "HEAD" or response.up_to_date
         return detail

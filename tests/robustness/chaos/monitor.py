@@ -79,7 +79,8 @@ class Monitor:
 
     def record_ack(self, op: Op) -> None:
         """Record the acknowledgement of an append."""
-        now, shard = self.now(), self.slots.shard_of(op.path)
+        now = self.now()
+        shard = self.slots.shard_of(op.path)
         self.acked += 1
         self._max_gap_s = max(self._max_gap_s, now - self._last_ack_at[shard])
         self._max_latency_s = max(self._max_latency_s, now - op.sent)
@@ -155,4 +156,5 @@ class Monitor:
 
     def reset_rate(self) -> None:
         """Start a new window for ``rate``."""
-        self._window_start, self._acked_before = self.now(), self.acked
+        self._window_start = self.now()
+        self._acked_before = self.acked

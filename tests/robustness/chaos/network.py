@@ -52,7 +52,8 @@ class Network:
         _run("ip", "addr", "add", f"{self._gateway}/24", "dev", bridge)
         _run("ip", "link", "set", bridge, "up")
         for index, host in enumerate(self.hosts):
-            name, host_veth = self.namespace(index), f"{self._tag}v{index}"
+            name = self.namespace(index)
+            host_veth = f"{self._tag}v{index}"
             _run("ip", "netns", "add", name)
             self._cleanup_commands.append(["ip", "netns", "del", name])
             _run("ip", "link", "add", host_veth, "type", "veth", "peer", "name", "eth0", "netns", name)

@@ -105,7 +105,8 @@ async def cut_pair_long(ctx: FaultContext) -> None:
 async def _cut_pair(ctx: FaultContext, stable_s: float) -> None:
     leader = await ctx.cluster.leader()
     follower = await ctx.cluster.follower(ctx.rng.choice)
-    leader_index, follower_index = ctx.cluster.nodes.index(leader), ctx.cluster.nodes.index(follower)
+    leader_index = ctx.cluster.nodes.index(leader)
+    follower_index = ctx.cluster.nodes.index(follower)
     injection = ctx.monitor.begin_fault("cut one pair", [leader.name, follower.name])
     ctx.net.cut(leader_index, follower_index)
     try:

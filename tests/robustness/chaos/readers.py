@@ -55,11 +55,16 @@ class LiveReader:
 
     def _record_delivery(self, op: Op, body: bytes, next_offset: str, *, closed: bool) -> None:
         """Record one delivery in the history and advance the offset."""
-        op.body, op.start, op.next, op.closed = body.decode(), self.offset, next_offset, closed
-        op.outcome, op.completed_at = "acked", self.monitor.now()
+        op.body = body.decode()
+        op.start = self.offset
+        op.next = next_offset
+        op.closed = closed
+        op.outcome = "acked"
+        op.completed_at = self.monitor.now()
         op.sent = op.completed_at
         self.monitor.recorder.add(op)
-        self.offset, self.closed = next_offset, closed
+        self.offset = next_offset
+        self.closed = closed
 
     def _new_op(self, node: str) -> Op:
         return Op(kind="live", path=self.path, client=self.name, node=node, sent=0.0)
@@ -151,7 +156,8 @@ class PollingReader:
 
     async def poll(self, path: str, *, head_only: bool) -> bool:
         """Send one HEAD or GET request, and return whether another is needed to reach the tail."""
-        sent, start = self.monitor.now(), self._tails[path]
+        sent = self.monitor.now()
+        start = self._tails[path]
         method, target = ("HEAD", PREFIX + path) if head_only else ("GET", f"{PREFIX}{path}?offset={start}")
         op = Op(kind="read", path=path, client=self.name, node=self.node.name, sent=sent, start=start)
         try:
@@ -166,11 +172,14 @@ class PollingReader:
         self.monitor.recorder.add(op)
         if response.status != 200:
             self.monitor.failures[f"read: {response.status} {response.code} ({self.node.name})"] += 1
-            op.outcome, op.reason = "rejected", "unavailable" if response.status in RETRYABLE_STATUSES else "other"
+            op.outcome = "rejected"
+            op.reason = "unavailable" if response.status in RETRYABLE_STATUSES else "other"
             if response.status not in RETRYABLE_STATUSES:
                 self.violations.append(f"{self.name}: {method} {target} returned {response.status}: {response.body!r}")
             return response.status in RETRYABLE_STATUSES
-        op.outcome, op.next, op.body = "acked", response.offset, response.body.decode()
+        op.outcome = "acked"
+        op.next = response.offset
+        op.body = response.body.decode()
         op.closed = response.closed
         op.up_to_date = head_only or response.up_to_date
         if head_only:

@@ -97,7 +97,8 @@ async def run(
     cluster = Cluster(env.nodes, monitor.now)
     ctx = FaultContext(cluster, monitor, rng, env)
     if quick:
-        ctx.recovery_appends, ctx.rate_attempts = RECOVERY_APPENDS // 4, 1
+        ctx.recovery_appends = RECOVERY_APPENDS // 4
+        ctx.rate_attempts = 1
     stopped = asyncio.Event()
     other_violations: list[str] = []
     workload: Workload | None = None

@@ -30,5 +30,6 @@ if __name__ == "__main__":
     )
     log_compaction.MAX_PINNED_LOG_BYTES = 16 * log_compaction.RETAINED_LOG_BYTES
     assert open_store.RocksKv is RocksKv, "open_store no longer imports the store class"
-    open_store.RocksKv, core.RaftConfig = EarlyFlushKv, SmallCacheConfig
+    open_store.RocksKv = EarlyFlushKv
+    core.RaftConfig = SmallCacheConfig
     sys.exit(main(sys.argv[4:]))

@@ -50,7 +50,9 @@ class SdkClient:
         return self.monitor.recorder.add(op)
 
     def _record_ack(self, op: Op, result: AppendResult) -> None:
-        op.outcome, op.next, op.completed_at = "acked", result.next_offset, self.monitor.now()
+        op.outcome = "acked"
+        op.next = result.next_offset
+        op.completed_at = self.monitor.now()
         self.monitor.record_ack(op)
 
 
@@ -87,7 +89,9 @@ class SdkPlainWriter(SdkClient):
                 self.monitor.failures[f"outcome unknown ({self.name})"] += 1
             except (UnavailableError, OverloadedError):
                 self.monitor.failures[f"unavailable ({self.name})"] += 1
-                op.outcome, op.reason, op.completed_at = "rejected", "unavailable", self.monitor.now()
+                op.outcome = "rejected"
+                op.reason = "unavailable"
+                op.completed_at = self.monitor.now()
 
 
 class SdkReader(SdkClient):
@@ -99,7 +103,9 @@ class SdkReader(SdkClient):
             async for page in consumer:
                 now = self.monitor.now()
                 op = Op(kind="live", path=self.path, client=self.name, sent=now, completed_at=now, outcome="acked")
-                op.body, op.closed = b"".join(page.bodies).decode(), page.closed
-                op.start, op.next = start, page.next_offset
+                op.body = b"".join(page.bodies).decode()
+                op.closed = page.closed
+                op.start = start
+                op.next = page.next_offset
                 start = page.next_offset
                 self.monitor.recorder.add(op)

@@ -63,7 +63,8 @@ def make_history(*content: str, appended: tuple[str, ...] = ("a", "b", "c")) -> 
     ops = [Op(kind="create", path="s", sent=0.1, completed_at=0.2, outcome="acked", next=offset_at(0))]
     for number, label in enumerate(appended, 1):
         op = Op(kind="append", path="s", client=label, sent=number, completed_at=number + 0.5, outcome="acked")
-        op.body, op.next = line(label), offset_at(number * len(line("a")))
+        op.body = line(label)
+        op.next = offset_at(number * len(line("a")))
         ops.append(op)
     body = "".join(map(line, content))
     read = Op(
@@ -75,7 +76,8 @@ def make_history(*content: str, appended: tuple[str, ...] = ("a", "b", "c")) -> 
         start=offset_at(0),
         next=offset_at(len(body)),
     )
-    read.body, read.up_to_date = body, True
+    read.body = body
+    read.up_to_date = True
     return [*ops, read]
 
 

@@ -13,7 +13,8 @@ from tests.robustness.chaos.supervisor import Supervisor
 
 
 def test_cycles_through_all_corruption_cases(tmp_path: Path) -> None:
-    env, rng = CorruptionEnvironment(tmp_path, 3), random.Random(1)
+    env = CorruptionEnvironment(tmp_path, 3)
+    rng = random.Random(1)
     all_cases = {(kind, truncate) for kind in FILE_PATTERNS for truncate in (False, True)}
     for _ in range(2):
         assert {env.next_case(rng) for _ in all_cases} == all_cases

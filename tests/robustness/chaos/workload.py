@@ -30,7 +30,8 @@ STREAMS = 2
 """Minimum number of streams. Every shard has at least one."""
 LOCAL_PRODUCER_INTERVAL = 5
 """One of this many producers writes to a stream of its preferred node's own shard. The others are routed."""
-BULK_PATH, BULK_LINE_BYTES = "chaos/bulk", 100_000
+BULK_PATH = "chaos/bulk"
+BULK_LINE_BYTES = 100_000
 FINISH_TIMEOUT_S = 60.0
 """Time in seconds that clients get to finish after the last fault has been healed."""
 
@@ -82,7 +83,8 @@ class Workload:
 
     def _producer_paths(self, number: int) -> list[str]:
         """Return the streams from which a producer picks one."""
-        home_shard, is_local = self._nodes[number % len(self._nodes)].shard, number % LOCAL_PRODUCER_INTERVAL == 0
+        home_shard = self._nodes[number % len(self._nodes)].shard
+        is_local = number % LOCAL_PRODUCER_INTERVAL == 0
         paths = [path for path in self.paths if (self.monitor.slots.shard_of(path) == home_shard) == is_local]
         return paths or self.paths
 
@@ -206,7 +208,9 @@ class Workload:
                 finally:
                     connection.close()
                 if response.status in expected_statuses:
-                    op.outcome, op.next, op.completed_at = "acked", response.offset, self.monitor.now()
+                    op.outcome = "acked"
+                    op.next = response.offset
+                    op.completed_at = self.monitor.now()
                     return
                 if response.status not in {429, 503, 504}:
                     raise AssertionError(f"{method} {op.path}: {response.status} {response.body!r}")

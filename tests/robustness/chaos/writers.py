@@ -114,7 +114,9 @@ class Writer:
         return response
 
     def _record_ack(self, op: Op, response: Response, *, duplicate: bool = False) -> None:
-        op.outcome, op.next, op.duplicate = "acked", response.offset, duplicate
+        op.outcome = "acked"
+        op.next = response.offset
+        op.duplicate = duplicate
         op.completed_at = self.monitor.now()
         self.monitor.record_ack(op)
 
@@ -173,7 +175,9 @@ class PlainWriter(Writer):
             self.violations.append(f"append of {op.body!r} returned {response.status}: {response.body!r}")
 
     def _record_rejection(self, op: Op) -> None:
-        op.outcome, op.reason, op.completed_at = "rejected", "unavailable", self.monitor.now()
+        op.outcome = "rejected"
+        op.reason = "unavailable"
+        op.completed_at = self.monitor.now()
 
 
 def path_on(slots: SlotMap, shard: int, prefix: str) -> str:

@@ -109,7 +109,8 @@ class CrashTest:
 
     async def _run_load(self, round_number: int) -> None:
         """Run the workers until a random number of responses has arrived, then SIGKILL with requests in flight."""
-        stopped, target = asyncio.Event(), self._random.randint(20, MAX_RESPONSES)
+        stopped = asyncio.Event()
+        target = self._random.randint(20, MAX_RESPONSES)
         delay = self._random.uniform(0.0, 0.01)
         responses = 0
 
@@ -152,7 +153,8 @@ class CrashTest:
 
     async def _check(self, paths: Iterable[str], *, retry_batches: bool = True) -> None:
         """Read the streams and check the history. With ``retry_batches``, then retry each producer's last batch."""
-        pending, reads = sorted(paths), {}
+        pending = sorted(paths)
+        reads = {}
 
         async def reader() -> None:
             connection = Connection(*self._address)
@@ -168,7 +170,8 @@ class CrashTest:
         self._verify(reads)
         for stream in self.pool.streams:
             if (read := reads.get(stream.path)) is not None:
-                stream.closed, stream.deleted = read.closed, read.outcome != "acked"
+                stream.closed = read.closed
+                stream.deleted = read.outcome != "acked"
         self.pool.streams = self.pool.existing_streams()
         for stream in self.pool.streams:
             if retry_batches and stream.path in reads:
@@ -192,7 +195,8 @@ class CrashTest:
         """Read a whole stream and record that. The outcome is unknown if a request fails or HEAD disagrees with GET."""
         op = Op(kind="read", path=path, start=START, sent=self.history.now(time.monotonic()))
         head = await connection.request("HEAD", PREFIX + path)
-        pages, offset = [], "-1"
+        pages = []
+        offset = "-1"
         while (page := await connection.request("GET", f"{PREFIX}{path}?offset={offset}")).status == 200:
             pages.append(decode(page.headers.get("content-type", ""), page.body))
             if page.up_to_date:
@@ -200,12 +204,17 @@ class CrashTest:
             if page.offset == offset:
                 raise RequestError(f"{path}: read at {offset} made no progress")
             offset = page.offset
-        op.completed_at, op.status = self.history.now(time.monotonic()), page.status
+        op.completed_at = self.history.now(time.monotonic())
+        op.status = page.status
         if page.status == head.status == 200 and page.offset == head.offset:
-            op.outcome, op.body, op.next = "acked", "".join(pages), head.offset
-            op.up_to_date, op.closed = True, head.closed
+            op.outcome = "acked"
+            op.body = "".join(pages)
+            op.next = head.offset
+            op.up_to_date = True
+            op.closed = head.closed
         elif page.status == head.status and page.status in (404, 410):
-            op.outcome, op.reason = "rejected", "gone"
+            op.outcome = "rejected"
+            op.reason = "gone"
         else:
             op.body = f"GET ended at {page.offset!r}; HEAD returned {head.status} and {head.offset!r}"
             return op
@@ -230,7 +239,11 @@ class CrashTest:
                 self.report.duplicates += 1
             else:
                 self.report.retried += 1
-                op.outcome, op.reason, op.status, op.next = "acked", "", response.status, response.offset
-                op.attempts, op.completed_at = op.attempts + 1, self.history.now(time.monotonic())
+                op.outcome = "acked"
+                op.reason = ""
+                op.status = response.status
+                op.next = response.offset
+                op.attempts = op.attempts + 1
+                op.completed_at = self.history.now(time.monotonic())
                 stream.closed = stream.closed or op.closes
         connection.close()

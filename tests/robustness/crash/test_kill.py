@@ -15,7 +15,8 @@ from tests.support.server_process import Server
 
 @pytest.mark.nightly(part="crash")
 def test_kill_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    rounds, seed = int(os.environ.get("KILL_ROUNDS", "10")), os.environ.get("KILL_SEED") or secrets.token_hex(4)
+    rounds = int(os.environ.get("KILL_ROUNDS", "10"))
+    seed = os.environ.get("KILL_SEED") or secrets.token_hex(4)
     with capsys.disabled():
         print(f"\nKILL_ROUNDS={rounds} KILL_SEED={seed}", flush=True)
     server = Server(tmp_path)

@@ -11,7 +11,8 @@ from typing import Any
 from tests.support.history.records import Kind, Op, Outcome, Recorder, RejectionReason, line
 from tests.support.raw_http import Connection, RequestError, Response
 
-JSON, TEXT = "application/json", "text/plain"
+JSON = "application/json"
+TEXT = "text/plain"
 PREFIX = "/v1/stream/"
 OPEN_STREAMS = 40
 LAST_MESSAGE_SUFFIX = "$"
@@ -82,7 +83,8 @@ class Worker:
 
     def __init__(self, number: int, seed: str, address: tuple[str, int], history: Recorder, pool: StreamPool) -> None:
         self.number = number
-        self.history, self.pool = history, pool
+        self.history = history
+        self.pool = pool
         self.violations: list[str] = []
         self.connection_error = ""
         """The connection error, if one occurred before the worker was stopped."""
@@ -125,7 +127,8 @@ class Worker:
             RequestError: No complete response arrived. The outcome stays unknown.
         """
         response = await self._connection.request(method, stream.url, headers, encode(stream.content_type, op.body))
-        op.completed_at, op.status = self.history.now(time.monotonic()), response.status
+        op.completed_at = self.history.now(time.monotonic())
+        op.status = response.status
         if (classification := classify_response(op, response)) is None:
             self.violations.append(f"{category(op)} of {op.path} returned {response.status}: {response.body[:200]!r}")
         else:

@@ -120,7 +120,8 @@ def _consume_free_space(disk: Path) -> None:
 
 async def _fill(harness: FaultHarness, max_mib: int, size: int = MIN_APPEND_BYTES) -> list[str]:
     """Append ``max_mib`` MiB in requests of ``size`` bytes, or until the disk is full. Return the created streams."""
-    connection, paths = Connection(*harness._address), list[str]()
+    connection = Connection(*harness._address)
+    paths = list[str]()
     rng = random.Random(harness.seed)
     headers = {"content-type": "application/octet-stream"}
     try:

@@ -133,7 +133,8 @@ class FaultHarness(CrashTest):
     async def _run_workers(
         self, responses: int, on_stop: Callable[[], None] | None, concurrent: Callable[[], Awaitable[None]] | None
     ) -> None:
-        stopped, count = asyncio.Event(), 0
+        stopped = asyncio.Event()
+        count = 0
 
         def stop() -> None:
             if not stopped.is_set():

@@ -23,7 +23,8 @@ from tests.support.server_process import LOOPBACK, Server, wait_until
 pytestmark = pytest.mark.nightly(part="disk-faults")
 
 TEXT = {"content-type": "text/plain"}
-RESERVE_MIB, DISK_MIB = 24, 240
+RESERVE_MIB = 24
+DISK_MIB = 240
 LARGE_APPEND_BYTES = 1_000_000
 
 
@@ -98,7 +99,8 @@ class ConsumerThread(threading.Thread):
 
 def test_cluster_stays_available_when_one_disk_fills(tmp_path: Path) -> None:
     with small_disk(tmp_path, DISK_MIB) as disk:
-        small, filler = SmallDiskServer(disk), DiskFiller(disk)
+        small = SmallDiskServer(disk)
+        filler = DiskFiller(disk)
         with three_node_cluster(tmp_path, {"n1": small}) as servers:
             targets = [f"{LOOPBACK}:{server.ports['grpc']}" for server in servers.values()]
             admin(targets, "transfer", "n1")
@@ -181,7 +183,8 @@ def test_shared_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) ->
     ):
         streams = [f"{url}/v1/stream/s" for url in cluster.urls]
         httpx.put(streams[0], headers=TEXT).raise_for_status()
-        rng, stored = Random(1), 0
+        rng = Random(1)
+        stored = 0
         max_ballast = DiskPlan.for_disk(Limits(disk_reserve=2 * RESERVE_MIB * MIB), stat_disk(disk).total_bytes).ballast
         ballast_growth = sum(max_ballast - file.stat().st_size for file in disk.glob("data/*/ballast"))
         with (disk / "hog").open("wb") as filler:

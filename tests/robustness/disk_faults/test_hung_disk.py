@@ -14,7 +14,8 @@ pytestmark = pytest.mark.nightly(part="disk-faults")
 
 PREFIX = "/v1/stream/"
 HANG_MS = 600_000.0
-FLUSH_BYTES, RETAINED_LOG_BYTES = 1_000_000, 100_000
+FLUSH_BYTES = 1_000_000
+RETAINED_LOG_BYTES = 100_000
 
 
 class ShimmedServer(Server):
@@ -45,7 +46,8 @@ def request(server: Server, method: str, path: str, body: bytes = b"") -> tuple[
 
 
 def read_stream(server: Server, path: str) -> bytes:
-    data, offset = b"", "-1"
+    data = b""
+    offset = "-1"
     while True:
         connection = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=30)
         connection.request("GET", f"{PREFIX}{path}?offset={offset}")

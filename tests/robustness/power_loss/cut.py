@@ -50,7 +50,8 @@ DROP_ALL: Final = Weights(content={"nothing": 1}, entries={"nothing": 1})
 """Weights that drop all unsynced changes."""
 DROP_CONTENT: Final = Weights(content={"nothing": 1}, entries={"all": 1})
 
-PAGE_BYTES, SECTOR_BYTES = 4096, 512
+PAGE_BYTES = 4096
+SECTOR_BYTES = 512
 
 
 @dataclasses.dataclass(slots=True)
@@ -115,7 +116,8 @@ class Disk:
             JournalError: The shim missed a change.
         """
         root = self._shim.root
-        fresh, stale = root.with_name(root.name + ".new"), root.with_name(root.name + ".old")
+        fresh = root.with_name(root.name + ".new")
+        stale = root.with_name(root.name + ".old")
         loss = write_crash_image(model or self.build_model(), fresh, rng, weights)
         root.rename(stale)
         fresh.rename(root)
@@ -143,7 +145,8 @@ def write_crash_image(
     destination.mkdir()
     created: dict[int, Path] = {}
     for name in sorted(names):  # A directory sorts before its entries.
-        path, inode = destination / name, names[name]
+        path = destination / name
+        inode = names[name]
         if inode == DIRECTORY:
             path.mkdir()
             if (model.root / name).is_dir():
@@ -151,7 +154,8 @@ def write_crash_image(
         elif inode in created:
             path.hardlink_to(created[inode])
         else:
-            created[inode], file = path, model.files[inode]
+            created[inode] = path
+            file = model.files[inode]
             content = choose_content(file, rng, loss, weights.content)
             is_intact = content == file.content and not file.changed_later
             if is_intact and (link or name.endswith((".sst", ".blob"))):
@@ -257,7 +261,9 @@ class _PageWriteback:
 
     def __init__(self, mode: str, page_bytes: int, change_count: int, rng: random.Random) -> None:
         self.page_bytes = page_bytes
-        self._mode, self._change_count, self._chance = mode, change_count, rng
+        self._mode = mode
+        self._change_count = change_count
+        self._chance = rng
         self._written_back: dict[int, int] = {}
 
     def has_change(self, page: int, index: int) -> bool:
@@ -311,7 +317,8 @@ def _mix_pages(file: File, mode: str, rng: random.Random) -> bytes:
     buffer.extend(bytes(max(0, size - len(buffer))))
     if mode == "garbage":
         for page in pages.unwritten_pages():
-            start, stop = max(page * pages.page_bytes, len(synced)), min((page + 1) * pages.page_bytes, size)
+            start = max(page * pages.page_bytes, len(synced))
+            stop = min((page + 1) * pages.page_bytes, size)
             buffer[start:stop] = rng.randbytes(max(0, stop - start))
     del buffer[size:]
     return bytes(buffer)

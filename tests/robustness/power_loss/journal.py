@@ -29,7 +29,9 @@ ENTRY_KINDS: Final = frozenset(
 _HEADER: Final = struct.Struct("=8sQQ")
 _RECORD: Final = struct.Struct("=IIQiiQQqqqIIQQ")
 _MAGIC: Final = 0x4452
-_STATE_OFFSET, _INODE_OFFSET, _RESULT_OFFSET = 16, 24, 56
+_STATE_OFFSET = 16
+_INODE_OFFSET = 24
+_RESULT_OFFSET = 56
 
 
 class JournalError(AssertionError):
@@ -169,7 +171,8 @@ def _write_field(mapping: mmap.mmap, position: int, format_code: str, value: int
 
 def _detect_result(change: Change, root: Path) -> int:
     """Return the number of bytes that a pending write stored. For other changes, return 1 if applied, else 0."""
-    path, target = root / change.path, root / change.target
+    path = root / change.path
+    target = root / change.target
     match change.kind:
         case CallKind.WRITE:
             content = path.read_bytes()[change.offset :] if path.exists() else b""
@@ -195,7 +198,8 @@ def _load(journal: Path) -> bytes:
 
 
 def _parse_records(content: bytes) -> Iterator[tuple[Change, int]]:
-    view, position = memoryview(content), _HEADER.size
+    view = memoryview(content)
+    position = _HEADER.size
     while position < len(content):
         (
             magic,
@@ -215,7 +219,8 @@ def _parse_records(content: bytes) -> Iterator[tuple[Change, int]]:
         ) = _RECORD.unpack_from(content, position)
         if magic != _MAGIC:
             raise JournalError(f"no record at byte {position} of the journal")
-        start, fields = position + _RECORD.size, []
+        start = position + _RECORD.size
+        fields = []
         for part in (path_size, target_size, old_size, new_size):
             fields.append(view[start : start + part])
             start += part
@@ -257,7 +262,8 @@ class DiskModel:
     def at(self, position: int) -> "DiskModel":
         """Return the model at an earlier journal position. Only fsyncs that had completed by then count."""
         earlier = copy.copy(self)
-        earlier.entry_changes, earlier.files = [], {}
+        earlier.entry_changes = []
+        earlier.files = {}
         earlier.records = [
             dataclasses.replace(
                 record,
@@ -271,7 +277,8 @@ class DiskModel:
         changes = earlier._classify_records()
         for inode, file in self.files.items():
             file_changes = changes.get(inode, [])
-            content, changed_later = file.content, len(file_changes) < len(file.changes)
+            content = file.content
+            changed_later = len(file_changes) < len(file.changes)
             if changed_later:
                 buffer = bytearray(file.base)
                 for change in file_changes:
@@ -328,7 +335,8 @@ class DiskModel:
         for inode in changes.keys() - paths.keys():
             raise JournalError(f"{changes[inode][0].path} (inode {inode}) is missing")
         for inode, path in paths.items():
-            content, file_changes = path.read_bytes(), changes.get(inode, [])
+            content = path.read_bytes()
+            file_changes = changes.get(inode, [])
             buffer = bytearray(content)
             for change in reversed(file_changes):
                 change.undo(buffer)

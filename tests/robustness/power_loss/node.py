@@ -30,7 +30,8 @@ class EarlyFlushKv(RocksKv):
 
 
 if __name__ == "__main__":
-    EarlyFlushKv.flush_threshold_bytes, log_compaction.RETAINED_LOG_BYTES = int(sys.argv[1]), int(sys.argv[2])
+    EarlyFlushKv.flush_threshold_bytes = int(sys.argv[1])
+    log_compaction.RETAINED_LOG_BYTES = int(sys.argv[2])
     assert open_store.RocksKv is RocksKv, "open_store no longer imports the store class"
     open_store.RocksKv = EarlyFlushKv
     sys.exit(main(sys.argv[3:]))

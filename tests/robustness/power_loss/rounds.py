@@ -75,7 +75,8 @@ class PowerLossTest(CrashTest):
         self._journaled = server
         self._disk = Disk(server.shim)
         self._rng = random.Random(f"power/{seed}")
-        self._trigger, self._kill_reason = "", ""
+        self._trigger = ""
+        self._kill_reason = ""
         self._kill_rule: int | None = None
         self._round_loss = LossStats()
 
@@ -114,7 +115,8 @@ class PowerLossTest(CrashTest):
 
     def _arm_kill_rule(self) -> None:
         """Choose a shim rule that kills the server, the fsync delay, and the number of workers."""
-        rng, shim = self._rng, self._journaled.shim
+        rng = self._rng
+        shim = self._journaled.shim
         if rng.random() < 0.4:
             shim.add_rule(Rule({CallKind.SYNC}, "*.log", delay_ms=rng.uniform(0.5, 8.0)))
         self.workers = rng.choice([1, 2, 4, WORKERS, WORKERS])
@@ -131,18 +133,21 @@ class PowerLossTest(CrashTest):
                 self._trigger += f" + {skip} calls"
             case "sync":
                 # Other threads write during the delayed fsync, so two WALs may have unsynced data.
-                skip, delay_ms = rng.choice([0, 0, 1, 2]), rng.choice([0.0, rng.uniform(0.0, 12.0)])
+                skip = rng.choice([0, 0, 1, 2])
+                delay_ms = rng.choice([0.0, rng.uniform(0.0, 12.0)])
                 rule = Rule(
                     {CallKind.SYNC}, "*.log", error=KILL, skip=skip, delay_ms=delay_ms, after=self._add_event_rule()
                 )
                 self._kill_rule = shim.add_rule(rule)
                 self._trigger += f" + {skip} syncs of WALs + {delay_ms:.1f} ms"
             case "file":
-                pattern, skip = rng.choice(KILL_FILE_PATTERNS), rng.randint(0, 20)
+                pattern = rng.choice(KILL_FILE_PATTERNS)
+                skip = rng.randint(0, 20)
                 self._kill_rule = shim.add_rule(Rule(ALL_CALLS, pattern, error=KILL, skip=skip))
                 self._trigger = f"at a file: {pattern} {skip}"
             case _:
-                self._trigger, self._kill_rule = "", None
+                self._trigger = ""
+                self._kill_rule = None
 
     def _add_event_rule(self) -> int:
         """Add a rule that has no effect but fires on a random event, and return its index."""
@@ -209,7 +214,8 @@ class PowerLossTest(CrashTest):
             cases += [choose_crash_point(model, rng) for _ in range(PROBES)]
             for position in rng.sample(suspicious_points, min(3, len(suspicious_points))):
                 cases += [("suspicious", position)] * PROBES
-        images, names = [], []
+        images = []
+        names = []
         for number, (kind, position) in enumerate(cases):
             images.append(self._journaled.folder / f"image-{number}")
             names.append(f"image-{number} ({kind}, {position})")

@@ -55,7 +55,8 @@ def run_power_loss(
     rounds: int, seed: str, folder: Path, *, sources: Path = ROOT, log: Callable[[str], None] = print
 ) -> Statistics:
     """Run ``rounds`` rounds on a series of data directories, stopping at the first violation."""
-    stats, rng = Statistics(), random.Random(f"lives/{seed}")
+    stats = Statistics()
+    rng = random.Random(f"lives/{seed}")
     while stats.rounds < rounds and not stats.violations:
         planned = min(rng.randint(1, MAX_ROUNDS_PER_DIR), rounds - stats.rounds)
         run_dir = folder / f"run-{stats.data_dirs}"

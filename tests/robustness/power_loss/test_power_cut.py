@@ -17,7 +17,8 @@ from tests.robustness.power_loss.test_power_shim import run_program
 
 pytestmark = pytest.mark.integration
 
-SYNCED, UNSYNCED = b"s" * 10_000, b"l" * 20_000
+SYNCED = b"s" * 10_000
+UNSYNCED = b"l" * 20_000
 
 PROGRAM = f"""
 SYNCED, UNSYNCED = {SYNCED!r}, {UNSYNCED!r}
@@ -97,7 +98,8 @@ def test_random_cuts_cover_all_valid_outcomes(tmp_path: Path) -> None:
     for seed in range(300):
         image = tmp_path / "image"
         write_crash_image(model, image, random.Random(seed), RANDOM_LOSS)
-        appended, overwritten = (image / "appended").read_bytes(), (image / "overwritten").read_bytes()
+        appended = (image / "appended").read_bytes()
+        overwritten = (image / "overwritten").read_bytes()
         assert appended[: len(SYNCED)] == SYNCED
         assert len(SYNCED) <= len(appended) <= len(SYNCED + UNSYNCED)
         assert len(overwritten) == len(SYNCED)

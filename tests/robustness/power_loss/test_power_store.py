@@ -86,7 +86,8 @@ class StoreHarness:
 
 
 def test_store_survives_power_cut_at_every_call(tmp_path: Path) -> None:
-    skip, completed = 0, False
+    skip = 0
+    completed = False
     while not completed:
         store = StoreHarness(tmp_path / str(skip))
         completed = store.run(skip)
@@ -97,7 +98,8 @@ def test_store_survives_power_cut_at_every_call(tmp_path: Path) -> None:
 
 
 def test_restart_syncs_files_left_by_killed_start(tmp_path: Path) -> None:
-    skip, first = 0, StoreHarness(tmp_path / "first")
+    skip = 0
+    first = StoreHarness(tmp_path / "first")
     assert first.run(1_000_000)
     calls = first.calls
     while True:

@@ -80,7 +80,8 @@ def forged_url(target: Target) -> str:
 
 def revoked_token(target: Target) -> str:
     """Check that a static token works only while its entry is in the auth file."""
-    token, original_policy = "a-static-token-to-revoke", target.policy.read_text()
+    token = "a-static-token-to-revoke"
+    original_policy = target.policy.read_text()
     target.sent_tokens.append(token)
     target.policy.write_text(original_policy.replace(64 * "0", sha256(token.encode()).hexdigest()))
     status = poll_until(lambda: target.request("GET", "/v1/stream/fixed", token)[:3], "404")

@@ -63,7 +63,8 @@ class HttpRequest:
 def http_variants(request: HttpRequest) -> Iterator[tuple[str, HttpRequest]]:
     """Yield a description and a variant for each path segment, parameter, header and body field."""
     path, _, query = request.target.partition("?")
-    segments, parameters = path.split("/"), dict(parse_qsl(query))
+    segments = path.split("/")
+    parameters = dict(parse_qsl(query))
     for label, text in (texts(900) | texts(2500)).items():
         for index in range(2, len(segments)):
             changed = "/".join([*segments[:index], quote(text), *segments[index + 1 :]])

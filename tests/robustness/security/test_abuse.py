@@ -87,7 +87,8 @@ class AbuseRun:
 
     async def attack(self, server: ProbedServer, leader: ProbedServer, rows: Mapping[str, Row]) -> None:
         """Run every case on ``server``, while a second tenant uses it."""
-        second_tenant, stop = SecondTenant(server), asyncio.Event()
+        second_tenant = SecondTenant(server)
+        stop = asyncio.Event()
         await second_tenant.set_up()
         monitor = asyncio.create_task(second_tenant.run(stop))
         try:
@@ -144,7 +145,8 @@ class AbuseRun:
 
         async def measure() -> list[Sample]:
             nonlocal latest
-            previous, latest = latest, [await server.settle() for server in servers]
+            previous = latest
+            latest = [await server.settle() for server in servers]
             if _growth_bytes(previous, latest) > NOISE_BYTES:
                 await asyncio.sleep(TRANSIENT_S)
                 latest = [await server.settle() for server in servers]
@@ -200,7 +202,9 @@ class AbuseRun:
 
 async def _prepare(tenant: CapturingTenant, row: Row, behavior: Behavior, other: Tenant) -> Request:
     """Create what the row refers to, and return its request."""
-    small_payload, large_payload = tenant.payload, b"\n" * (LARGE_BYTES - KIB)  # SSE expands line feeds the most.
+    # SSE expands line feeds the most.
+    small_payload = tenant.payload
+    large_payload = b"\n" * (LARGE_BYTES - KIB)
     assert await tenant.http(f"PUT {STREAM}", content=large_payload if behavior.has_large_data else b"data") == OK
     if behavior.has_large_data and row.setup in (document, proxied):
         tenant.payload = large_payload
@@ -228,10 +232,12 @@ async def _grow(
     before: Sequence[Sample], first: Sequence[Sample], step: Callable[[], Awaitable[list[Sample]]], max_bytes: int
 ) -> int:
     """Repeat ``step`` while it adds at least half as much as the first, and return the growth. Stop above the limit."""
-    previous_bytes, total_bytes = 0, _growth_bytes(before, first)
+    previous_bytes = 0
+    total_bytes = _growth_bytes(before, first)
     min_step_bytes = max(NOISE_BYTES, total_bytes // 2)
     while previous_bytes + min_step_bytes < total_bytes <= max_bytes:
-        previous_bytes, total_bytes = total_bytes, _growth_bytes(before, await step())
+        previous_bytes = total_bytes
+        total_bytes = _growth_bytes(before, await step())
     return total_bytes
 
 

@@ -33,7 +33,8 @@ pytestmark = pytest.mark.nightly(part="security")
 
 DURATION_S = 20
 MAX_READ_S = 2.0
-PROBE_INTERVAL_S, PROBE_TIMEOUT_S = 0.02, 30
+PROBE_INTERVAL_S = 0.02
+PROBE_TIMEOUT_S = 30
 BUDGETS_MB = {"node": 512, "gateway": 256}
 """The default memory budget of every process, by deployment. Two shards divide the budget of their node."""
 
@@ -93,14 +94,16 @@ def create_probed_streams(access: Access, cluster: LocalCluster) -> dict[str, in
     }
     for path, size in sizes.items():
         headers = {**dict(access.metadata), "content-type": BINARY}
-        url, body = access.streams_url + path, build_body(BINARY, size)
+        url = access.streams_url + path
+        body = build_body(BINARY, size)
         httpx.put(url, headers=headers, content=body, timeout=PROBE_TIMEOUT_S, trust_env=False).raise_for_status()
     return sizes
 
 
 def probe(access: Access, sizes: Mapping[str, int], stop_file: Path) -> tuple[list[tuple[float, float, str]], set[str]]:
     """Read the streams until the file exists. Return each read's duration, start and name, and the failures."""
-    samples, failures = [], set()
+    samples = []
+    failures = set()
     with (
         httpx.Client(headers=dict(access.metadata), timeout=PROBE_TIMEOUT_S, trust_env=False) as http,
         grpc.insecure_channel(access.grpc_target, CHANNEL_OPTIONS) as channel,
@@ -132,7 +135,8 @@ def probe(access: Access, sizes: Mapping[str, int], stop_file: Path) -> tuple[li
 def test_legal_requests_disturb_neither_the_cluster_nor_another_tenant(
     server: str, tmp_path: Path, pytestconfig: pytest.Config, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    seed, stop_file = pytestconfig.getoption("--seed"), tmp_path / "stop"
+    seed = pytestconfig.getoption("--seed")
+    stop_file = tmp_path / "stop"
     if seed is None:
         seed = SystemRandom().randrange(1_000_000)
     with capsys.disabled():
@@ -143,7 +147,8 @@ def test_legal_requests_disturb_neither_the_cluster_nor_another_tenant(
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool,
     ):
         bystander = deployment.access("bystander")
-        sizes, terms_before = create_probed_streams(bystander, deployment.cluster), deployment.terms()
+        sizes = create_probed_streams(bystander, deployment.cluster)
+        terms_before = deployment.terms()
         probing = pool.submit(probe, bystander, sizes, stop_file)
         try:
             report = asyncio.run(run_workload(deployment.access("heavy"), seed, DURATION_S))

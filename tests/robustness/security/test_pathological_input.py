@@ -125,7 +125,8 @@ async def _send_http(url: str, request: HttpRequest) -> tuple[bool, str]:
         return False, f"no response: {error!r}"
     finally:
         writer.transport.abort()
-    status, length = int(head[9:12]), re.search(rb"content-length: (\d+)", head)
+    status = int(head[9:12])
+    length = re.search(rb"content-length: (\d+)", head)
     if status == 500:
         return False, "status 500"
     if status >= 400 and length and int(length[1]) > MAX_ERROR_BYTES:
@@ -199,7 +200,8 @@ def test_sample_of_pathological_input_is_handled(tmp_path: Path) -> None:
 
 @pytest.mark.nightly(part="security")
 def test_pathological_input_does_not_disturb_the_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    upstream_port, stop_file = free_ports(1)[0], tmp_path / "stop"
+    upstream_port = free_ports(1)[0]
+    stop_file = tmp_path / "stop"
     with (
         target_cluster(tmp_path, upstream_port, nodes=3) as cluster,
         # Separate processes, because this one is busy building requests.

@@ -24,17 +24,24 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 from tests.support.server_process import LOOPBACK
 
-JSON, BINARY = "application/json", "application/octet-stream"
-MAX_APPEND_BYTES, MAX_FORK_DEPTH = 16 * MIB, 64
-CHAIN_DEPTH, LARGE_APPENDS_PER_CHAIN = 56, 4
+JSON = "application/json"
+BINARY = "application/octet-stream"
+MAX_APPEND_BYTES = 16 * MIB
+MAX_FORK_DEPTH = 64
+CHAIN_DEPTH = 56
+LARGE_APPENDS_PER_CHAIN = 4
 MESSAGE_BYTES = 128
 """The size of a JSON message with its separator."""
-SMALL_SIZES, LARGE_SIZES = (KIB, 8 * KIB, 200 * KIB), (MIB, 4 * MIB, MAX_APPEND_BYTES)
+SMALL_SIZES = (KIB, 8 * KIB, 200 * KIB)
+LARGE_SIZES = (MIB, 4 * MIB, MAX_APPEND_BYTES)
 BURST_SIZES = (1, 8, 40, 200)
 PATIENCES_S = (0.0, 0.05, 0.5, 2.0)
 """The times after which a reader disconnects."""
-WRITE_TIMEOUT_S, RETRY_DELAY_S = 60, 0.1
-OK, OVERLOADED, DISCONNECTED = "ok", "overloaded", "disconnected"
+WRITE_TIMEOUT_S = 60
+RETRY_DELAY_S = 0.1
+OK = "ok"
+OVERLOADED = "overloaded"
+DISCONNECTED = "disconnected"
 HTTP_READS = ("catch-up", "page", "long-poll", "sse", "state view", "head", "list")
 GRPC_READS = ("Read", "Follow", "Head", "List")
 
@@ -117,8 +124,12 @@ class Client:
     def __init__(
         self, access: Access, http: httpx.AsyncClient, stub: Any, content_type: str, rng: Random, report: Report
     ) -> None:
-        self._access, self._http, self._stub = access, http, stub
-        self._content_type, self._rng, self._report = content_type, rng, report
+        self._access = access
+        self._http = http
+        self._stub = stub
+        self._content_type = content_type
+        self._rng = rng
+        self._report = report
         self._streams: list[Stream] = []
 
     async def build_chain(self) -> None:
@@ -134,7 +145,8 @@ class Client:
         """Send the next write or burst of reads. Half of them go to the deepest fork."""
         rng = self._rng
         stream = rng.choice([rng.choice(self._streams), max(self._streams, key=lambda stream: stream.depth)])
-        size, action = rng.choice(SMALL_SIZES + LARGE_SIZES), rng.random()
+        size = rng.choice(SMALL_SIZES + LARGE_SIZES)
+        action = rng.random()
         if action < 0.1:
             await self._append(stream, size)
         elif action < 0.2 and stream.depth < MAX_FORK_DEPTH - 1:
@@ -233,9 +245,11 @@ class Client:
     async def _read_burst(self, stream: Stream) -> None:
         """Send concurrent reads of one kind. They are identical, or differ so that the server cannot share the work."""
         rng = self._rng
-        kind, count = rng.choice(HTTP_READS + HTTP_READS[:4] + GRPC_READS + GRPC_READS[:2]), rng.choice(BURST_SIZES)
+        kind = rng.choice(HTTP_READS + HTTP_READS[:4] + GRPC_READS + GRPC_READS[:2])
+        count = rng.choice(BURST_SIZES)
         read = partial(self._read_http if kind in HTTP_READS else self._read_grpc, kind, stream.path)
-        patience_s, stalls = rng.choice(PATIENCES_S), rng.random() < 0.3
+        patience_s = rng.choice(PATIENCES_S)
+        stalls = rng.random() < 0.3
         coding = rng.choice(["identity", "identity", "gzip", "zstd"])
         selections = [self._select(stream, is_live=kind in ("long-poll", "sse", "Follow")) for _ in range(count)]
         if rng.random() < 0.3:
@@ -250,7 +264,8 @@ class Client:
     def _select(self, stream: Stream, *, is_live: bool) -> dict[str, Any]:
         """Return the parameters that select a part of a stream."""
         rng = self._rng
-        offset, count = rng.choice(stream.offsets), rng.choice([1, 100, rng.randint(1, 10_000)])
+        offset = rng.choice(stream.offsets)
+        count = rng.choice([1, 100, rng.randint(1, 10_000)])
         selections: list[dict[str, Any]] = [
             *({"offset": start} for start in ("-1", "-1", "now", offset, stream.offsets[-2:][0])),
             {"offset": offset, "limit": count},
@@ -271,7 +286,8 @@ class Client:
             case "state view" if self._content_type == JSON:
                 query = {"view": "state"}
             case "list":
-                path, query = "", {"prefix": f"{self._access.tenant}/", "limit": 1000}
+                path = ""
+                query = {"prefix": f"{self._access.tenant}/", "limit": 1000}
         line = f"{'HEAD' if kind == 'head' else 'GET'} /v1/stream/{path}?{urlencode(query)}"
         result = await self._exchange(line, {"accept-encoding": coding}, b"", patience_s=patience_s, stalls=stalls)
         # The view is limited to streams with a short history.
@@ -318,7 +334,8 @@ class Client:
                 request = pb.HeadRequest(path=path)
             case _:
                 request = pb.ListRequest(prefix=f"{self._access.tenant}/", limit=1000)
-        call, result = getattr(self._stub, kind)(request, metadata=self._access.metadata), DISCONNECTED
+        call = getattr(self._stub, kind)(request, metadata=self._access.metadata)
+        result = DISCONNECTED
         try:
             async with asyncio.timeout(patience_s):
                 if kind != "Follow":
@@ -351,7 +368,8 @@ def _describe_rpc_error(error: grpc.aio.AioRpcError) -> str:
 
 async def run_workload(access: Access, seed: int, duration_s: float) -> Report:
     """Run four concurrent clients. Each builds its chain of forks, and then takes steps for ``duration_s``."""
-    report, loop = Report(), asyncio.get_running_loop()
+    report = Report()
+    loop = asyncio.get_running_loop()
 
     async def run_client(number: int, content_type: str) -> None:
         headers = dict(access.metadata)

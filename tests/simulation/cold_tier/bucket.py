@@ -35,7 +35,8 @@ class SimObjectStore:
 
     def __init__(self, world: "World", random: Random) -> None:
         """Create an empty store without faults. It reports violations and coverage to ``world``."""
-        self.world, self.random = world, random
+        self.world = world
+        self.random = random
         self.objects: dict[str, bytes] = {}
         self.uploads: dict[str, bytes] = {}
         self.foreign_paths: set[str] = set()
@@ -48,8 +49,10 @@ class SimObjectStore:
 
     async def inject_faults(self) -> None:
         """Make requests fail, and cause outages, until the world is healed."""
-        random, world = self.random, self.world
-        self.failure_rate, self.corruption_rate = random.choice((0.0, 0.03, 0.15)), random.choice((0.0, 0.0, 0.2))
+        random = self.random
+        world = self.world
+        self.failure_rate = random.choice((0.0, 0.03, 0.15))
+        self.corruption_rate = random.choice((0.0, 0.0, 0.2))
         while not world.is_healed:
             self.is_down = random.random() < 0.15
             world.coverage["bucket outage"] += self.is_down
@@ -61,7 +64,9 @@ class SimObjectStore:
     def copy_uploads(self) -> "SimObjectStore":
         """Return another store with every object that was ever uploaded, which includes those of any backup."""
         store = SimObjectStore(self.world, self.random)
-        store.objects, store.uploads, store.owners = dict(self.uploads), dict(self.uploads), dict(self.owners)
+        store.objects = dict(self.uploads)
+        store.uploads = dict(self.uploads)
+        store.owners = dict(self.owners)
         return store
 
     def list_paths(self, prefix: str) -> list[str]:
@@ -95,8 +100,11 @@ class SimBucket:
     """
 
     def __init__(self, store: SimObjectStore, process: "NodeProcess", observer: "ColdObserver") -> None:
-        self._store, self._process, self._observer = store, process, observer
-        self._world, self._random = store.world, store.random
+        self._store = store
+        self._process = process
+        self._observer = observer
+        self._world = store.world
+        self._random = store.random
         self._claimed_prefix = ""
         """The prefix that the process's replica had claimed when its last listing began."""
         self._listed_paths: list[str] = []
@@ -141,7 +149,9 @@ class SimBucket:
 
     async def _request(self, description: str, execute: Callable[[bool], T]) -> T:
         """Send a request. The store calls ``execute``, with True if the caller gets an error instead of the result."""
-        store, random, world = self._store, self._random, self._world
+        store = self._store
+        random = self._random
+        world = self._world
         is_failing = store.is_down or random.random() < store.failure_rate
         latency_s = random.uniform(0, SLOW_LATENCY_S if random.random() < store.failure_rate else store.latency_s)
         world.log_event(self._process.node.name, f"bucket {description}{' fails' if is_failing else ''}")

@@ -36,10 +36,13 @@ class ColdObserver:
 
     def __init__(self, store: SimObjectStore, *, is_copy: bool) -> None:
         """Create the observer. Of a copy, it checks only the deletions, because the original may delete its objects."""
-        self._store, self._is_copy = store, is_copy
+        self._store = store
+        self._is_copy = is_copy
         self._world = store.world
-        self._kv, self._applied = MemoryKv(), 0
-        self._prefix, self._last_object = "", 0
+        self._kv = MemoryKv()
+        self._applied = 0
+        self._prefix = ""
+        self._last_object = 0
         self._block_keys: set[bytes] = set()
         """The encryption keys of all blocks to which an extent has ever referred."""
         self._retired_ms: dict[str, int] = {}
@@ -58,7 +61,8 @@ class ColdObserver:
         applied = max((decode_applied(op.value).index for op in puts if op.key == keys.APPLIED_STATE), default=0)
         if applied <= self._applied:
             return
-        self._kv, self._applied = _UncorruptedKv(kv), applied
+        self._kv = _UncorruptedKv(kv)
+        self._applied = applied
         view = StreamReader(self._kv)
         for op in puts:
             if _is_extent_key(op.key) and (value := self._kv.get(ColumnFamily.DATA, op.key)) and not self._is_copy:
@@ -94,7 +98,8 @@ class ColdObserver:
             self._world.violations += self._check_streams(state, rows)
 
     def _track_prefix(self, prefix: str) -> None:
-        previous, self._prefix = self._prefix, prefix
+        previous = self._prefix
+        self._prefix = prefix
         self._store.owners.setdefault(prefix, self)
         if previous in ("", prefix) or self._is_copy:
             return
@@ -129,7 +134,8 @@ class ColdObserver:
                 is_adjacent = position <= extent.start and not _count_stored(meta, position, extent.start)
                 if not is_adjacent or _count_stored(meta, extent.start, extent.end) != extent.end - extent.start:
                     yield f"{meta.path} has the extent {extent.start}-{extent.end} after {position}: {meta}"
-                position, block = extent.end, extent.block
+                position = extent.end
+                block = extent.block
                 if extent.is_cut and ref in purged:
                     end = min(block.end, purged[ref].tail)
                     if _count_stored(purged[ref], block.start, end) < end - block.start:

@@ -66,15 +66,20 @@ class ColdWorkload(PackingWorkload):
 
     async def _upload(self, group: Any, path: str) -> list[Command]:
         """Add and upload an object with blocks of a stream, and return its ``Offload`` commands."""
-        state, stream = group.view.bucket_state(), group.view.find_live(path)
+        state = group.view.bucket_state()
+        stream = group.view.find_live(path)
         if stream is None or not state.claim.prefix:
             return []
-        ref, number = stream[0], state.last_object + 1
+        ref = stream[0]
+        number = state.last_object + 1
         self._packed_refs[ref] = path
-        content, extents = b"", []
+        content = b""
+        extents = []
         for block in [*self._copy_blocks(group.view, ref), *await self._collect_blocks(group.view, *stream)]:
-            block_id, key = BlockId(ref, block.edges[0], block.edges[-1]), self.random.randbytes(KEY_BYTES)
-            encrypted, timing = encrypt_block(key, block_id, encode_block(block)), block.timing
+            block_id = BlockId(ref, block.edges[0], block.edges[-1])
+            key = self.random.randbytes(KEY_BYTES)
+            encrypted = encrypt_block(key, block_id, encode_block(block))
+            timing = block.timing
             extent = ColdExtent(
                 start=block_id.start,
                 end=block_id.end,
@@ -117,7 +122,8 @@ class ColdWorkload(PackingWorkload):
 
     async def _collect_blocks(self, view: StreamReader, ref: StreamRef, meta: StreamMeta) -> list[Block]:
         """Return the stream's local data as blocks."""
-        blocks, start = [], offloading.offload_start(meta)
+        blocks = []
+        start = offloading.offload_start(meta)
         while block := await run_slices(
             offloading.collect_block(view, ref, meta, start, 1 << 62, min_bytes=1), lambda: True
         ):

@@ -39,7 +39,8 @@ class BackupWorkload(Client):
 
     def __init__(self, world: Deployment, number: int, random: Random, ledger: Ledger) -> None:
         super().__init__(world, number, random)
-        self._deployment, self._ledger = world, ledger
+        self._deployment = world
+        self._ledger = ledger
         self._backups: list[Backup] = []
 
     async def run(self) -> None:
@@ -76,7 +77,8 @@ class BackupWorkload(Client):
                 self.world.violations.append(f"backup {self.count} lacks the earlier {describe(op)}")
 
     def _maybe_crash(self, operations: BackupOperations, process: NodeProcess) -> None:
-        roll, node = self.random.random(), process.node
+        roll = self.random.random()
+        node = process.node
         if roll < CRASH_PROBABILITY:
             self.world.coverage["backup coordinator crashed"] += 1
             operations.has_crashed = True

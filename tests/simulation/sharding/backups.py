@@ -31,7 +31,8 @@ class Checkpoint:
 
     def __init__(self, process: NodeProcess) -> None:
         assert process.node.disk.kv is not None
-        self.batch, self.kv = WriteBatch(), MemoryKv()
+        self.batch = WriteBatch()
+        self.kv = MemoryKv()
         for key, value in process.node.disk.kv.raw_data():
             self.batch.put(ColumnFamily.DATA, key, value)
         self.kv.write(self.batch)
@@ -47,7 +48,8 @@ class BackupOperations:
     """
 
     def __init__(self, world: Deployment, random: Random) -> None:
-        self._world, self._random = world, random
+        self._world = world
+        self._random = random
         self.max_delay_s = 0.01
         self.on_step: Callable[[NodeProcess], None] = lambda _: None
         self.has_crashed = False
@@ -100,7 +102,8 @@ class BackupOperations:
 def restore(world: Deployment, checkpoints: Sequence[Checkpoint], random: Random) -> Deployment:
     """Start a new deployment with one node per checkpoint, on its own network. It reports violations to ``world``."""
     restored = Deployment(world.seed, world.loop, random, [1] * len(checkpoints))
-    restored.violations, restored.trace = world.violations, world.trace
+    restored.violations = world.violations
+    restored.trace = world.trace
     if world.object_store is not None:
         restored.attach_bucket(world.object_store.copy_uploads(), is_copy=True)
     floor = max(StreamReader(checkpoint.kv).group_state().generation_floor for checkpoint in checkpoints)

@@ -29,8 +29,10 @@ class SimChannel:
     """One end of a connection."""
 
     def __init__(self, process: "ShardProcess", peer: "ShardProcess", random: Random) -> None:
-        self._process, self._random = process, random
-        self._loop, self._network = process.node.world.loop, process.node.world.network
+        self._process = process
+        self._random = random
+        self._loop = process.node.world.loop
+        self._network = process.node.world.network
         self.link = process.node.name, peer.node.name
         self.other: SimChannel
         self._is_closed = False
@@ -73,7 +75,9 @@ class SimChannel:
         self.close()
 
     def _transmit(self, frame: bytes | None) -> None:
-        network, random, conditions = self._network, self._random, self._network.conditions
+        network = self._network
+        random = self._random
+        conditions = self._network.conditions
         self._busy_until_s = max(self._busy_until_s, self._loop.now_s)
         if frame is not None and self.link in network.bytes_per_s:
             self._busy_until_s += len(frame) / network.bytes_per_s[self.link]
@@ -96,7 +100,8 @@ class SimChannel:
 
     def _deliver(self) -> None:
         self._is_delivery_scheduled = False
-        network, now_s = self._network, self._loop.now_s
+        network = self._network
+        now_s = self._loop.now_s
         if self.other.link in network.blocked:
             self._schedule_delivery(now_s + self._random.uniform(*RETRANSMIT_S))
             return
@@ -123,7 +128,9 @@ def _written_paths(frame: bytes) -> list[str]:
 
 async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], str], address: str) -> Channel:
     """Connect to a member of ``shard``, with the checks of ``routing.peer_link``. Raises ConnectionError."""
-    node, network, peer_address = process.node, process.node.world.network, parse_address(address)
+    node = process.node
+    network = process.node.world.network
+    peer_address = parse_address(address)
     await asyncio.sleep(2 * network.conditions.min_latency_s + node.random.random() * network.conditions.jitter_s)
     while {(node.name, peer_address.host), (peer_address.host, node.name)} & network.blocked.keys():  # noqa: ASYNC110
         await asyncio.sleep(1.0)  # The operating system repeats the SYN.
@@ -134,7 +141,9 @@ async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], 
     if not (peer_id := peer.sharded.directory.registered_in) or deployment_id() not in ("", peer_id):
         raise ConnectionError("handshake rejected")
     random = Random(node.random.getrandbits(62))
-    local, remote = SimChannel(process, peer, random), SimChannel(peer, process, random)
-    local.other, remote.other = remote, local
+    local = SimChannel(process, peer, random)
+    remote = SimChannel(peer, process, random)
+    local.other = remote
+    remote.other = local
     node.world.loop.call_soon(peer.sharded.accept, remote, deployment_id(), context=peer.context)
     return local

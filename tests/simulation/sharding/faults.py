@@ -98,8 +98,10 @@ async def lose_write_results_before_snapshot(faults: FaultInjector) -> None:
 @shard_fault(3)
 async def clog_links(faults: FaultInjector) -> None:
     """Delay the requests that other shards send to the leader, and move leadership away from it meanwhile."""
-    node, world = faults.cluster.leader or faults.pick_node(), faults.cluster.world
-    slow, links = world.network.extra_latency_s, [(other.name, node.name) for other in _foreign_nodes(faults)]
+    node = faults.cluster.leader or faults.pick_node()
+    world = faults.cluster.world
+    slow = world.network.extra_latency_s
+    links = [(other.name, node.name) for other in _foreign_nodes(faults)]
     slow.update(dict.fromkeys(links, faults.random.choice((0.3, 0.8, 1.5, 6.0))))
     if node.serving is not None and faults.others(node):
         world.pipeline_until_s = world.loop.now_s + 0.6
@@ -110,7 +112,8 @@ async def clog_links(faults: FaultInjector) -> None:
 @shard_fault(12)
 async def fault_after_fork_step(faults: FaultInjector) -> None:
     """Kill or pause the next node of any shard that takes one of three random steps."""
-    random, deployment = faults.random, faults.cluster.world
+    random = faults.random
+    deployment = faults.cluster.world
     assert isinstance(deployment, Deployment)
     waiters = {deployment.pause_after(step): step for step in random.sample(list(ForkStep), 3)}
 

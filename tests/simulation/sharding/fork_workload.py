@@ -52,7 +52,8 @@ class Ledger:
 
     def add_page(self, path: str, page: Page) -> None:
         """Record a page that starts at a known offset."""
-        previous, position = self.line_at[page.start], page.start.position
+        previous = self.line_at[page.start]
+        position = page.start.position
         for line in page.content.splitlines(keepends=True):
             position += len(line)
             self._add_position(path, line, position)
@@ -88,7 +89,8 @@ class ForkClient(Client):
 
     def __init__(self, world: Deployment, number: int, random: Random, paths: list[str], ledger: Ledger) -> None:
         super().__init__(world, number, random)
-        self._paths, self._ledger = paths, ledger
+        self._paths = paths
+        self._ledger = ledger
         self.timeout_s = random.choice((0.5, 1.0, 7.0))
 
     async def run(self) -> None:
@@ -122,7 +124,8 @@ class ForkClient(Client):
         await self.append_to(command.path)
 
     async def fork(self) -> None:
-        source, path = self._pick_path(exists=True), self._pick_path(exists=False)
+        source = self._pick_path(exists=True)
+        path = self._pick_path(exists=False)
         offset = self._pick_offset(source) if self.random.random() < 0.5 else None
         command = Create(path, TEXT, None, None, False, b"", Fork(source, offset, 0))
         op = self.begin_op("create", path, source=source, at=str(offset or START))
@@ -150,7 +153,8 @@ class ForkClient(Client):
         await self._read(path, self._pick_offset(path) if self.random.random() < 0.5 else START)
 
     async def _read(self, path: str, start: Offset) -> None:
-        op, max_bytes = self.begin_op("read", path), self.random.choice((None, None, 2 * LINE_BYTES))
+        op = self.begin_op("read", path)
+        max_bytes = self.random.choice((None, None, 2 * LINE_BYTES))
         at = OffsetSentinel.START if start == START else start
         page = await self.execute(op, lambda streams: streams.read(path, at, max_bytes))
         if isinstance(page, Page):

@@ -10,7 +10,8 @@ from tests.simulation.clients import TEXT, Client
 from tests.simulation.node import BrokenConnection
 from tests.simulation.sharding.deployment import Deployment
 
-PATH_WITH_FAULTS, PATH_WITHOUT_FAULTS = "late0", "late1"
+PATH_WITH_FAULTS = "late0"
+PATH_WITHOUT_FAULTS = "late1"
 LATE_METADATA = '{"late":true}'
 APPLY_WAIT_S = 1.0
 """Time within which a shard without faults applies a write that has arrived."""
@@ -35,7 +36,8 @@ class LateWriteWorkload(Client):
                 self.world.violations.append(f"a late write changed the recreated stream {path}: {info}")
 
     async def _recreate_after_late_write(self, path: str) -> None:
-        world, send = self.world, self.retry_until_response
+        world = self.world
+        send = self.retry_until_response
         create = Create(path, TEXT, None, None, False, b"", None)
         close = Append(path, None, b"", True, None, None)
         command = self.random.choice((Delete(path), close, ReplaceMetadata(path, LATE_METADATA)))

@@ -40,7 +40,8 @@ class RoutingWorkload(Client):
 
     async def _list(self) -> None:
         """Fetch each page of a listing through any node, and check that no stream is missing or repeated."""
-        prefix, limit = self.random.choice(("", "listed/")), self.random.choice((7, 20, 1000))
+        prefix = self.random.choice(("", "listed/"))
+        limit = self.random.choice((7, 20, 1000))
         paths: list[str] = []
         after: str | None = ""
         while after is not None:

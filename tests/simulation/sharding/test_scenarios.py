@@ -40,7 +40,8 @@ class Scenario:
 
     def __init__(self, world: Deployment) -> None:
         self.world = world
-        self.source, self.fork = world.path_on(0, "source"), world.path_on(1, "fork")
+        self.source = world.path_on(0, "source")
+        self.fork = world.path_on(1, "fork")
         client = Client(world, 0, Random(0))
         client.timeout_s = 15.0
         self._send = client.retry_until_response
@@ -93,7 +94,8 @@ def run_scenario(main: Callable[[Scenario], Coroutine[Any, Any, None]], member_c
         assert world.violations == []
 
     with simulated_environment() as loop:
-        pins.AUDIT_DELAY_MS, backup_holds.MAX_HOLD_MS = 0, 2_000
+        pins.AUDIT_DELAY_MS = 0
+        backup_holds.MAX_HOLD_MS = 2_000
         loop.run_until_complete(run(Deployment(1, loop, Random(1), member_counts)))
         assert loop.failures == []
 
@@ -102,7 +104,8 @@ def run_scenario(main: Callable[[Scenario], Coroutine[Any, Any, None]], member_c
 @pytest.mark.parametrize("step", ForkStep)
 def test_fork_survives_crash_after_step(step: ForkStep, members: int) -> None:
     async def main(scenario: Scenario) -> None:
-        world, victim = scenario.world, scenario.world.pause_after(step)
+        world = scenario.world
+        victim = scenario.world.pause_after(step)
         victim.add_done_callback(lambda _: scenario.crash(victim.result().node))
         assert isinstance(await scenario.create_fork(), Created)
         await world.wait_until(lambda: world.coverage[f"fork step {ForkStep.AUDIT_APPLIED}"], 0.0, TIMEOUT_S)
@@ -137,7 +140,9 @@ def test_backup_is_consistent_after_crash_after_step(step: int, victim: str, mem
             await asyncio.sleep(0.3)
 
     async def main(scenario: Scenario) -> None:
-        world, random, steps = scenario.world, Random(step), count()
+        world = scenario.world
+        random = Random(step)
+        steps = count()
         operations = BackupOperations(world, random)
         operations.max_delay_s = 0.5
 
@@ -196,7 +201,8 @@ def test_audit_keeps_pin_of_intent() -> None:
     async def main(scenario: Scenario) -> None:
         world = scenario.world
         await scenario.read(scenario.fork)
-        follower, paused = scenario.fork_follower(), world.pause_after(ForkStep.PIN_ANSWERED)
+        follower = scenario.fork_follower()
+        paused = world.pause_after(ForkStep.PIN_ANSWERED)
         command = Create(scenario.fork, TEXT, None, None, False, b"", Fork(scenario.source, None, 0))
         creation = follower.request(lambda: follower.router.submit(command), 0.0, 0.0)
         await paused
@@ -211,11 +217,13 @@ def test_audit_keeps_pin_of_intent() -> None:
 def test_lagging_replica_does_not_deny_fork_in_audit() -> None:
     async def main(scenario: Scenario) -> None:
         await scenario.read(scenario.fork)
-        follower, leader = scenario.fork_follower(), scenario.world.clusters[1].leader
+        follower = scenario.fork_follower()
+        leader = scenario.world.clusters[1].leader
         assert leader is not None
         assert leader.process is not None
         follower.node.disk.rejects_writes = True
-        local, command = leader.process.streams, Create(scenario.fork, TEXT, None, None, False, b"", None)
+        local = leader.process.streams
+        command = Create(scenario.fork, TEXT, None, None, False, b"", None)
         await leader.process.request(lambda: local.submit(command), 0.0, 0.0)
         ref = leader.process.driver.group.view.find(scenario.fork)
         assert ref is not None
@@ -237,14 +245,16 @@ def test_read_that_races_deletion_of_fork_finds_no_stream(is_recreated: bool) ->
         await scenario.create_fork()
         await scenario.delete(scenario.source)
         await scenario.settle()
-        reader, leader = scenario.fork_follower(), world.clusters[1].leader
+        reader = scenario.fork_follower()
+        leader = world.clusters[1].leader
         assert leader is not None
         assert leader.process is not None
         world.network.extra_latency_s[reader.node.name, world.nodes[0].name] = 1.0
         read = reader.request(lambda: reader.router.read(scenario.fork, OffsetSentinel.START), 0.0, 0.0)
         await asyncio.sleep(0.3)
         reader.node.disk.rejects_writes = not is_recreated
-        local, command = leader.process.streams, Create(scenario.fork, TEXT, None, None, False, b"", None)
+        local = leader.process.streams
+        command = Create(scenario.fork, TEXT, None, None, False, b"", None)
         await leader.process.request(lambda: local.submit(Delete(scenario.fork)), 0.0, 0.0)
         if is_recreated:
             await leader.process.request(lambda: local.submit(command), 0.0, 0.0)

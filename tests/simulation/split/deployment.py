@@ -90,7 +90,8 @@ class FullDeployment(Deployment):
     """A deployment on existing stores, with authentication and all features."""
 
     def __init__(self, stores: Sequence[StallingKv], bucket: SharedBucket | None, random: Random) -> None:
-        self.stores, self._random = stores, random
+        self.stores = stores
+        self._random = random
         config = replace(CONFIG, shards=len(stores), bucket="s3://bucket" if bucket is not None else None)
         features = [INLINE_YJS if feature is yjs.FEATURE else feature for feature in FEATURES]
         super().__init__(config, {"features": features, "bucket": bucket}, background=True)
@@ -131,7 +132,8 @@ def _cluster_id(shard: int, shard_count: int) -> str:
 
 def install_snapshot(current: Sequence[Pair], stale: Sequence[Pair]) -> MemoryKv:
     """Return the store of a follower that has installed ``current``, and has not collected the other epochs yet."""
-    kv, batch = MemoryKv(), WriteBatch()
+    kv = MemoryKv()
+    batch = WriteBatch()
     for epoch, pairs in ((0, stale), (2, stale[: len(stale) // 2]), (1, current)):
         for key, value in pairs:
             batch.put(ColumnFamily.DATA, keys.with_epoch(key, epoch), value)

@@ -92,7 +92,8 @@ class SubscriptionWorkload(Workload):
 
     async def _subscribe(self) -> None:
         name = self.random.getrandbits(32)
-        url, wake_stream = f"__ds/subscriptions/{name}", f"jobs/wake-{name}"
+        url = f"__ds/subscriptions/{name}"
+        wake_stream = f"jobs/wake-{name}"
         await self.send(f"PUT {wake_stream}")
         spec = {
             "type": "pull-wake",
@@ -102,7 +103,8 @@ class SubscriptionWorkload(Workload):
             "lease_ttl_ms": 1000 * SHORT_LIFETIME_S,
         }
         await self.send(f"PUT {url}", body=spec)
-        self._wake_streams[url], self._pending[url] = wake_stream, set()
+        self._wake_streams[url] = wake_stream
+        self._pending[url] = set()
 
     async def step(self) -> None:
         await self._append()
@@ -225,7 +227,8 @@ class StateWorkload(Workload):
     async def _fork(self, source: str) -> None:
         path = f"drafts/{self.random.getrandbits(32)}"
         await self.send(f"PUT {path}", {"stream-forked-from": STREAMS + source})
-        self._rows[path], self._offsets[path] = self._rows[source], list(self._offsets[source])
+        self._rows[path] = self._rows[source]
+        self._offsets[path] = list(self._offsets[source])
 
     async def before_seal(self) -> None:
         await self._fork(self._rooms[0])

@@ -42,7 +42,8 @@ class Scenario:
         random = self._random = Random(f"{shard_counts} {seed}")
         self._client = HttpClient(random)
         self._workloads = [workload(self._client, random, self.coverage) for workload in WORKLOADS]
-        self._has_bucket, self._bucket = seed % 2 == 1, SharedBucket()
+        self._has_bucket = seed % 2 == 1
+        self._bucket = SharedBucket()
         self._delays_takeover = seed % 4 == 3
         self._installs_snapshot = seed % 3 == 0
         self._old_prefixes: set[str] = set()

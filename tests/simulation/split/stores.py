@@ -29,7 +29,8 @@ def check_stores(deployment: FullDeployment) -> None:
             if meta.owner is not None and not meta.deleted:
                 usage[meta.owner] = usage.get(meta.owner, ZERO_USAGE) + stream_usage(meta)
         assert dict(state.view.list_usage("", ALL)) == usage
-        group, bucket = state.view.group_state(), state.view.bucket_state()
+        group = state.view.group_state()
+        bucket = state.view.bucket_state()
         assert group.streams + group.internal_streams == sum(not meta.deleted for meta in state.streams.values())
         assert group.intents == len(state.intents)
         inherited = [row for row in state.view.object_rows(0) if row.is_live and row.prefix != bucket.claim.prefix]
@@ -60,7 +61,8 @@ def find_retained_data(deployment: FullDeployment) -> Iterator[str]:
 
 def measure_coverage(deployment: FullDeployment, new_slots: SlotMap) -> Counter[str]:
     """Count the features in the stores that are about to be split. Absent features have a count of zero."""
-    coverage, states = Counter[str](), deployment.states()
+    coverage = Counter[str]()
+    states = deployment.states()
     streams = {ref: meta for state in states for ref, meta in state.streams.items()}
     for state, pairs in zip(states, deployment.snapshots(), strict=True):
         coverage["pin"] += len(state.pins)

@@ -12,7 +12,9 @@ from tests.simulation.split.deployment import SIGNING_KEY, FullDeployment
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import WALL_START_MS
 
-JSON, TEXT, BINARY = "application/json", "text/plain", "application/octet-stream"
+JSON = "application/json"
+TEXT = "text/plain"
+BINARY = "application/octet-stream"
 STREAMS = "/v1/stream/"
 SHORT_LIFETIME_S = 8
 """The duration of the TTLs and leases that would run out during the downtime if cluster time advanced."""
@@ -84,7 +86,10 @@ class Workload:
     """The relative frequency of ``step``."""
 
     def __init__(self, client: HttpClient, random: Random, coverage: Counter[str]) -> None:
-        self.client, self.send, self.random, self.coverage = client, client.send, random, coverage
+        self.client = client
+        self.send = client.send
+        self.random = random
+        self.coverage = coverage
 
     async def set_up(self) -> None:
         """Create the initial state."""

@@ -60,29 +60,35 @@ class Content:
 
     def _fragments(self, op: Op) -> Iterator[tuple[Key, Fragment]]:
         generation, end = offset(op.next)
-        path, data = op.path, op.body.encode()
+        path = op.path
+        data = op.body.encode()
         while data:
             fork = self._forks.get(path)
             point = offset(fork.at)[1] if fork is not None else 0
             own = data[max(0, len(data) - (end - point)) :] if end > point else b""
             if own:
                 yield self.key_of(path, generation), Fragment(end - len(own), own, op)
-                data, end = data[: len(data) - len(own)], end - len(own)
+                data = data[: len(data) - len(own)]
+                end = end - len(own)
             if not data:
                 return
             if fork is None:
                 self.violations.append(f"{describe(op)} has bytes before the start of {path}")
                 return
-            path, generation = fork.source, offset(fork.at)[0]
+            path = fork.source
+            generation = offset(fork.at)[0]
 
     def _merge(self, key: Key, fragments: list[Fragment]) -> Iterator[tuple[int, bytes]]:
         """Yield the contiguous runs of bytes, and check that overlapping pieces agree."""
         fragments.sort(key=lambda fragment: (fragment.start, -len(fragment.data)))
-        start, run, witness = fragments[0].start, bytearray(), fragments[0].op
+        start = fragments[0].start
+        run = bytearray()
+        witness = fragments[0].op
         for fragment in fragments:
             if fragment.start > start + len(run):
                 yield start, bytes(run)
-                start, run = fragment.start, bytearray()
+                start = fragment.start
+                run = bytearray()
             index = fragment.start - start
             if run[index : index + len(fragment.data)] != fragment.data[: len(run) - index]:
                 self.violations.append(
@@ -90,7 +96,8 @@ class Content:
                     f"disagree on the bytes from {fragment.start}"
                 )
             elif index + len(fragment.data) > len(run):
-                run[index:], witness = fragment.data, fragment.op
+                run[index:] = fragment.data
+                witness = fragment.op
         yield start, bytes(run)
 
     def _match_appends(self, key: Key, start: int, data: bytes, seen: dict[int, StoredAppend]) -> None:

@@ -56,7 +56,8 @@ class ModelServer:
             case "create":
                 self.create(op, stream, now)
             case _ if stream is None:
-                op.outcome, op.reason = "rejected", "gone"
+                op.outcome = "rejected"
+                op.reason = "gone"
             case "append":
                 self.append(op, stream, now)
             case "read" | "live":
@@ -66,40 +67,50 @@ class ModelServer:
 
     def create(self, op: Op, stream: ModelStream | None, now: float) -> None:
         if stream is not None:
-            op.existed, op.next = True, stream.tail
+            op.existed = True
+            op.next = stream.tail
             return
         source = self.streams.get(op.source)
         self.generations += 1
         if op.source and source is not None:
             created = ModelStream(self.generations, source.text[: int(op.at[17:])], op.at)
         elif op.source:
-            op.outcome, op.reason = "rejected", "source"
+            op.outcome = "rejected"
+            op.reason = "source"
             return
         else:
             created = ModelStream(self.generations)
-        created.ttl_s, created.renewed_at, created.text = op.ttl_s, now, created.text + op.body
+        created.ttl_s = op.ttl_s
+        created.renewed_at = now
+        created.text = created.text + op.body
         created.ends.append(len(created.text))
         self.streams[op.path] = created
         op.next = created.tail
 
     def append(self, op: Op, stream: ModelStream, now: float) -> None:
         if stream.closed and (op.body or not op.closes):
-            op.outcome, op.reason = "rejected", "closed"
+            op.outcome = "rejected"
+            op.reason = "closed"
             return
         if op.producer is not None and stream.seqs.get(op.producer[0], -1) + 1 != op.producer[2]:
-            op.outcome, op.reason = "rejected", "gap"
+            op.outcome = "rejected"
+            op.reason = "gap"
             return
         if op.producer is not None:
             stream.seqs[op.producer[0]] = op.producer[2]
-        stream.text, stream.closed, stream.renewed_at = stream.text + op.body, stream.closed or op.closes, now
+        stream.text = stream.text + op.body
+        stream.closed = stream.closed or op.closes
+        stream.renewed_at = now
         stream.ends.append(len(stream.text))
         op.next = stream.tail
 
     def read(self, op: Op, stream: ModelStream, now: float) -> None:
         stream.renewed_at = now
         start = int(op.start[17:])
-        op.body, op.next = stream.text[start:], stream.tail
-        op.up_to_date, op.closed = op.kind == "read", stream.closed
+        op.body = stream.text[start:]
+        op.next = stream.tail
+        op.up_to_date = op.kind == "read"
+        op.closed = stream.closed
 
     def delete(self, op: Op) -> None:
         del self.streams[op.path]
@@ -136,7 +147,11 @@ class HistoryGenerator:
             self.server.apply(op, self.now)
         op.completed_at = self.now + delays[1]
         if unknown:
-            op.outcome, op.next, op.reason, op.existed, op.completed_at = "unknown", "", "", False, None
+            op.outcome = "unknown"
+            op.next = ""
+            op.reason = ""
+            op.existed = False
+            op.completed_at = None
         self.ops.append(op)
         return op
 

@@ -20,7 +20,8 @@ def check_live(content: Content, paths: Mapping[str, Sequence[Op]]) -> Iterator[
                     yield f"{describe(op)} returned {size} bytes from {op.start}, which contradicts its offsets"
     for (path, _), deliveries in readers.items():
         yield from _check_contiguous(deliveries)
-        last, final_read = deliveries[-1], final_reads[path]
+        last = deliveries[-1]
+        final_read = final_reads[path]
         complete = last.last and last.outcome == "acked" and not last.closed
         if complete and final_read is not None and offset(last.next) < offset(final_read.next):
             yield f"{describe(last)} is the final delivery but ends before {describe(final_read)}"

@@ -32,6 +32,8 @@ def settle(ops: Iterable[Op], reads: Mapping[str, Op]) -> None:
             applied = read.closed if op.kind == "append" else exists
         op.completed_at = read.sent - 1e-7  # Before the read, and after every earlier event (``Recorder.now``).
         if applied:
-            op.outcome, op.next = "acked", read.next if op.closes else op.at
+            op.outcome = "acked"
+            op.next = read.next if op.closes else op.at
         else:
-            op.outcome, op.reason = "rejected", "other"
+            op.outcome = "rejected"
+            op.reason = "other"

@@ -48,24 +48,33 @@ def _apply(op: Op, text: str, exists: bool) -> tuple[str, bool] | None:
 def random_history(random: Random) -> list[Op]:
     """Return a short, valid history of one stream."""
     ops: list[Op] = []
-    text, exists = "", False
+    text = ""
+    exists = False
     for number in range(random.randint(3, 6)):
         kind = "create" if number == random.choice((0, 0, 1)) and not exists else random.choice(("append", "read"))
         op = Op(kind=kind, path="s", client=f"c{number}", sent=number - random.uniform(0, 1), outcome="acked")  # type: ignore[arg-type]
         op.completed_at = number + random.uniform(0, 1)
         if kind == "create":
-            exists, op.next = True, START
+            exists = True
+            op.next = START
         elif not exists:
-            op.outcome, op.reason = "rejected", "gone"
+            op.outcome = "rejected"
+            op.reason = "gone"
             op.body = line(f"x{number}") if kind == "append" else ""
         elif kind == "append":
             op.body = line(f"x{number}")
             text += op.body
             op.next = offset_at(len(text))
         else:
-            op.body, op.start, op.next, op.up_to_date = text, START, offset_at(len(text)), True
+            op.body = text
+            op.start = START
+            op.next = offset_at(len(text))
+            op.up_to_date = True
         if kind == "append" and random.random() < 0.2:
-            op.outcome, op.next, op.reason, op.completed_at = "unknown", "", "", None
+            op.outcome = "unknown"
+            op.next = ""
+            op.reason = ""
+            op.completed_at = None
         ops.append(op)
     return ops
 
@@ -85,7 +94,8 @@ def mutate(random: Random, ops: list[Op]) -> None:
         read.next = offset_at(len(read.body))
     elif op.completed_at is not None:
         shift = random.uniform(-6, 6)
-        op.sent, op.completed_at = op.sent + shift, op.completed_at + shift
+        op.sent = op.sent + shift
+        op.completed_at = op.completed_at + shift
 
 
 def test_accepts_all_linearizable_histories_and_rejects_most_others() -> None:

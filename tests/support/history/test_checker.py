@@ -83,13 +83,16 @@ class StoresRejectedAppends(ModelServer):
     def append(self, op: Op, stream: ModelStream, now: float) -> None:
         super().append(op, stream, now)
         if op.outcome == "acked" and self.random.random() < 0.05:
-            op.outcome, op.reason, op.next = "rejected", "unavailable", ""
+            op.outcome = "rejected"
+            op.reason = "unavailable"
+            op.next = ""
 
 
 class TearsAppends(ModelServer):
     def append(self, op: Op, stream: ModelStream, now: float) -> None:
         if op.body.count("\n") > 1 and self.random.random() < 0.2:
-            full_body, op.body = op.body, op.body[: op.body.index("\n") + 1]
+            full_body = op.body
+            op.body = op.body[: op.body.index("\n") + 1]
             super().append(op, stream, now)
             op.body = full_body
         else:
@@ -267,14 +270,17 @@ def shift_acknowledged_offset(ops: list[Op], index: int) -> None:
 
 @alters(lambda op: op.writes and op.kind == "append" and op.outcome == "acked" and op.path in PLAIN_PATHS)
 def reject_stored_append(ops: list[Op], index: int) -> None:
-    ops[index].outcome, ops[index].next, ops[index].reason = "rejected", "", "unavailable"
+    ops[index].outcome = "rejected"
+    ops[index].next = ""
+    ops[index].reason = "unavailable"
 
 
 @alters(lambda op: op.writes and op.kind == "append" and op.outcome == "acked" and op.path in PLAIN_PATHS)
 def acknowledge_last_append_first(ops: list[Op], index: int) -> None:
     same = [op for op in ops if op.path == ops[index].path and op.writes and op.outcome == "acked"]
     last = max(same, key=lambda op: op.next)
-    last.sent, last.completed_at = -2.0, -1.5
+    last.sent = -2.0
+    last.completed_at = -1.5
     ops.sort(key=lambda op: op.sent)
     for op in same:
         if op is not last:
@@ -288,7 +294,9 @@ def report_false_duplicate(ops: list[Op], index: int) -> None:
 
 @alters(lambda op: op.producer is not None and op.outcome == "acked" and op.producer[2] > 0)
 def report_false_gap(ops: list[Op], index: int) -> None:
-    ops[index].outcome, ops[index].reason, ops[index].next = "rejected", "gap", ""
+    ops[index].outcome = "rejected"
+    ops[index].reason = "gap"
+    ops[index].next = ""
 
 
 @pytest.mark.parametrize("number", range(4))
@@ -304,7 +312,9 @@ def test_detects_altered_record(name: str, number: int) -> None:
 def test_detects_live_reader_that_misses_the_tail() -> None:
     history = HistoryGenerator(3)
     last = next(op for op in reversed(history.ops) if op.kind == "live" and op.body)
-    last.next, last.body, last.last = last.start, "", True
+    last.next = last.start
+    last.body = ""
+    last.last = True
     history.ops[:] = [op for op in history.ops if op is last or op.kind != "live" or op.path != last.path]
     last.start = last.next = START
     assert check(history.ops)
@@ -315,7 +325,8 @@ def recreated_stream_history(next_offset: str, attempts: int) -> list[Op]:
     body = line("x1")
     ops = [Op(kind="create", path="s", sent=0, completed_at=1, outcome="acked", next=START)]
     ops.append(Op(kind="append", path="s", sent=2, completed_at=9, outcome="acked", body=body, producer=("p", 0, 0)))
-    ops[-1].next, ops[-1].attempts = f"{1:016d}_{len(body):016d}", attempts
+    ops[-1].next = f"{1:016d}_{len(body):016d}"
+    ops[-1].attempts = attempts
     ops.append(Op(kind="delete", path="s", sent=10, completed_at=11, outcome="acked"))
     ops.append(Op(kind="create", path="s", sent=12, completed_at=13, outcome="acked", next=START))
     ops.append(
@@ -334,7 +345,8 @@ def test_acknowledged_offset_is_compared_within_its_generation() -> None:
     """The first attempt is stored without a response. The stream is then recreated and the retry is stored again."""
 
     def history(attempts: int, generation: int) -> list[Op]:
-        before, body = line("x0"), line("x1")
+        before = line("x0")
+        body = line("x1")
         acked_offset = f"{generation:016d}_{len(body):016d}"
         ops = [Op(kind="create", path="s", sent=0, completed_at=1, outcome="acked", next=START)]
         ops.append(Op(kind="append", path="s", sent=1, completed_at=2, outcome="acked", body=before))
@@ -342,7 +354,8 @@ def test_acknowledged_offset_is_compared_within_its_generation() -> None:
         ops.append(
             Op(kind="append", path="s", sent=3, completed_at=20, outcome="acked", body=body, producer=("p", 0, 0))
         )
-        ops[-1].next, ops[-1].attempts = acked_offset, attempts
+        ops[-1].next = acked_offset
+        ops[-1].attempts = attempts
         read_offset = f"{1:016d}_{len(before + body):016d}"
         ops.append(Op(kind="read", path="s", sent=5, completed_at=6, outcome="acked", start=START, next=read_offset))
         ops[-1].body = before + body

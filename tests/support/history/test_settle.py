@@ -78,7 +78,8 @@ class CrashHistory:
         op = self.ops[name] = self.recorder.add(Op(kind=kind, path=path, sent=self.recorder.now(0), **fields))
         op.body = lines(labels)
         if end is not None:
-            op.outcome, op.next = "acked", offset_at(path, end)
+            op.outcome = "acked"
+            op.next = offset_at(path, end)
         if op.outcome != "unknown":
             op.completed_at = self.recorder.now(0)
         return op

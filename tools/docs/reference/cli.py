@@ -19,7 +19,8 @@ _HEADER = ("Argument", "Description")
 
 def blocks() -> dict[str, str]:
     """Return the generated blocks of ``cli.md``."""
-    root, connection = build_parser(), CommandParser()
+    root = build_parser()
+    connection = CommandParser()
     add_connection_options(connection)
     shared = _argument_rows(connection)
     return {

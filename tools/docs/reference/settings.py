@@ -16,7 +16,8 @@ from tools.docs.reference.source import describe
 
 def blocks() -> dict[str, str]:
     """Return the generated blocks of ``settings.md``."""
-    node, gateway = Config.settings().values(), GatewayConfig.settings().values()
+    node = Config.settings().values()
+    gateway = GatewayConfig.settings().values()
     groups = dict.fromkeys(setting.group for setting in node)
     shared = ", ".join(code(setting.key) for setting in gateway if setting in node)
     return {

@@ -21,7 +21,9 @@ from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_client.errors import RepositoryError
 
 RUNNING = "running"
-BACKUP, PRUNE, RESTORE = "backup", "prune", "restore"
+BACKUP = "backup"
+PRUNE = "prune"
+RESTORE = "restore"
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 MARKER_TTL = timedelta(hours=1)
 """The age at which a marker is considered abandoned."""

@@ -25,7 +25,8 @@ from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectRe
 from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
-BACKUPS, FILES = "backups", "files"
+BACKUPS = "backups"
+FILES = "files"
 SPLITS = "splits"
 """The folder in which a restore records the split of a sealed deployment. Each name starts with ``DEPLOYMENT_``."""
 SPOOL_BYTES = 32 * 1024 * 1024
@@ -294,7 +295,8 @@ class _Uploader:
         self, file: CheckpointFile, chunks: AsyncIterator[bytes], spool_bytes: int, total_bytes: int
     ) -> str:
         """Download one file and store it under its SHA-256, unless an intact copy is there. Return the digest."""
-        digest, remaining_bytes = hashlib.sha256(), file.size
+        digest = hashlib.sha256()
+        remaining_bytes = file.size
         with SpooledTemporaryFile(spool_bytes) as spool:
             while remaining_bytes:
                 chunk = await anext(chunks)

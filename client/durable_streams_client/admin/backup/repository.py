@@ -69,8 +69,10 @@ class ObjectReader:
             open_at: Opens the object at a byte position.
             translate_errors: Returns a context manager that converts the backend's errors to ``RepositoryError``.
         """
-        self._open_at, self._translate_errors = open_at, translate_errors
-        self._position, self._retries_left = 0, MAX_READ_RETRIES
+        self._open_at = open_at
+        self._translate_errors = translate_errors
+        self._position = 0
+        self._retries_left = MAX_READ_RETRIES
         with translate_errors():
             self._file = open_at(0)
 
@@ -217,7 +219,8 @@ class S3Repository:
             raise RepositoryError("s3:// needs boto3. Next step: pip install 'durable-streams-cluster[s3]'") from None
         self._errors: tuple[type[Exception], ...] = (BotoCoreError, ClientError)
         self._transfer = TransferConfig(use_threads=False)
-        self._bucket, self._prefix = bucket, f"{prefix}/" if prefix else ""
+        self._bucket = bucket
+        self._prefix = f"{prefix}/" if prefix else ""
         try:
             self._client: Any = S3Settings(bucket, environ).create_client()
         except (ValueError, *self._errors) as error:

@@ -96,7 +96,8 @@ class AgUiEncoder:
         match event:
             case events.ToolStart(call):
                 yield from self._ensure_message()
-                self._has_text_since_call, self._last_part = False, None
+                self._has_text_since_call = False
+                self._last_part = None
                 metadata = {"providerExecuted": True, **({"approvalId": call.approval_id} if call.approval_id else {})}
                 yield {
                     "type": "TOOL_CALL_START",

@@ -41,7 +41,8 @@ class AnthropicMessagesParser:
             index = next(reversed(self._blocks), None)  # Blocks are sequential, so the latest one is meant.
         match event.get("type"):
             case "message_start":
-                self._builder.requires_finish_reason, self._builder.finish_reason = True, None
+                self._builder.requires_finish_reason = True
+                self._builder.finish_reason = None
                 message = get_object(event, "message")
                 for block in get_objects(message, "content"):  # Programmatic tool calls arrive here, complete.
                     self._start_block(None, block)
@@ -63,7 +64,8 @@ class AnthropicMessagesParser:
                 pass
 
     def _start_block(self, index: int | None, block: Fields) -> None:
-        block_type, call = get_text(block, "type"), None
+        block_type = get_text(block, "type")
+        call = None
         if block_type.endswith("tool_use"):
             is_provider_executed = block_type != "tool_use"
             call = self._builder.add_call(
@@ -116,7 +118,8 @@ class AnthropicMessagesParser:
             self._builder.end_call(call, INCOMPLETE_CALL_ERROR if is_incomplete else "")
 
     def _add_result(self, block: Fields) -> None:
-        call_id, content = get_text(block, "tool_use_id"), block.get("content")
+        call_id = get_text(block, "tool_use_id")
+        content = block.get("content")
         # After a paused turn, the call was in the previous response. Frontends reject a result without a call.
         call = self._builder.find_call(call_id) or self._builder.add_call(
             ToolCall(call_id, block["type"].removesuffix("_tool_result"))
@@ -129,7 +132,8 @@ class AnthropicMessagesParser:
                 self._builder.add_source(url, get_text(each, "title") or get_text(get_object(each, "content"), "title"))
 
     def _add_citation(self, citation: Fields) -> None:
-        source, index = get_text(citation, "url", "source"), get_int(citation, "document_index")
+        source = get_text(citation, "url", "source")
+        index = get_int(citation, "document_index")
         title = get_text(citation, "title", "document_title")
         if source.startswith(("http://", "https://")):
             self._builder.add_source(source, title)

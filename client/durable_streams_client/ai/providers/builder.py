@@ -53,7 +53,8 @@ class ResponseBuilder:
 
     def take_events(self) -> list[Event]:
         """Remove and return the events produced since the last call."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def add_text(self, kind: BlockKind, text: str) -> None:
@@ -65,7 +66,8 @@ class ResponseBuilder:
     def sign_reasoning(self, signature: Signature, *, is_redacted: bool = False) -> None:
         """Attach a signature to the open reasoning block, or to a new, empty one."""
         block = self._open_block("reasoning")
-        block.signature, block.is_redacted = signature, is_redacted
+        block.signature = signature
+        block.is_redacted = is_redacted
 
     def end_block(self) -> None:
         """End the open block, if there is one."""
@@ -111,7 +113,8 @@ class ResponseBuilder:
         if not text or call.state == "ended":
             return
         if call.has_placeholder and text.lstrip().startswith("{"):
-            call.arguments, call.has_placeholder = "", False
+            call.arguments = ""
+            call.has_placeholder = False
         self._release_placeholder(call)
         call.has_placeholder = text == "{}" and not (call.arguments or call.has_text_input)
         call.arguments += text

@@ -148,7 +148,9 @@ class ChatCompletionsParser:
     def _parse_call(self, fragment: Fields) -> None:
         custom = get_object(fragment, "custom")
         function = custom or get_object(fragment, "function")
-        index, call_id, name = get_int(fragment, "index"), get_text(fragment, "id"), get_text(function, "name")
+        index = get_int(fragment, "index")
+        call_id = get_text(fragment, "id")
+        name = get_text(function, "name")
         arguments = to_text(function.get("input" if custom else "arguments"))
         call = self._find_continued_call(index, call_id, name, arguments)
         if call is None:
@@ -183,7 +185,8 @@ class ChatCompletionsParser:
         OpenAI gives each call its own index, and sends the ID and the name once. Other servers omit the index or always
         send 0, omit the ID or change it in each fragment, and repeat or split the name.
         """
-        call, known_call = self._calls_by_index.get(index), self._builder.find_call(call_id)
+        call = self._calls_by_index.get(index)
+        known_call = self._builder.find_call(call_id)
         if known_call and name == known_call.name and arguments == known_call.arguments and _is_complete(known_call):
             return known_call  # LocalAI repeats a whole call, even at another index. It must not run twice.
         if call is None:

@@ -73,11 +73,13 @@ class ResponsesParser:
         Raises:
             ModelError: The event reports that the response failed.
         """
-        event_type, response = get_text(event, "type").removeprefix("response."), get_object(event, "response")
+        event_type = get_text(event, "type").removeprefix("response.")
+        response = get_object(event, "response")
         match event_type:
             case "created":
                 self._items.clear()
-                self._builder.requires_finish_reason, self._builder.finish_reason = True, None
+                self._builder.requires_finish_reason = True
+                self._builder.finish_reason = None
             case "output_item.added":
                 self._add_item(get_object(event, "item"), get_int(event, "output_index"))
             case "output_item.done":
@@ -102,7 +104,8 @@ class ResponsesParser:
             return
         is_whole = stage == "done"
         text = get_text(event, "text", "refusal", "arguments", "input") if is_whole else get_text(event, "delta")
-        item_id, index = get_text(event, "item_id"), get_int(event, "output_index")
+        item_id = get_text(event, "item_id")
+        index = get_int(event, "output_index")
         item = self._find_item(item_id, index)
         match subject:
             case "output_text" | "refusal" | "reasoning_text" | "reasoning" | "reasoning_summary_text":
@@ -155,7 +158,8 @@ class ResponsesParser:
             self._builder.add_arguments(call, text.removeprefix(call.arguments))
 
     def _finish_item(self, fields: Fields, index: int | None) -> None:
-        item_id, item_type = get_text(fields, "id"), get_text(fields, "type")
+        item_id = get_text(fields, "id")
+        item_type = get_text(fields, "type")
         item = self._find_item(item_id, index)
         if item is None or item.type != item_type or (item.is_done and not self._is_known(item_id)):
             item = self._add_item(fields, index)
@@ -236,7 +240,8 @@ class ResponsesParser:
 
 
 def _make_call(item: Fields) -> ToolCall:
-    item_type, is_provider_executed = item["type"], _is_provider_executed(item)
+    item_type = item["type"]
+    is_provider_executed = _is_provider_executed(item)
     return ToolCall(
         get_text(item, "call_id", "id"),
         get_text(item, "name") or ("" if item_type == "function_call" else item_type.removesuffix("_call")),

@@ -285,7 +285,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         dumps = self.serde.dumps_typed
         thread_id, namespace = _locate(config)
         parent_id = get_checkpoint_id(config)
-        values, versions = checkpoint["channel_values"], dict(checkpoint["channel_versions"])
+        values = checkpoint["channel_values"]
+        versions = dict(checkpoint["channel_versions"])
         changed = {name: dumps(value) for name, value in values.items() if name in new_versions}
         body = dumps({**checkpoint, "channel_values": {}})
         stored_metadata = dumps(get_checkpoint_metadata(config, metadata))

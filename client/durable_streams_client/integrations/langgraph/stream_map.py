@@ -78,7 +78,8 @@ class StreamMap:
 
     async def scan(self, prefix: bytes, below: bytes | None = None) -> AsyncIterator[tuple[bytes, bytes]]:
         """Yield the entries whose keys start with ``prefix`` and are less than ``below``, in descending order."""
-        low, high = _to_bits(prefix), _to_bits(below) if below is not None else None
+        low = _to_bits(prefix)
+        high = _to_bits(below) if below is not None else None
 
         def is_in_range(bits: str) -> bool:
             """Return whether a key that starts with ``bits`` can be in the range."""
@@ -148,7 +149,8 @@ class StreamMap:
         """Return the key's value, or None if it never had one, and the branches of a new node for that key."""
         bits = _to_bits(key)
         branches: list[tuple[int, Offset]] = []
-        address, first_bit = self._root, 0
+        address = self._root
+        first_bit = 0
         while address is not None:
             node = await self._read_node(address)
             pairs = enumerate(zip(bits, _to_bits(node.key), strict=False))
@@ -157,7 +159,8 @@ class StreamMap:
             if node.key == key:
                 return await self.load(node.value), branches
             branches.append((differing_bit, address))
-            address, first_bit = dict(node.branches).get(differing_bit), differing_bit + 1
+            address = dict(node.branches).get(differing_bit)
+            first_bit = differing_bit + 1
         return None, branches
 
     async def _try_append(self, record: dict[str, Any]) -> bool:
@@ -182,7 +185,8 @@ class StreamMap:
         return await retry_write(attempt, self._timeout_s)
 
     def _advance(self, tail: Offset, record: dict[str, Any]) -> None:
-        self._tail, self._root = tail, record.get("root", tail)
+        self._tail = tail
+        self._root = record.get("root", tail)
         if "key" in record:
             self._nodes[tail] = _Node(**record)
 

@@ -118,7 +118,8 @@ class Thread:
         self, stored: StoredCheckpoint, channels: Collection[str]
     ) -> AsyncIterator[tuple[StoredCheckpoint, list[Write], set[str]]]:
         """Yield the ancestors that rebuild delta channels, newest first, each with the channels that need it."""
-        remaining, visited = set(channels), {stored.id}
+        remaining = set(channels)
+        visited = {stored.id}
         while remaining and stored.parent_id and stored.parent_id not in visited:
             visited.add(stored.parent_id)
             parent = await anext(self.scan(stored.namespace, stored.parent_id), None)

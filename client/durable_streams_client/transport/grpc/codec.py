@@ -34,7 +34,8 @@ WriteRequest = (
 
 def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
     """Encode a create request."""
-    fork, lease = request.fork, request.lease
+    fork = request.fork
+    lease = request.lease
     return pb.CreateRequest(
         path=request.path,
         content_type=request.content_type,
@@ -73,7 +74,9 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
         message.stream_seq = request.stream_seq
     if (batch := request.producer) is not None:
         producer = message.producer
-        producer.id, producer.epoch, producer.seq = batch.id, batch.epoch, batch.seq
+        producer.id = batch.id
+        producer.epoch = batch.epoch
+        producer.seq = batch.seq
     if request.if_match is not None:
         message.if_match = request.if_match
     if request.max_stream_id is not None:

@@ -61,7 +61,10 @@ class NodeDiscovery:
             random: Returns random numbers from 0 to 1.
         """
         self._seeds = tuple(seeds)
-        self._table, self._stub, self._metadata, self._random = table, stub, metadata, random
+        self._table = table
+        self._stub = stub
+        self._metadata = metadata
+        self._random = random
         self._shards: Sequence[pb.Shard] = ()
         """All shards according to the latest report. Empty with one shard."""
         self._targets: dict[_Member, str | None] = {}

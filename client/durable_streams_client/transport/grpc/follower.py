@@ -38,7 +38,9 @@ class Follower:
     """The live reads of one client."""
 
     def __init__(self, table: RoutingTable, stub: StubFactory, metadata: MetadataProvider) -> None:
-        self._table, self._stub, self._metadata = table, stub, metadata
+        self._table = table
+        self._stub = stub
+        self._metadata = metadata
         self._calls: dict[object, _Call] = {}
         """The call for new reads, by routes, target and metadata. A read never starts with an outdated token."""
         self._running: dict[asyncio.Task[None], _Call] = {}
@@ -122,7 +124,9 @@ class _LiveRead:
     __slots__ = ("_call", "_id", "_window_bytes", "items", "received_bytes")
 
     def __init__(self, call: "_Call", read_id: int, window_bytes: int) -> None:
-        self._call, self._id, self._window_bytes = call, read_id, window_bytes
+        self._call = call
+        self._id = read_id
+        self._window_bytes = window_bytes
         self.items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
         self.received_bytes = 0
 
@@ -147,7 +151,9 @@ class _Call:
     """One ``Follow`` call. It ends with its last read."""
 
     def __init__(self, routes: Routes, target: str, rpc: Any) -> None:
-        self._routes, self.target, self._rpc = routes, target, rpc
+        self._routes = routes
+        self.target = target
+        self._rpc = rpc
         self._reads: dict[int, _LiveRead] = {}
         self._read_ids = count(1)
         self._requests: deque[pb.FollowRequest] = deque()
@@ -228,7 +234,8 @@ class _Call:
                 await self._rpc.write(self._take_batch())
 
     def _take_batch(self) -> pb.FollowRequestBatch:
-        batch, size = pb.FollowRequestBatch(), 0
+        batch = pb.FollowRequestBatch()
+        size = 0
         while self._requests and size < BATCH_BYTES:
             request = self._requests.popleft()
             batch.requests.append(request)

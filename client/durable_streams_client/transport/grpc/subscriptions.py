@@ -159,7 +159,8 @@ def _decode_linked_stream(stream: pb.LinkedStream) -> types.LinkedStream:
 
 
 def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
-    backlog, failure = info.backlog, info.last_error
+    backlog = info.backlog
+    failure = info.last_error
     return SubscriptionInfo(
         id=info.id,
         type="webhook" if info.type == pb.SUBSCRIPTION_TYPE_WEBHOOK else "pull-wake",

@@ -316,7 +316,8 @@ class GrpcTransport:
     ) -> Any:
         routes = self._table.default if path is None else self._table.routes_for(path)
         target = routes.choose(loop_time())
-        call, metadata = method(target), self._metadata()
+        call = method(target)
+        metadata = self._metadata()
         timeout_s = min(ATTEMPT_TIMEOUT_S, max(deadline_s - loop_time(), 0.001))
         try:
             async with routes.interrupt_if_stale(target, is_write=is_write):
@@ -396,7 +397,9 @@ class GrpcTransport:
         await self._follower.aclose()
         await self._writers.aclose()
         await self._discovery.aclose()
-        channels, self._channels, self._retired_channels = [*self._retired_channels, *self._channels.values()], {}, []
+        channels = [*self._retired_channels, *self._channels.values()]
+        self._channels = {}
+        self._retired_channels = []
         self._stubs.clear()
         for channel in channels:
             await channel.close()

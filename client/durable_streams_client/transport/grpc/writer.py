@@ -104,9 +104,11 @@ class _Operation:
         if len(request.path) > MAX_PATH_LENGTH or (fork is not None and len(fork.source) > MAX_PATH_LENGTH):
             # An oversized message would fail the RPC, and every request on it.
             raise errors.BadRequestError(f"path is longer than {MAX_PATH_LENGTH} characters", "path", "path_too_long")
-        self.request_id, self.path = request_id, request.path
+        self.request_id = request_id
+        self.path = request.path
         self.fork_source = fork.source if fork is not None else None
-        self.timeout_s, self.deadline_s = timeout_s, loop.time() + timeout_s
+        self.timeout_s = timeout_s
+        self.deadline_s = loop.time() + timeout_s
         self.timer: asyncio.Handle | None = None
         self.future: asyncio.Future[Any] = loop.create_future()
         self.message = codec.encode_write(request_id, request, current_traceparent())
@@ -151,7 +153,8 @@ class WriterPool:
     """
 
     def __init__(self, table: RoutingTable, create_writer: Callable[[Routes], "Writer"]) -> None:
-        self._table, self._create_writer = table, create_writer
+        self._table = table
+        self._create_writer = create_writer
         self._initial: Writer | None = create_writer(table.default)
         """The writer for all paths, until it has handed over its operations."""
         self._initial.on_sharded = self._split
@@ -386,7 +389,8 @@ class Writer:
                 self._last_error = str(outcome)
                 self._on_overloaded(operation, outcome.retry_after_s)
             case errors.OutcomeUnknownError() if operation.is_deduplicated:
-                operation.maybe_applied, self._last_error = True, str(outcome)
+                operation.maybe_applied = True
+                self._last_error = str(outcome)
                 self._schedule_retry(operation)
             case errors.StreamNotFoundError() if self._should_retry_not_found(operation):
                 operation.was_retried_after_not_found = True
@@ -475,7 +479,8 @@ class Writer:
 
     def _on_retry_timer(self) -> None:
         self._retry_timer = None
-        operations, self._retry_queue = self._retry_queue, []
+        operations = self._retry_queue
+        self._retry_queue = []
         self._requeue(operations)
 
     def _requeue(self, operations: list[_Operation]) -> None:
@@ -532,7 +537,8 @@ class Writer:
 
     def _take_pending(self) -> list[_Operation]:
         """Remove and return all operations. None is in flight. Their retry delays end."""
-        operations, self._pending = list(self._pending.values()), {}
+        operations = list(self._pending.values())
+        self._pending = {}
         for operation in operations:
             operation.is_backing_off = False
             if operation.timer is not None:
@@ -584,7 +590,8 @@ class Writer:
         """Handle responses until the node ends the RPC. Raises AioRpcError if the RPC fails."""
         now = asyncio.get_running_loop().time
         while isinstance(batch := await call.read(), pb.WriteResponseBatch):
-            self._last_response_s, self._unresponsive_since_s = now(), 0.0
+            self._last_response_s = now()
+            self._unresponsive_since_s = 0.0
             self._set_last_stream_ids(tuple(batch.last_stream_ids) or (batch.last_stream_id,))
             for response in batch.responses:
                 self._on_response(response)
@@ -644,7 +651,8 @@ class Writer:
             if operation.size > MAX_BATCH_BYTES and not self._admit_large(operation):
                 continue
             size += operation.size
-            operation.in_flight, operation.sent_s = True, now_s
+            operation.in_flight = True
+            operation.sent_s = now_s
             if operation.is_first_batch and not operation.maybe_applied:
                 self._advance_max_stream_id(operation)
                 # Hold later requests for this path, so that they cannot overtake a retry of this batch. Skip that if
@@ -666,7 +674,8 @@ class Writer:
             if ended_cleanly:
                 operation.in_flight = False
             elif operation.is_deduplicated:
-                operation.in_flight, operation.maybe_applied = False, True
+                operation.in_flight = False
+                operation.maybe_applied = True
             else:
                 self._abort(operation, f"the connection broke: {self._last_error}", errors.UnavailableError)
         self._unsent = deque(pending for pending in self._pending.values() if not pending.is_backing_off)

@@ -328,7 +328,8 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
     bodies = (body,) if body else ()
     start = start or (params["offset"] if bodies else end)
     at_start = response.headers.get("stream-at-start") == "true"
-    lag_bytes, stream_id = 0 if up_to_date else None, response.headers.get("stream-id", "")
+    lag_bytes = 0 if up_to_date else None
+    stream_id = response.headers.get("stream-id", "")
     return types.Page(
         bodies, start, end, up_to_date, response.closed, content_type, lag_bytes, stream_id, at_start=at_start
     )
@@ -457,7 +458,9 @@ def is_subscription_client_error(path: str, status: int) -> bool:
 
 def decode_error(response: Response, method: str, path: str, request_headers: Headers) -> DurableStreamError:
     """Return the exception for an error response. ``path`` is the request's URL path and query, as sent."""
-    code, message, field = "", "", ""
+    code = ""
+    message = ""
+    field = ""
     try:
         body = json.loads(response.body)["error"]
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))

@@ -3,7 +3,8 @@
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import NamedTuple
 
-EVENT_TERMINATOR, DATA_EVENT_PREFIX = b"\n\n", b"event: data\n"
+EVENT_TERMINATOR = b"\n\n"
+DATA_EVENT_PREFIX = b"event: data\n"
 
 
 class Event(NamedTuple):
@@ -34,7 +35,8 @@ async def split_events(chunks: AsyncIterator[bytes]) -> AsyncGenerator[list[byte
     events: list[bytes] = []
     async for chunk in chunks:
         # Do not scan an event again that arrives in many chunks.
-        start, scanned = 0, max(0, len(buffer) - len(EVENT_TERMINATOR) + 1)
+        start = 0
+        scanned = max(0, len(buffer) - len(EVENT_TERMINATOR) + 1)
         buffer += chunk
         while (end := buffer.find(EVENT_TERMINATOR, scanned)) >= 0:
             scanned = end + len(EVENT_TERMINATOR)

@@ -241,7 +241,8 @@ def _parse_time_ms(text: Any) -> int:
 def _decode_error(response: codec.Response) -> errors.DurableStreamError:
     try:
         error = json.loads(response.body)["error"]
-        code, message = str(error["code"]), str(error.get("message", error["code"]))
+        code = str(error["code"])
+        message = str(error.get("message", error["code"]))
     except (ValueError, LookupError, TypeError):
         return errors.DurableStreamError(f"the server responded {response.status}; does it support subscriptions?")
     if code == errors.OutcomeUnknownError.code:

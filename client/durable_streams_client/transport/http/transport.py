@@ -196,7 +196,8 @@ class HttpTransport:
     async def _append(
         self, request: AppendRequest, headers: codec.Headers, timeout_s: float, lock: asyncio.Lock
     ) -> AppendResult:
-        deadline_s, started = loop_time() + timeout_s, False
+        deadline_s = loop_time() + timeout_s
+        started = False
         try:
             try:
                 async with asyncio.timeout(timeout_s):
@@ -242,7 +243,8 @@ class HttpTransport:
                 await self._request("POST", request.path, deadline_s, headers, request.body, is_deduplicated=True)
             except errors.SequenceGapError as gap:
                 if gap.expected_seq > 0:
-                    epoch, seq = request.producer.epoch, gap.expected_seq - 1
+                    epoch = request.producer.epoch
+                    seq = gap.expected_seq - 1
                     return AppendResult("", duplicate=True, resent=True, producer_epoch=epoch, producer_seq=seq)
         return None
 
@@ -277,7 +279,8 @@ class HttpTransport:
 
     async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> int:
         """Send a PATCH with ``Stream-Lease``."""
-        headers, body = codec.renew_lease_headers(request), request.final_message or b""
+        headers = codec.renew_lease_headers(request)
+        body = request.final_message or b""
         response = await self._request(
             "PATCH",
             request.path,
@@ -297,7 +300,8 @@ class HttpTransport:
 
     async def scan_prefix(self, prefix: str, after: str, timeout_s: float, *, delete: bool) -> PrefixPage:
         """Send a GET or a DELETE to the prefix route."""
-        method, params = "DELETE" if delete else "GET", {"prefix": prefix, "after": after}
+        method = "DELETE" if delete else "GET"
+        params = {"prefix": prefix, "after": after}
         if delete and not prefix:
             params["all"] = "true"
         response = await self._request(method, codec.PREFIX_PATH, loop_time() + timeout_s, params=params)
@@ -489,7 +493,8 @@ class HttpTransport:
                 raise errors.UnavailableError(with_advice(message)) from None
             message += "; the request may or may not have taken effect"
             raise errors.OutcomeUnknownError(with_advice(message)) from None
-        self._has_response, self._last_failure = True, ""
+        self._has_response = True
+        self._last_failure = ""
         if response.history:
             _check_redirect(request, response)
         self._check_deployment(response)

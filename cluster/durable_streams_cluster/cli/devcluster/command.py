@@ -87,7 +87,8 @@ def _detect_tls(plan: ClusterPlan, environ: Mapping[str, str]) -> ClusterPlan:
 
 def _check_data_dirs(plan: ClusterPlan) -> None:
     """Reject a plan that changes the shard count or omits an existing member. Additional nodes are fine: they join."""
-    names, root = [node.name for node in plan.nodes], Path(plan.data_dir)
+    names = [node.name for node in plan.nodes]
+    root = Path(plan.data_dir)
     for node in plan.nodes:
         check_shard_count(Path(node.data_dir), plan.shards)
     pattern = "*/identity" if plan.shards == 1 else f"{shard_data_dir(Path('*'), 0, plan.shards)}/identity"

@@ -60,7 +60,8 @@ class ClusterConsole:
         if console_url:
             self._print(f"\nweb console:  {console_url}")
         first, second, third = (nodes * 3)[:3]
-        curl, text = "curl -i", "-H 'Content-Type: text/plain'"
+        curl = "curl -i"
+        text = "-H 'Content-Type: text/plain'"
         self._print("\ntry it in another terminal, on any node:")
         self._print(f"  {curl} -X PUT  {first.url}/v1/stream/hello {text}")
         self._print(f"  {curl} -X POST {second.url}/v1/stream/hello {text} -d 'first'")

@@ -36,7 +36,8 @@ async def _probe_leader(node: LocalNode) -> tuple[int, str] | None:
     tls = None
     if node.has_tls:  # The probe goes to a child process and sends no secret. The certificate may name another host.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(LOOPBACK, node.port("ops"), ssl=tls)

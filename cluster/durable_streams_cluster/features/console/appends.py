@@ -81,7 +81,8 @@ class AppendLister:
             raise self._group.fail(error) from error
 
     async def _list_appends(self, query: AppendsQuery) -> list[AppendInfo]:
-        local, view = self._local, self._group.view
+        local = self._local
+        view = self._group.view
         # The lookup precedes the read, so that ``is_valid`` also detects a change during the read.
         stream = await local.expiry.lookup(query.path)
         page = await local.read(query.path, query.start, limit=MAX_MESSAGES, linearizable=False)
@@ -96,11 +97,13 @@ class AppendLister:
         local_times = await local.cold.run(lambda: run_slices(find_local_times(), is_valid))
         if local_times is None:
             raise Unavailable(_CHANGED)
-        infos, start = [], page.start
+        infos = []
+        start = page.start
         async with self._queue.permit(page.size):
             counter = seek.MessageCounter(sys.maxsize, is_json=page.is_json)
             for append, time_ms in zip(appends, inherited_times + local_times, strict=True):
-                remaining, end = counter.remaining, meta.offset_at(append.end)
+                remaining = counter.remaining
+                end = meta.offset_at(append.end)
                 for _ in counter.count(append):
                     await asyncio.sleep(0)
                 message_count = remaining - counter.remaining

@@ -147,7 +147,8 @@ class NameClaim:
         if not isinstance(page, Page):
             return False
         self._record = msgspec.json.decode(page.bodies[-1], type=_ClaimRecord)
-        self._stream_id, self._is_closed = parse_numeric_id(page.stream_id), page.closed
+        self._stream_id = parse_numeric_id(page.stream_id)
+        self._is_closed = page.closed
         return True
 
     async def _close(self, body: bytes) -> None:

@@ -171,7 +171,8 @@ class ResponseManager:
             ClusterError: The cluster is unavailable. Nothing is recorded.
             CreateRejectedError: A stream could not be created. Nothing is recorded.
         """
-        response_id, expires_s = self._new_id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
+        response_id = self._new_id()
+        expires_s = self._clock.wall_ms() // 1000 + self._config.ttl_s
         text_headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
         start = StartRecord(upstream.status, text_headers, principal.credential)
         await self.metadata.create(response_id, start, expires_s * 1000, principal.owner())

@@ -68,7 +68,8 @@ class PassthroughApi:
         """Send the response's head and return the ID of its recording, or send all of it if it is not recorded."""
         target = self._resolve_target(request)
         body = await self._host.read_body(request, principal, is_forwarded=True)
-        auth, request_headers = self._host.auth, forwarding.passthrough_request_headers(request.scope["headers"])
+        auth = self._host.auth
+        request_headers = forwarding.passthrough_request_headers(request.scope["headers"])
         sending = self._responses.request(principal, auth, request.method, target, request_headers, body)
         with self._responses.request_bodies.hold(len(body)):
             async with sending as upstream:
@@ -144,7 +145,8 @@ class PassthroughApi:
                         raise ResponseAborted
                     cursor.advance(page)
                     self._metrics.read_bytes += page.size
-                    bodies, is_closed = [page.content] if page.records else [], page.closed
+                    bodies = [page.content] if page.records else []
+                    is_closed = page.closed
                     del page  # A stalled or idle client must hold only the copy in the transport.
                     release_page()
                     if bodies:

@@ -30,7 +30,8 @@ MAX_BUFFER_BYTES = 64 * 1024
 """The buffer limit. A full buffer pauses reading, which applies backpressure to the upstream server."""
 HEARTBEAT_INTERVAL_S = LEASE.duration_ms / 1000 / 3
 """The time without an append after which the recorder renews its lease with a heartbeat."""
-INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
+INITIAL_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
 """The bounds of the exponential backoff for failed requests to the cluster."""
 
 T = TypeVar("T")
@@ -184,11 +185,13 @@ class ResponseRecorder:
         del self._buffer[: len(body)]
         self._buffer_drained.set()
         now_s = asyncio.get_running_loop().time()
-        self._next_flush_s, self._next_heartbeat_s = now_s + FLUSH_INTERVAL_S, now_s + HEARTBEAT_INTERVAL_S
+        self._next_flush_s = now_s + FLUSH_INTERVAL_S
+        self._next_heartbeat_s = now_s + HEARTBEAT_INTERVAL_S
 
     async def _send_heartbeats(self) -> None:
         """Renew the lease while no append does, and stop the recording if the lease is lost."""
-        loop, heartbeat = asyncio.get_running_loop(), RenewLease(body_path(self._response_id))
+        loop = asyncio.get_running_loop()
+        heartbeat = RenewLease(body_path(self._response_id))
         while True:
             due_s = self._next_heartbeat_s
             await asyncio.sleep(due_s - loop.time())

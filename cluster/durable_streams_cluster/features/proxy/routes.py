@@ -105,7 +105,8 @@ class ProxyApi:
         query = request.parse_query()
         if not _is_signed(query):
             raise proxy_error(401, "MISSING_SIGNATURE", "aborting a response requires its signed URL")
-        expires, signature = query["expires"], query["signature"]
+        expires = query["expires"]
+        signature = query["signature"]
         result = signed_urls.verify(self._secrets, response_id, expires, signature, self._clock.wall_ms() / 1000)
         if result is not SignatureStatus.VALID:
             raise proxy_error(401, result.value, "the signed URL has expired or is invalid; request a new one")
@@ -131,7 +132,8 @@ class ProxyApi:
     async def _forward(
         self, request: Request, principal: Principal, method: str, target: Target, body: bytes
     ) -> Response | None:
-        auth, request_headers = self._host.auth, forwarding.proxy_request_headers(request.scope["headers"])
+        auth = self._host.auth
+        request_headers = forwarding.proxy_request_headers(request.scope["headers"])
         name = request.headers.get(REQUEST_NAME)
         claim = self._responses.open_claim(principal, name) if name else None
         if claim is not None:

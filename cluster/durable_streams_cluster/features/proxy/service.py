@@ -12,7 +12,9 @@ from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoute
 
 def build_proxy(context: NodeContext | GatewayContext, upstream_client: UpstreamClient) -> Contribution:
     """Build the proxy of one process. It owns ``upstream_client``, and closes it after draining."""
-    config, streams, clock = context.config.proxy, context.streams, context.clock
+    config = context.config.proxy
+    streams = context.streams
+    clock = context.clock
     upstream = UpstreamCaller(upstream_client, clock.monotonic_ns)
     responses = ResponseManager(
         config,

@@ -89,7 +89,8 @@ class RevocationStore:
         if stream is None:
             return
         ref, meta = stream
-        head, tail = meta.head, meta.tail
+        head = meta.head
+        tail = meta.tail
         await self._catch_up()
         if tail - head > PAGE_BYTES + 2 * MAX_ENTRY_BYTES * len(self._revoked.cutoffs):
             entries = list(self._revoked.cutoffs.items())

@@ -40,7 +40,8 @@ from durable_streams_cluster.streams.view import RecordTime
 
 MIN_EVENT_AGE_MS = 60_000
 """Minimum age of an event before it is compacted, so that a client that waits for its own write still sees it."""
-ACTIVE_GROWTH, IDLE_GROWTH = 0.5, 0.1
+ACTIVE_GROWTH = 0.5
+IDLE_GROWTH = 0.1
 """The new data that triggers a compaction, relative to the compacted prefix, for an active and for an idle stream."""
 YIELD_EVERY = 50
 """Number of streams to check before yielding to the event loop."""
@@ -90,7 +91,9 @@ class _PrefixBuilder:
         """
         if not expired_upto:
             return 0
-        count, limit, first_deletion_end = 0, upto, upto
+        count = 0
+        limit = upto
+        first_deletion_end = upto
         async for record in self.surviving_records(0, upto):
             count += 1
             if self._index.has_deletion:
@@ -124,7 +127,9 @@ class _PrefixBuilder:
 
     async def _find_record(self, end: int) -> RecordTime:
         """Return the record that holds the append which ends at byte position ``end``."""
-        view, ref, meta = self._view, self._ref, self._meta
+        view = self._view
+        ref = self._ref
+        meta = self._meta
 
         def find() -> RecordTime:
             return seek.find_record_after(view, read.segments(view, ref, meta), end - 1)[1]
@@ -178,7 +183,8 @@ class StateCompactor:
         """Return whether the stream should be compacted, if that is possible up to byte position ``upto``."""
         if not _is_compactable(meta):
             return False
-        prefix, start = meta.compacted_prefix, _uncompacted_start(meta)
+        prefix = meta.compacted_prefix
+        start = _uncompacted_start(meta)
         if start < rule.requested_upto or compaction.tombstone_horizon(prefix, self._group.cluster_time_ms()):
             return True
         is_idle = self._group.wall_ms() - meta.appended_wall_ms > MIN_EVENT_AGE_MS
@@ -191,7 +197,8 @@ class StateCompactor:
             stored_ms = self._group.cluster_time_ms() - MIN_EVENT_AGE_MS
             upto = max(_uncompacted_start(meta), await self._find_age_cutoff(ref, meta, stored_ms))
             if upto < rule.requested_upto:
-                upto, stored_ms = await self._round_up(ref, meta, rule.requested_upto), stored_ms + MIN_EVENT_AGE_MS
+                upto = await self._round_up(ref, meta, rule.requested_upto)
+                stored_ms = stored_ms + MIN_EVENT_AGE_MS
             if self._is_due(meta, rule, upto):
                 await self._compact(path, ref, meta, upto, stored_ms)
                 return

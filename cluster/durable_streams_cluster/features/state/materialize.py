@@ -160,7 +160,8 @@ def _parse_leniently(message: bytes) -> Event | None:
         document = json.loads(message)
         headers = document["headers"]
         value = _to_raw_json(document.get("value"))
-        type_, key = document.get("type", ""), document.get("key", "")
+        type_ = document.get("type", "")
+        key = document.get("key", "")
         if isinstance(headers, dict) and isinstance(type_, str) and isinstance(key, str):
             return Event(_Headers(headers.get("operation"), headers.get("control")), type_, key, value)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
@@ -227,7 +228,8 @@ class MaterializedRows:
         if operation == "delete":
             self._rows.pop(row_id, None)
             return
-        existing, fields = self._rows.get(row_id), parse_fields(value)
+        existing = self._rows.get(row_id)
+        fields = parse_fields(value)
         if fields is not None and isinstance(existing, dict):
             existing.update(fields)
         else:

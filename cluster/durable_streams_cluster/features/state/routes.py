@@ -96,7 +96,9 @@ class StateView:
     ) -> tuple[MaterializedRows, Page] | ReadRejected:
         """Materialize the stream up to ``until``. Return the rows and the last page that was read."""
         offset: Offset | OffsetSentinel = OffsetSentinel.START
-        rows, size, yielded_at_size = MaterializedRows(), 0, 0
+        rows = MaterializedRows()
+        size = 0
+        yielded_at_size = 0
         while True:
             page_bytes = self._budget.capped_page_bytes(max_bytes)
             page = await self._streams.read(path, offset, page_bytes, linearizable=not size)

@@ -134,7 +134,8 @@ class SupersededIndex:
 
     def start_pass(self, expired_upto: int) -> None:
         """Start a filtering pass that also drops the deletions up to byte position ``expired_upto``."""
-        self._filtered_count, self._expired_upto = 0, expired_upto
+        self._filtered_count = 0
+        self._expired_upto = expired_upto
 
     def filter_append(self, end: int, body: bytes, *, is_indexed: bool) -> Iterator[bytes | None]:
         """Remove the superseded events from an append.

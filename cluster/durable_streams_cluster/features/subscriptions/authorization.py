@@ -157,7 +157,8 @@ class SubscriptionAuthorizer:
 
         The pacer charges the work to ``requester``.
         """
-        definition, cache = subscription.definition, subscription.coverage_cache
+        definition = subscription.definition
+        cache = subscription.coverage_cache
         if definition is None:
             return False
         if (is_covered := cache.get(scopes)) is None:

@@ -77,7 +77,8 @@ class StreamCatalog:
         lookups: dict[StreamAck, _Lookup] = {}
         statuses: dict[StreamAck, OffsetStatus | None] = {}
         for ack in acks:
-            path, offset = ack.path.strip("/"), None
+            path = ack.path.strip("/")
+            offset = None
             with suppress(ValueError):  # The caller rejects a malformed offset.
                 offset = offsets.parse(ack.offset)
             if not self._index.is_local(path):

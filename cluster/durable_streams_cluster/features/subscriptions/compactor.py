@@ -54,10 +54,12 @@ class SubscriptionLogCompactor:
         subscription = self._index.by_name.get(name)
         if subscription is None or subscription.ref != ref or not _is_due(queued_meta):
             return
-        meta, definition = self._view.meta(subscription.ref), subscription.definition
+        meta = self._view.meta(subscription.ref)
+        definition = subscription.definition
         if meta is None or definition is None or subscription.offset != meta.tail_offset:
             return  # The log was deleted, or it received another append, which triggers a new check.
-        links, lease = dict(subscription.links), subscription.lease
+        links = dict(subscription.links)
+        lease = subscription.lease
         parts = []
         for change in model.snapshot_records(definition, lease, links):
             parts.append(model.encode(change))
@@ -65,7 +67,8 @@ class SubscriptionLogCompactor:
         upto = retention.last_append_start(self._view, subscription.ref, meta)  # The last append is never compacted.
         last_start = end = meta.compacted_prefix.upto if meta.compacted_prefix is not None else 0
         async for append_end, _ in scan_appends(self._group, subscription.ref, meta, end, upto):
-            last_start, end = end, append_end
+            last_start = end
+            end = append_end
         if end == upto:
             now_ms = self._group.cluster_time_ms()
             snapshot = pack_into_last_append(parts, last_start, end, b",")

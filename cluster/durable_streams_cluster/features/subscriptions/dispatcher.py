@@ -46,7 +46,9 @@ RETRY_DELAY_S = 1.0
 """Delay before an operation that failed on this node is retried."""
 SUSPENSION_RECHECK_MS = 60_000
 """Interval at which a suspended subscription is checked without a change, in case its issuer's keys are stale here."""
-MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_HOST, MAX_IN_FLIGHT_PER_OWNER = 1_000, 100, 200
+MAX_IN_FLIGHT = 1_000
+MAX_IN_FLIGHT_PER_HOST = 100
+MAX_IN_FLIGHT_PER_OWNER = 200
 """Limits on webhook requests in flight: in total, per host of one owner, and per owner.
 
 They keep a slow or dead endpoint from delaying the others. Owners do not share the limit of a host, because one host
@@ -224,7 +226,8 @@ class WakeDispatcher:
     def on_tokens_revoked(self, key: str) -> None:
         """Make the dispatch tasks that depend on a revocation key check their credentials again."""
         for subscription, state in self._active.items():
-            definition, wake = subscription.definition, subscription.lease.wake
+            definition = subscription.definition
+            wake = subscription.lease.wake
             credentials = (definition.credential if definition else None, wake.claimant if wake else None)
             if any(each is not None and key in (each.revocation_key, ALL_SUBJECTS) for each in credentials):
                 state.changed.set()
@@ -285,7 +288,9 @@ class WakeDispatcher:
         is_revoked = is_suspended or await self._authorizer.is_claimant_revoked(subscription)
         if not self._should_dispatch(subscription) or subscription.lease is not lease:
             return True  # The checks yielded, and their results are out of date.
-        spec, wake, now_ms = subscription.checked_definition.spec, lease.wake, self._service.now_ms()
+        spec = subscription.checked_definition.spec
+        wake = lease.wake
+        now_ms = self._service.now_ms()
         if subscription.delayed and min(subscription.delayed.values()) <= now_ms:
             await self._service.end_backoffs(subscription.id)
         elif wake is None and not self._index.has_pending(subscription):
@@ -437,11 +442,13 @@ class WakeDispatcher:
         self, subscription: IndexedSubscription, lease: SubscriptionLease, work: list[StreamProgress]
     ) -> DeliveryResult:
         """Send a signed webhook request, and classify the response."""
-        definition, url = subscription.checked_definition, subscription.checked_definition.spec.webhook
+        definition = subscription.checked_definition
+        url = subscription.checked_definition.spec.webhook
         assert url is not None
         fields = {"subscription": subscription.id, "host": self._sender.normalized_host(url)}
         try:
-            key, now_ms = await self._keys.current(), self._clock.wall_ms()
+            key = await self._keys.current()
+            now_ms = self._clock.wall_ms()
             token = key.issue_token(subscription.id, lease.generation, (now_ms + TOKEN_TTL_MS) // 1000)
             body = schemas.encode_webhook(subscription.id, self._service.base_url(definition), lease, token, work)
             headers = {"Content-Type": JSON, "Webhook-Signature": key.sign_webhook(body, now_ms // 1000)}
@@ -469,7 +476,9 @@ class WakeDispatcher:
 
         Return None if the wake has already ended, or if the worker has called back and the outcome is not ``DONE``.
         """
-        outcome, wake, now_ms = result.outcome, current.lease.wake, self._service.now_ms()
+        outcome = result.outcome
+        wake = current.lease.wake
+        now_ms = self._service.now_ms()
         if wake is None or lease.wake is None or wake.id != lease.wake.id:
             return None
         if outcome is DeliveryOutcome.DONE:

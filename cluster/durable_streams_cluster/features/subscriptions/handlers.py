@@ -111,7 +111,8 @@ class LocalSubscriptions:
         return await self._describe(self._admit(principal, name), await self._service.get(name))
 
     async def _describe(self, caller: Subscriber, subscription: IndexedSubscription) -> SubscriptionInfo:
-        definition, pattern = subscription.definition, subscription.pattern
+        definition = subscription.definition
+        pattern = subscription.pattern
         if definition is None:
             raise SubscriptionError("CONFLICT", "the subscription was deleted during the request; retry it")
         await self._authorizer.check_may_access(caller, subscription)
@@ -135,7 +136,8 @@ class LocalSubscriptions:
                 if len(streams) == MAX_LISTED_STREAMS:
                     break
         await self._pacer.acquire(caller.name, len(streams) // 10)  # Encoding the response.
-        info, key = replace(info, streams=tuple(streams)), await self._keys.current()
+        info = replace(info, streams=tuple(streams))
+        key = await self._keys.current()
         if info.type != "webhook":
             return info
         return replace(info, signing_key_id=key.id, jwks_url=f"{self._service.base_url(definition)}/__ds/jwks.json")
@@ -146,7 +148,8 @@ class LocalSubscriptions:
         Unless the caller is an admin, the listing does not wait for the index of other owners, so it may miss a
         subscription that one of them has just created.
         """
-        caller, index = Subscriber(principal), self._service.index
+        caller = Subscriber(principal)
+        index = self._service.index
         await self._service.read_barrier()
         if caller.scopes.is_admin:
             await index.catch_up_all()
@@ -279,7 +282,8 @@ class LocalSubscriptions:
         await self._admit_worker(await self._service.get(name), generation)
 
     async def _admit_worker(self, subscription: IndexedSubscription, generation: int) -> None:
-        definition, wake = subscription.checked_definition, subscription.lease.wake
+        definition = subscription.checked_definition
+        wake = subscription.lease.wake
         if wake is None or subscription.lease.generation != generation:
             raise leases.fenced(subscription.lease)
         await self._check_worker(subscription)

@@ -335,7 +335,8 @@ class SubscriptionIndex:
 
     def _route_log(self, path: str) -> None:
         name = path[len(LOG_PREFIX) :]
-        stream, subscription = self._streams.expiry.lookup_local(path), self.by_name.get(name)
+        stream = self._streams.expiry.lookup_local(path)
+        subscription = self.by_name.get(name)
         if subscription is not None and not (isinstance(stream, tuple) and stream[0] == subscription.ref):
             self._remove(subscription)
             subscription = None
@@ -428,7 +429,9 @@ class SubscriptionIndex:
             page = await self._streams.read(subscription.log_path, offset, linearizable=False)
             if not isinstance(page, Page):
                 return changes, offset  # The log was deleted. The deletion triggers its own notification.
-            bodies, offset, is_up_to_date = page.bodies, page.next, page.up_to_date
+            bodies = page.bodies
+            offset = page.next
+            is_up_to_date = page.up_to_date
             del page  # A paced owner must not keep the page budget from other readers.
             release_page()
             for body in bodies:
@@ -485,7 +488,9 @@ class SubscriptionIndex:
                 self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=False)
             if spec.wake_stream is not None and self.is_local(spec.wake_stream):
                 self.count_wake_stream(spec.wake_stream, -1)
-        subscription.links, subscription.definition, subscription.pattern = {}, None, None
+        subscription.links = {}
+        subscription.definition = None
+        subscription.pattern = None
         for path in list(subscription.explicit_paths):
             self._update_explicit_link(subscription, path)
         subscription.pending.clear()
@@ -625,7 +630,8 @@ class SubscriptionIndex:
 
     def refresh_pending(self, subscription: IndexedSubscription, path: str) -> bool:
         """Recompute whether a stream is pending or delayed, and return whether that status changed."""
-        stream, link = self.lookup(path, subscription.remote_streams), subscription.links.get(path)
+        stream = self.lookup(path, subscription.remote_streams)
+        link = subscription.links.get(path)
         if stream is None and link is not None and not link.explicit and self.is_local(path):
             del subscription.links[path]  # A stream that is recreated at this path starts unacknowledged.
         is_pending = (
@@ -638,7 +644,8 @@ class SubscriptionIndex:
         if is_pending and stream and link and link.stored and stream.checkpoint_of(link, self._group.term).error:
             subscription.failing[path] = link.stored
             if link.stored.retry_at_ms:
-                subscription.delayed[path], is_pending = link.stored.retry_at_ms, False
+                subscription.delayed[path] = link.stored.retry_at_ms
+                is_pending = False
         if is_pending == (path in subscription.pending):
             return was_delayed != (path in subscription.delayed)
         if is_pending and stream is not None:

@@ -15,7 +15,8 @@ from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 
-MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS = 1_000, 60_000
+MIN_RETRY_DELAY_MS = 1_000
+MAX_RETRY_DELAY_MS = 60_000
 """Bounds of the exponential backoff after a failed delivery (PROTOCOL 7.1)."""
 JITTER = 0.2
 WEBHOOK_HOLDER = "webhook"

@@ -213,7 +213,9 @@ class Subscription:
     def apply(self, change: Change) -> None:
         """Apply the next record of the log."""
         if change.reset:
-            self.definition, self.lease, self.links = None, SubscriptionLease(), {}
+            self.definition = None
+            self.lease = SubscriptionLease()
+            self.links = {}
         self.definition = change.definition or self.definition
         self.lease = change.lease or self.lease
         for path, link in change.links.items():

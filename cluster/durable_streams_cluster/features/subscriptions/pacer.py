@@ -40,7 +40,8 @@ class Pacer:
         await waiter
 
     def _refill(self) -> None:
-        self._remaining, self._share = UNITS_PER_ITERATION, UNITS_PER_ITERATION // len(self._waiters)
+        self._remaining = UNITS_PER_ITERATION
+        self._share = UNITS_PER_ITERATION // len(self._waiters)
         self._spent.clear()
         admitted_units = 0
         while self._waiters and admitted_units < UNITS_PER_ITERATION:

@@ -11,7 +11,8 @@ from itertools import accumulate, takewhile
 
 from durable_streams_cluster.common.text import quote_value
 
-STAR, GLOBSTAR = "*", "**"
+STAR = "*"
+GLOBSTAR = "**"
 MAX_SEGMENTS = 32
 """Maximum number of segments in a pattern."""
 MAX_GLOBSTARS = 4

@@ -21,7 +21,8 @@ from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, 
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 
-JSON, JWK_SET = b"application/json", b"application/jwk-set+json"
+JSON = b"application/json"
+JWK_SET = b"application/jwk-set+json"
 JWKS_CACHE_CONTROL = b"public, max-age=300"
 """Cache policy of the JWK set (PROTOCOL 6.5)."""
 WORKER_OPERATIONS = ("ack", "release")
@@ -79,7 +80,10 @@ class JsonHandler:
             return error_status(error.code), schemas.encode_error(error)
 
     async def _execute(self, request: RoutedRequest) -> tuple[int, bytes]:
-        api, name, principal, key = self.api, request.route.name, request.principal, request.idempotency_key
+        api = self.api
+        name = request.route.name
+        principal = request.principal
+        key = request.idempotency_key
         match request.route.operation:
             case "list":
                 return 200, schemas.encode_list(await api.list_all(principal))
@@ -199,7 +203,8 @@ def _decode_segment(encoded: str) -> str:
 def _match_routes(path: str) -> dict[str, RouteMatch]:
     """Return the routes of a path, by method."""
     parts = path.split("/")
-    name, rest = _decode_segment(parts[1]) if len(parts) > 1 else "", parts[2:]
+    name = _decode_segment(parts[1]) if len(parts) > 1 else ""
+    rest = parts[2:]
     match parts[0], rest:
         case "jwks.json", [] if len(parts) == 1:
             return {"GET": RouteMatch("keys")}

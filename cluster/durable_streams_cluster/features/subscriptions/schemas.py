@@ -196,7 +196,8 @@ def _summary(info: types.SubscriptionInfo) -> dict[str, Any]:
     webhook: dict[str, Any] = {"url": info.webhook}
     if info.signing_key_id is not None:
         webhook["signing"] = {"alg": "ed25519", "kid": info.signing_key_id, "jwks_url": info.jwks_url}
-    backlog, failure = info.backlog, info.last_error
+    backlog = info.backlog
+    failure = info.last_error
     return {
         "id": info.id,
         "subscription_id": info.id,

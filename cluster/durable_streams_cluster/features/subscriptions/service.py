@@ -285,7 +285,8 @@ class SubscriptionService:
         Raises:
             Unavailable: No work was found, but a shard that may have some did not respond.
         """
-        wake_id, flushed = self.new_wake_id(), self.index.by_name.get(name)
+        wake_id = self.new_wake_id()
+        flushed = self.index.by_name.get(name)
         remote_resets = flushed.remote_resets if flushed is not None else 0
         is_flushed = flushed is not None and await self.watches.flush([flushed], refresh=MAX_STREAMS_PER_WAKE)
 
@@ -297,7 +298,8 @@ class SubscriptionService:
                 raise SubscriptionError(
                     "INVALID_REQUEST", "cannot claim a webhook subscription; claims require type pull-wake"
                 )
-            has_pending, ttl_ms = self.index.has_pending(subscription), spec.lease_ttl_ms
+            has_pending = self.index.has_pending(subscription)
+            ttl_ms = spec.lease_ttl_ms
             is_complete = is_flushed and subscription is flushed and subscription.remote_resets == remote_resets
             now_ms = self.now_ms()
             requested = leases.Wake(wake_id, now_ms + ttl_ms, worker, claim_key=idempotency_key, claimant=claimant)
@@ -395,7 +397,8 @@ class SubscriptionService:
                 continue
             if not self.index.covers(subscription, path, stream):
                 continue  # The stream was unlinked after the wake was delivered. The other acks still apply.
-            link, current = subscription.links.get(path), self._get_progress(subscription, path, stream)
+            link = subscription.links.get(path)
+            current = self._get_progress(subscription, path, stream)
             if ack.offset == current.acked and _supersedes(ack.checkpoint, current.checkpoint):
                 links[path] = self._link_for_ack(stream, stream.acked_position(link), ack, current)
             if ack.offset in (NEVER_ACKED, current.acked):
@@ -468,7 +471,8 @@ class SubscriptionService:
         """Return the links that acknowledge all of ``work``. A cursor that is already further ahead is unchanged."""
         links: dict[str, SubscriptionLink | None] = {}
         for progress in work:
-            path, completed = progress.path, progress.link
+            path = progress.path
+            completed = progress.link
             link = subscription.links.get(path) or SubscriptionLink(0, 0)
             if not self.index.covers(subscription, path):
                 continue  # The stream was unlinked in the meantime.
@@ -508,7 +512,8 @@ class SubscriptionService:
         explicit = link is not None and link.explicit
         if stream is None:
             return StreamProgress(path, explicit, NEVER_ACKED, "", SubscriptionLink(0, 0, explicit))
-        acked, tail = stream.acked_position(link), stream.offset_at(stream.tail)
+        acked = stream.acked_position(link)
+        tail = stream.offset_at(stream.tail)
         offset = str(stream.offset_at(acked)) if acked else NEVER_ACKED
         completed = SubscriptionLink(stream.id, stream.tail, explicit, tail.generation)
         checkpoint = stream.checkpoint_of(link, self._group.term)
@@ -516,7 +521,8 @@ class SubscriptionService:
 
     async def measure_backlog(self, subscription: IndexedSubscription, reader: str | None, max_streams: int) -> Backlog:
         """Return the unacknowledged data, from at most ``max_streams`` lookups. This counts as work of ``reader``."""
-        streams, size_bytes = len(subscription.pending) + len(subscription.delayed), 0
+        streams = len(subscription.pending) + len(subscription.delayed)
+        size_bytes = 0
         for path in list(islice(chain(subscription.pending, subscription.delayed), max_streams)):
             await self._pacer.acquire(reader)
             stream = self.index.lookup(path, subscription.remote_streams)
@@ -528,7 +534,8 @@ class SubscriptionService:
         self, subscription: IndexedSubscription, reader: str | None, *, with_matches: bool
     ) -> AsyncGenerator[StreamProgress, None]:
         """Yield the explicit links and, optionally, the matches of the pattern. This counts as work of ``reader``."""
-        explicit_paths, definition = list(subscription.explicit_paths), subscription.definition
+        explicit_paths = list(subscription.explicit_paths)
+        definition = subscription.definition
         for start in range(0, len(explicit_paths), DESCRIBE_BATCH):
             paths = explicit_paths[start : start + DESCRIBE_BATCH]
             remote = await self._catalog.describe_remote(paths, reader)
@@ -571,7 +578,8 @@ class SubscriptionService:
         with ExitStack() as stack:
             for _ in range(MAX_ATTEMPTS):
                 subscription = await self.get(name) if linearizable else self.index.by_name.get(name)
-                was_linearizable, linearizable = linearizable, True
+                was_linearizable = linearizable
+                linearizable = True
                 if subscription is None or subscription.definition is None:
                     continue
                 offset = subscription.offset

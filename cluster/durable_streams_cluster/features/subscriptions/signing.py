@@ -34,7 +34,8 @@ JSON = "application/json"
 DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
 """Period during which one key is used for signing."""
-PUBLISH_BEFORE_MS, PUBLISH_AFTER_MS = DAY_MS, 7 * DAY_MS
+PUBLISH_BEFORE_MS = DAY_MS
+PUBLISH_AFTER_MS = 7 * DAY_MS
 REFRESH_INTERVAL_S = 3600.0
 """Interval at which a node reads the key stream and rotates the key if due. It is far below ``PUBLISH_BEFORE_MS``."""
 REFRESH_RETRY_S = 1.0

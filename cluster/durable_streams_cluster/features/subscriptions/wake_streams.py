@@ -143,7 +143,8 @@ def _marker_prefix(slots: SlotMap, shard: int) -> str:
 
 def move_markers(parent: StreamReader, slots: SlotMap, shard: int) -> Iterator[Create | Delete]:
     """Yield the commands that leave a new shard with exactly the markers of its own wake streams."""
-    state, prefix = parent.group_state(), _marker_prefix(slots, shard)
+    state = parent.group_state()
+    prefix = _marker_prefix(slots, shard)
     # One of the new shards has the parent's prefix, and has therefore inherited all its markers.
     old_prefix = _marker_prefix(SlotMap.even(state.shard_count), state.shard)
     stored = (_Marker.parse(old_prefix, meta.path) for _, meta in scan_streams(parent, old_prefix))

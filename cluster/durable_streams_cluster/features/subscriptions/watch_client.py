@@ -22,7 +22,8 @@ from durable_streams_cluster.telemetry.supervisor import Supervisor
 WATCH_TASK = "subscription-watch"
 FLUSH_TIMEOUT_S = 2.0
 """Time for which a request waits for the notices of other shards before it goes on without them."""
-MIN_RECONNECT_DELAY_S, MAX_RECONNECT_DELAY_S = 0.05, 1.0
+MIN_RECONNECT_DELAY_S = 0.05
+MAX_RECONNECT_DELAY_S = 1.0
 PATHS_PER_UPDATE = 200
 """Maximum number of targets, and of paths to refresh, in one call."""
 
@@ -111,14 +112,16 @@ class _ShardWatch:
     async def _run(self) -> None:
         delay_s = MIN_RECONNECT_DELAY_S
         while True:
-            watch_id, opened = self._rng.randbytes(12).hex(), asyncio.Event()
+            watch_id = self._rng.randbytes(12).hex()
+            opened = asyncio.Event()
             try:
                 await gather_or_cancel([self._receive(watch_id, opened), self._send(watch_id, opened)])
             except Exception as error:
                 if not self._is_unreachable:
                     self._supervisor.report(WATCH_TASK, error, shard=self._shard)
             delay_s = MIN_RECONNECT_DELAY_S if self.is_synced else min(2 * delay_s, MAX_RECONNECT_DELAY_S)
-            self._is_unreachable, self._is_open = not opened.is_set(), False
+            self._is_unreachable = not opened.is_set()
+            self._is_open = False
             self._unsent_refreshes.clear()
             self._finish_flushes(self._next_flush, is_flushed=False)
             if opened.is_set():
@@ -131,7 +134,8 @@ class _ShardWatch:
         async with aclosing(self._shards.stream(self._shard, WATCH, OpenWatch(watch_id, self._owner))) as responses:
             async for notices in responses:
                 if not opened.is_set():
-                    self._is_open, self._is_unreachable = True, False
+                    self._is_open = True
+                    self._is_unreachable = False
                     self._unsent_targets = OrderedDict.fromkeys(self._targets)
                     self._scan_flush = self._next_flush
                     self._has_unsent.set()
@@ -149,10 +153,12 @@ class _ShardWatch:
         while True:
             await self._has_unsent.wait()
             targets = [(target, target in self._targets) for target in _take(self._unsent_targets)]
-            refresh, flush = _take(self._unsent_refreshes), 0
+            refresh = _take(self._unsent_refreshes)
+            flush = 0
             if not self._unsent_targets and not self._unsent_refreshes:
                 self._has_unsent.clear()
-                flush, self._next_flush = self._next_flush, self._next_flush + 1
+                flush = self._next_flush
+                self._next_flush = self._next_flush + 1
             update = UpdateWatch(watch_id, targets, refresh, flush)
             if not await query(self._shards, self._shard, UPDATE_WATCH, update):
                 raise Unavailable(f"the node of shard {self._shard} that now receives calls does not have the watch")
@@ -226,7 +232,8 @@ class WatchClient:
 
     async def refresh(self, subscription: IndexedSubscription, count: int) -> None:
         """Like ``flush``, but only for the shards of the first ``count`` pending streams."""
-        watches, paths = self._watches_of(subscription), self._pending_by_shard(subscription, count)
+        watches = self._watches_of(subscription)
+        paths = self._pending_by_shard(subscription, count)
         await _wait([watch.flush(paths[shard]) for shard, watch in watches.items() if shard in paths])
 
     def _watches_of(self, subscription: IndexedSubscription) -> dict[int, _ShardWatch]:

@@ -39,8 +39,12 @@ class SubscriptionComponents:
 
     def __init__(self, context: NodeContext, sender: dispatcher.WebhookSender) -> None:
         """Build the components of a node whose webhooks go to ``sender``."""
-        group, streams, shards = context.group, context.local, context.shards
-        config, clock, rng = context.config, context.clock, context.rng
+        group = context.group
+        streams = context.local
+        shards = context.shards
+        config = context.config
+        clock = context.clock
+        rng = context.rng
         pacer = Pacer()
         index = self.index = SubscriptionIndex(group, streams, shards, pacer)
         watches = WatchClient(shards, index, group.supervisor, rng)

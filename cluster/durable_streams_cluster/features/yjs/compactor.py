@@ -137,16 +137,20 @@ class DocumentCompactor:
         The segments share the positions inside the last append in proportion to their unmerged sizes.
         """
         first_position = position = retention.append_start(self._view, ref, meta, upto)
-        total_bytes, scanned_bytes = data_bytes_before(meta, upto), 0
-        segment, unmerged = list[bytes](), bytearray()
+        total_bytes = data_bytes_before(meta, upto)
+        scanned_bytes = 0
+        segment = list[bytes]()
+        unmerged = bytearray()
         async for _, body in scan_appends(self._group, ref, meta, 0, upto):
             if unmerged and len(unmerged) + len(body) > YJS_SEGMENT_BYTES:
-                segment, unmerged = await self._merge(segment, unmerged), bytearray()
+                segment = await self._merge(segment, unmerged)
+                unmerged = bytearray()
                 segment_end = first_position + (upto - first_position) * scanned_bytes // total_bytes
                 if sum(map(len, segment)) > YJS_SEGMENT_BYTES and segment_end > position:
                     async for record in pack_into_last_append(segment, position, segment_end):
                         yield record
-                    segment, position = [], segment_end
+                    segment = []
+                    position = segment_end
             unmerged += body
             scanned_bytes += len(body)
         async for record in pack_into_last_append(await self._merge(segment, unmerged), position, upto):

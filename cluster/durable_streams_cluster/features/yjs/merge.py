@@ -85,7 +85,8 @@ def merge(updates: Iterable[bytes], max_bytes: int, max_memory_bytes: int = sys.
     # were in a later update, they would delete the marks and send that deletion to the other clients.
     if any(item.kind == FORMAT for items in kept.values() for item in items):
         max_bytes = sys.maxsize
-    parts, size = [dict[int, list[Item]]()], 0
+    parts = [dict[int, list[Item]]()]
+    size = 0
     for item in _in_dependency_order(kept):
         if size > max_bytes:
             parts.append({})
@@ -131,7 +132,8 @@ def _in_dependency_order(items_by_client: dict[int, list[Item]]) -> Iterator[Ite
     """
     queues = {client: deque(items) for client, items in items_by_client.items()}
     for root_client, items in items_by_client.items():
-        stack, on_stack = [(root_client, items[-1].clock)], {root_client}
+        stack = [(root_client, items[-1].clock)]
+        on_stack = {root_client}
         """Pairs of a client and the clock up to which its items are needed. The top entry is processed first."""
         while stack:
             client, upto = stack[-1]
@@ -173,7 +175,8 @@ def _slice_item(item: Item, start: int, end: int) -> Item:
     """Return the part of an item from clock ``start`` up to, but excluding, clock ``end``."""
     if (start, end) == (item.clock, item.end):
         return item
-    start_index, end_index = start - item.clock, end - item.clock
+    start_index = start - item.clock
+    end_index = end - item.clock
     content = item.content
     content = (
         _slice_text(content, start_index, end_index) if isinstance(content, str) else content[start_index:end_index]
@@ -214,17 +217,20 @@ def _apply_deletions(items: list[Item], deleted_ranges: list[tuple[int, int]]) -
     for item in items:
         while index < len(deleted_ranges) and deleted_ranges[index][1] <= item.clock:
             index += 1
-        start, cursor = item.clock, index
+        start = item.clock
+        cursor = index
         while (
             item.kind not in (GC, DELETED, TYPE)
             and cursor < len(deleted_ranges)
             and deleted_ranges[cursor][0] < item.end
         ):
-            overlap_start, overlap_end = max(deleted_ranges[cursor][0], start), min(deleted_ranges[cursor][1], item.end)
+            overlap_start = max(deleted_ranges[cursor][0], start)
+            overlap_end = min(deleted_ranges[cursor][1], item.end)
             if start < overlap_start:
                 yield _slice_item(item, start, overlap_start)
             yield _slice_item(item, overlap_start, overlap_end)._replace(kind=DELETED, content=())
-            start, cursor = overlap_end, cursor + 1
+            start = overlap_end
+            cursor = cursor + 1
         if start < item.end:
             yield _slice_item(item, start, item.end)
 

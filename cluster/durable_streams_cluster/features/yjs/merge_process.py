@@ -65,7 +65,8 @@ class _MergeProcess:
 
     async def aclose(self) -> None:
         """Kill the subprocess, even if it is handling a request."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         if process is not None and process.returncode is None:
@@ -96,7 +97,8 @@ class _MergeProcess:
             command = (sys.executable, "-m", merge_worker.__name__, str(self._merge_bytes))
             pipe = asyncio.subprocess.PIPE
             self._process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         assert stdin is not None
         assert stdout is not None
         stdin.write(request)

@@ -19,7 +19,10 @@ from durable_streams_proto import lib0
 NICE = 10
 TARGET_UPDATE_BYTES = 256 * KIB
 """Target size of one merged update. Storing a larger one at once would delay writes to other streams."""
-MERGE, VALIDATE, OK, FAILED = b"m", b"c", b"+", b"-"
+MERGE = b"m"
+VALIDATE = b"c"
+OK = b"+"
+FAILED = b"-"
 
 
 def encode_message(kind: bytes, payload: bytes) -> bytes:

@@ -53,6 +53,7 @@ def translate_code(status: int, code: str) -> str:
 def translate_error(response: Response) -> Response:
     """Translate the code of an error response to the Yjs protocol."""
     error = json.loads(response.body)["error"]
-    code, message = translate_code(response.status, error.pop("code")), error.pop("message")
+    code = translate_code(response.status, error.pop("code"))
+    message = error.pop("message")
     headers = tuple(header for header in response.headers if header[0] not in _REGENERATED_HEADERS)
     return responses.problem(response.status, code, message, headers, **error)

@@ -25,7 +25,8 @@ MAX_ROOM_BYTES = 256 * KIB
 """Size limit of one room. The latest update is retained even if it exceeds this limit."""
 MAX_ROOM_UPDATES = 10_000
 """Limit on the number of updates in one room. Each read scans them, however small they are."""
-MIN_NOTIFY_INTERVAL_S, LISTENERS_AT_1S_INTERVAL = 0.02, 1000
+MIN_NOTIFY_INTERVAL_S = 0.02
+LISTENERS_AT_1S_INTERVAL = 1000
 """Throttling of notifications.
 
 The interval between notifications is at least 20 ms. It grows with the square of the number of listeners, and reaches
@@ -85,7 +86,8 @@ class Rooms:
 
     def deliver(self, name: str, update: bytes) -> Offset:
         """Add an update to a local room and schedule the notification of its listeners. Return the new tail offset."""
-        room, now_ms = self._get_or_create(name), self._clock.monotonic_ms()
+        room = self._get_or_create(name)
+        now_ms = self._clock.monotonic_ms()
         room.end += len(update)
         room.updates.append((now_ms, Record(room.end, update)))
         room.cached_page = None
@@ -208,7 +210,8 @@ class Rooms:
             self._retained_bytes -= len(record.body)
 
     def _notify(self, name: str, room: _Room) -> None:
-        room.notify_timer, room.last_notified_s = None, asyncio.get_running_loop().time()
+        room.notify_timer = None
+        room.last_notified_s = asyncio.get_running_loop().time()
         start = room.unnotified_start
         page = self._build_page(name, room, start) if start >= room.start else None
         self._notifications.put(name, room.listeners, page)

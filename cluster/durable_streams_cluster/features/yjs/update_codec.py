@@ -30,8 +30,11 @@ GC, DELETED, JSON, BYTES, TEXT, EMBED, FORMAT, TYPE, ANY, DOCUMENT, SKIP = range
 """
 LIST_KINDS = (JSON, ANY)
 """Kinds whose content is a list of values. Each value advances the clock by one."""
-HAS_ORIGIN, HAS_RIGHT_ORIGIN, HAS_KEY = 0x80, 0x40, 0x20
-TYPE_COUNT, NAMED_TYPES = 7, (3, 5)
+HAS_ORIGIN = 0x80
+HAS_RIGHT_ORIGIN = 0x40
+HAS_KEY = 0x20
+TYPE_COUNT = 7
+NAMED_TYPES = (3, 5)
 """The number of shared types, and the types that have a name (XML elements and XML hooks)."""
 
 ItemId = tuple[int, int]
@@ -136,7 +139,9 @@ class _Reader:
 
     def read_entries(self) -> Iterator[Item | DeletedRange]:
         for _ in range(self._read_count()):
-            count, client, clock = self._read_count(), self._read_uint(), self._read_uint()
+            count = self._read_count()
+            client = self._read_uint()
+            clock = self._read_uint()
             for _ in range(count):
                 item = self._read_item(client, clock)
                 clock = item.end

@@ -18,7 +18,9 @@ from durable_streams_cluster.http_api.live import LiveReads
 
 
 def _serve_documents(context: NodeContext | GatewayContext, validator: MergePool) -> Contribution:
-    streams, limits, clock = context.streams, context.config.limits, context.clock
+    streams = context.streams
+    limits = context.config.limits
+    clock = context.clock
     rooms = Rooms(clock, context.publish, limits.shares.awareness_bytes, context.metrics.limit_registry)
     writer = UpdateWriter(streams, validator, limits, context.metrics.limit_registry, clock)
     context.metrics.register(rooms.collect_metrics)
@@ -42,7 +44,8 @@ def _serve_documents(context: NodeContext | GatewayContext, validator: MergePool
 
 def build_on_node(context: NodeContext, create_pool: Callable[[], MergePool]) -> Contribution:
     """Build the feature on a node. ``create_pool`` is called once for validation and once for compaction."""
-    config, api = context.config, _serve_documents(context, create_pool())
+    config = context.config
+    api = _serve_documents(context, create_pool())
     # Compaction has its own subprocesses, because a merge is slow and must not delay the validation of writes.
     merger = create_pool()
     compactor = DocumentCompactor(

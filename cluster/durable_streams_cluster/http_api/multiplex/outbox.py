@@ -21,7 +21,8 @@ from durable_streams_cluster.http_api.push import Push
 
 MAX_BUFFERED_BYTES = 128 * KIB
 """Streams at the tail add no events while this many bytes are buffered."""
-LIVE_PAGE_BYTES, CATCH_UP_PAGE_BYTES = 4 * KIB, 64 * KIB
+LIVE_PAGE_BYTES = 4 * KIB
+CATCH_UP_PAGE_BYTES = 64 * KIB
 """The page sizes of a stream that is assumed to be at the tail, and of one that is known to be catching up."""
 LIVE_TURNS = 8
 """Number of pages for streams at the tail that are loaded concurrently."""
@@ -55,8 +56,10 @@ class Outbox:
         self._is_sending = True
         """Whether ``send`` is in progress, or has not sent the first part of the body yet, which cannot be pushed."""
         self._is_closed = False
-        self._needs_send, self._has_progressed = asyncio.Event(), asyncio.Event()
-        self._live_turns, self._catch_up_turn = asyncio.Semaphore(LIVE_TURNS), asyncio.Semaphore(1)
+        self._needs_send = asyncio.Event()
+        self._has_progressed = asyncio.Event()
+        self._live_turns = asyncio.Semaphore(LIVE_TURNS)
+        self._catch_up_turn = asyncio.Semaphore(1)
 
     @property
     def is_full(self) -> bool:
@@ -118,7 +121,8 @@ class Outbox:
             while has_more:
                 await self._needs_send.wait()
                 self._needs_send.clear()
-                has_more, self._is_sending = not self._is_closed, True
+                has_more = not self._is_closed
+                self._is_sending = True
                 while self._large_events:
                     await self._send_large_event()
                     if self._is_disconnected:
@@ -161,7 +165,8 @@ class Outbox:
 
     def _discard(self) -> None:
         self._budget.charge(self._principal, -self._size)
-        self._events, self._size = [], 0
+        self._events = []
+        self._size = 0
         self._has_progressed.set()
 
     async def _wait_while(self, is_blocked: Callable[[], bool]) -> None:

@@ -45,7 +45,8 @@ STARTS_PER_ITERATION = 16
 """Number of reads that all responses together start in one iteration of the event loop."""
 RESTART_DELAY_S = 0.1
 """The pause before a read that has ended without an error starts again."""
-STREAMS_PER_CHARGE, PREFIXES_PER_CHARGE = 100, 10
+STREAMS_PER_CHARGE = 100
+PREFIXES_PER_CHARGE = 10
 """The numbers of entries that count as one more request for the rate limit.
 
 A client sends all its streams again whenever it adds one. A charge for each stream would starve some of them.
@@ -284,7 +285,8 @@ class _Response:
 
     async def _watch_prefix(self, entry: PrefixEntry) -> Response | None:
         """Follow a prefix until it fails. Return the error, or None if the client must send a new request."""
-        shared, principal = self._shared, self._principal
+        shared = self._shared
+        principal = self._principal
 
         def authorize(current: Principal) -> None:
             current.check_list(entry.prefix)

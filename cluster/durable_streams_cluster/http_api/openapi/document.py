@@ -146,7 +146,8 @@ class _Builder:
 
     def _share(self, kind: str, name: str, value: Any) -> Json:
         """Add a component and return a reference to it. Different components with one name get a numeric suffix."""
-        key, count = name, 1
+        key = name
+        count = 1
         while self._components[kind].setdefault(key, value) != value:
             count += 1
             key = f"{name}.{count}"
@@ -199,7 +200,8 @@ class _Builder:
         description = f"{HTTPStatus(errors[0].status).phrase}: {', '.join(f'`{code}`' for code in codes)}."
         headers = [header for error in errors for header in error.headers]
         if alternative is not None:
-            content, description = alternative.content, f"{description} Or: {alternative.description}"
+            content = alternative.content
+            description = f"{description} Or: {alternative.description}"
             headers += alternative.headers
         response = self._success(Success(description, headers, content if has_body else {}))
         return self._share("responses", str(errors[0].status), response)

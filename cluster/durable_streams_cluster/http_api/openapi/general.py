@@ -113,7 +113,8 @@ SECTION = Section(
 def describe_ops(port: int) -> Section:
     """Return the section on the ops listener. It omits the configured host, because the description is public."""
     verbose: list[Parameter] = [Query("verbose", "If present, list the passing checks too.")]
-    passed, failed = Success("All checks pass.", content=_TEXT), Success("A check fails.", content=_TEXT)
+    passed = Success("All checks pass.", content=_TEXT)
+    failed = Success("A check fails.", content=_TEXT)
     variable = {"default": f"127.0.0.1:{port}", "description": "The `ops` setting."}
     return Section(
         title="Operations",

@@ -54,7 +54,8 @@ def verify_blob_files(data: Rdict, path: Path) -> None:
         OSError: A file cannot be accessed.
     """
     for number, blob_bytes in _LISTED_FILE_PATTERN.findall(str(data.property_value("rocksdb.sstables"))):
-        file, expected = path / f"{int(number):06}.blob", int(blob_bytes) + _FRAMING_BYTES
+        file = path / f"{int(number):06}.blob"
+        expected = int(blob_bytes) + _FRAMING_BYTES
         if not file.exists():
             raise CorruptData(f"{file} is missing. {RECOVERY_ADVICE}")
         if (size := file.stat().st_size) != expected:

@@ -261,7 +261,8 @@ class DiskGuard:
         if not self._is_awaiting_info_log and any(job == io_errors.UNKNOWN_JOB for job, _ in new_errors):
             self._is_awaiting_info_log = True
             return None
-        self._handled_errors, self._is_awaiting_info_log = error_count, False
+        self._handled_errors = error_count
+        self._is_awaiting_info_log = False
         failed = [entry for entry in new_errors if not io_errors.is_compaction_deferred(entry[1])]
         tolerated = (
             next((entry for entry in failed if self._is_compaction_no_space(*entry)), None)

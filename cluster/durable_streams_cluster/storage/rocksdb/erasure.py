@@ -104,7 +104,9 @@ class FileErasure:
         RocksDB does that only at a size limit, so flush a file whose first key is a tombstone of that size. A tiny
         limit would be simpler, but pausing compactions would then need a new file, and fail on a full disk.
         """
-        progress, padding, batch = "replacing the MANIFEST", bytes(MAX_MANIFEST_BYTES), WriteBatch()
+        progress = "replacing the MANIFEST"
+        padding = bytes(MAX_MANIFEST_BYTES)
+        batch = WriteBatch()
         batch.delete(ColumnFamily.LOG, padding)
         yield from self._flush(batch, progress)
         # Every new MANIFEST is too large until level 0 has enough files for a compaction, which drops the tombstone.

@@ -35,7 +35,8 @@ _L0_FLUSH_LIMIT: Final = 36
 _L0_PACING_THRESHOLD: Final = 12
 _DELAY_PER_FILE_MS: Final = 100
 """The delay between flushes for each level 0 file beyond ``_L0_PACING_THRESHOLD``."""
-_BASE_HIGH_WATERMARK, _BASE_LOW_WATERMARK = 4, 2
+_BASE_HIGH_WATERMARK = 4
+_BASE_LOW_WATERMARK = 2
 """Base level sizes at which level 0 compactions are deferred and resumed, as multiples of ``flush_bytes``.
 
 The target size of the base level is twice ``flush_bytes``.

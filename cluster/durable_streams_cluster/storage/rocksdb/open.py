@@ -157,7 +157,8 @@ def _open_existing(path: Path, config: RocksConfig, mode: DBRecoveryMode, *, rea
 
 def _is_used(path: Path, synced_seq: int) -> bool:
     """Return whether the database was ever written to. Raise ``CorruptData`` if it was and is now missing."""
-    has_current, has_data = (path / "CURRENT").exists(), _has_data_files(path)
+    has_current = (path / "CURRENT").exists()
+    has_data = _has_data_files(path)
     if not has_current and synced_seq:
         raise CorruptData(f"{path} contains no database although batch {synced_seq} was synced. {RECOVERY_ADVICE}")
     if not has_current and has_data:

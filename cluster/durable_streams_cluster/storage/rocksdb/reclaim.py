@@ -137,7 +137,8 @@ def limit_ranges(pending: Sequence[DeletedRange]) -> tuple[list[DeletedRange], l
 
     In each pair of neighbours, the larger range is kept and takes over the size of the other. This function is pure.
     """
-    remaining, updates = list(pending), list[MarkerUpdate]()
+    remaining = list(pending)
+    updates = list[MarkerUpdate]()
     while len(remaining) > MAX_PENDING_RANGES:
         ordered = sorted(remaining)
         remaining = [ordered.pop()] if len(ordered) % 2 else []
@@ -242,7 +243,8 @@ class ReclaimQueue:
         with self._lock:
             self._eligible += self._unflushed
             self._eligible_bytes += self._unflushed_bytes
-            self._unflushed, self._unflushed_bytes = [], 0
+            self._unflushed = []
+            self._unflushed_bytes = 0
 
     def is_due(self, now_ms: int) -> bool:
         """Return whether it is time to call ``dequeue``."""
@@ -265,17 +267,16 @@ class ReclaimQueue:
             self._next_budget_ms = now_ms + IDLE_INTERVAL_MS
         selected = dict.fromkeys(select_ranges(eligible, files, budget_bytes))
         with self._lock:
-            pending, self._eligible = self._eligible, []
+            pending = self._eligible
+            self._eligible = []
         # Do the slow part without the lock, which the event loop thread may be waiting for.
         remaining, updates = limit_ranges([deleted_range for deleted_range in pending if deleted_range not in selected])
         self._marker_updates.extend(updates)
         with self._lock:
             self._eligible += remaining
             self._eligible_bytes = _total_bytes(self._eligible)
-            self._last_check_ms, self._next_check_ms = (
-                now_ms,
-                now_ms + (ACTIVE_INTERVAL_MS if selected else IDLE_INTERVAL_MS),
-            )
+            self._last_check_ms = now_ms
+            self._next_check_ms = now_ms + (ACTIVE_INTERVAL_MS if selected else IDLE_INTERVAL_MS)
         return list(selected)
 
     def on_compaction_end(self, ranges: Sequence[DeletedRange], *, succeeded: bool) -> None:

@@ -319,7 +319,8 @@ class RocksKv(RocksReader):
                     family.flush(False)
             except BaseException as error:
                 raise self._record_fault("flush", error) from error
-            self._flushing_bytes, self._unflushed_bytes = memtable_bytes, 0
+            self._flushing_bytes = memtable_bytes
+            self._unflushed_bytes = 0
             self._flushed_ms = self._clock.monotonic_ms()
             self._reclaim_queue.on_flush()
 

@@ -148,7 +148,8 @@ def find_unsafe_record(path: Path) -> int | None:
         block_start = 0
         hole: int | None = None
         while block := file.read(BLOCK_BYTES):
-            offset, last_offset = 0, len(block) - HEADER_BYTES
+            offset = 0
+            last_offset = len(block) - HEADER_BYTES
             while offset <= last_offset:
                 record_type = block[offset + 6]
                 length = block[offset + 4] | block[offset + 5] << 8
@@ -177,7 +178,8 @@ def find_corrupt_record(path: Path) -> int | None:
         fragment_start: int | None = None
         """The start offset of the fragmented record that continues in this block."""
         while block := file.read(BLOCK_BYTES):
-            offset, last_offset = 0, len(block) - HEADER_BYTES
+            offset = 0
+            last_offset = len(block) - HEADER_BYTES
             while offset <= last_offset:
                 record_type = block[offset + 6]
                 length = block[offset + 4] | block[offset + 5] << 8

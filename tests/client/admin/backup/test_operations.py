@@ -45,7 +45,8 @@ def test_reuses_objects_of_any_node_and_of_a_failed_backup(tmp_path: Path) -> No
 
 
 def test_does_not_store_object_that_fails_its_checksum(tmp_path: Path) -> None:
-    repository, checkpoint = FileRepository(tmp_path), with_checksums(FakeCheckpoint(first=b"intact"))
+    repository = FileRepository(tmp_path)
+    checkpoint = with_checksums(FakeCheckpoint(first=b"intact"))
     checkpoint.contents[0] = b"broken"
     with pytest.raises(AdminError, match="first was damaged in transit"):
         back_up(checkpoint, repository)
@@ -53,7 +54,8 @@ def test_does_not_store_object_that_fails_its_checksum(tmp_path: Path) -> None:
 
 
 def test_reuses_stored_immutable_files(tmp_path: Path) -> None:
-    repository, progress = FileRepository(tmp_path), list[tuple[int, int]]()
+    repository = FileRepository(tmp_path)
+    progress = list[tuple[int, int]]()
     first = FakeCheckpoint(a_sst=b"unchanging", CURRENT=b"one", empty=b"")
     first_backup = back_up_shards([first], repository, on_progress=lambda count, total: progress.append((count, total)))
     assert first.requested == ["a.sst", "CURRENT", "empty"]
@@ -94,7 +96,8 @@ def test_writes_no_manifest_if_one_shard_fails(tmp_path: Path) -> None:
 
 
 def test_concurrent_backup_after_recovery_of_a_shard_is_newer_despite_lower_index(tmp_path: Path) -> None:
-    before, after = FakeCheckpoint(index=900), FakeCheckpoint(index=800)
+    before = FakeCheckpoint(index=900)
+    after = FakeCheckpoint(index=800)
     after.manifest.generation_floor = 10**13
     backups = [  # Separate repositories give both the same sequence number.
         back_up_shards([FakeCheckpoint(), before], FileRepository(tmp_path / "before")),
@@ -111,7 +114,8 @@ def test_does_not_reuse_files_of_another_instance(tmp_path: Path) -> None:
 
 
 def test_aborted_backup_is_not_listed_and_can_be_retried(tmp_path: Path) -> None:
-    repository, checkpoint = FileRepository(tmp_path), FakeCheckpoint(a_sst=b"first", b_sst=b"second")
+    repository = FileRepository(tmp_path)
+    checkpoint = FakeCheckpoint(a_sst=b"first", b_sst=b"second")
     checkpoint.chunks_until_failure = 3
     with pytest.raises(AdminError):
         back_up(checkpoint, repository)
@@ -126,7 +130,8 @@ def test_aborted_backup_is_not_listed_and_can_be_retried(tmp_path: Path) -> None
 
 
 def test_verify_finds_bad_files_and_next_backup_replaces_them(tmp_path: Path) -> None:
-    repository, checkpoint = FileRepository(tmp_path), FakeCheckpoint(a_sst=b"first", b_sst=b"second")
+    repository = FileRepository(tmp_path)
+    checkpoint = FakeCheckpoint(a_sst=b"first", b_sst=b"second")
     backup = back_up(checkpoint, repository)
     assert verify(repository) == []
     first, second = (f"files/{file.sha256}" for file in backup.files)
@@ -226,10 +231,8 @@ def test_read_manifest_reports_missing_or_corrupt_backup(tmp_path: Path) -> None
 
 def test_simultaneous_backups_of_two_clusters_have_distinct_ids(tmp_path: Path) -> None:
     """Regression test: idle clusters also have the same index, so one backup overwrote the other."""
-    repository, checkpoints = (
-        FileRepository(tmp_path),
-        [FakeCheckpoint(1, CURRENT=b"one"), FakeCheckpoint(2, CURRENT=b"two")],
-    )
+    repository = FileRepository(tmp_path)
+    checkpoints = [FakeCheckpoint(1, CURRENT=b"one"), FakeCheckpoint(2, CURRENT=b"two")]
     for checkpoint, cluster in zip(checkpoints, ("c-0123456789abcdef", "c-fedcba9876543210"), strict=True):
         checkpoint.manifest.cluster = cluster
         back_up(checkpoint, repository)
@@ -238,7 +241,8 @@ def test_simultaneous_backups_of_two_clusters_have_distinct_ids(tmp_path: Path) 
 
 async def test_rate_limit_allows_no_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
-    now, slept = [100.0], list[float]()
+    now = [100.0]
+    slept = list[float]()
     monkeypatch.setattr(loop, "time", lambda: now[0])
 
     async def sleep(seconds: float) -> None:

@@ -181,7 +181,8 @@ class RacingRepository(FileRepository):
 
     def __init__(self, path: Path, race_at: int, race: Callable[[], object]) -> None:
         super().__init__(path)
-        self.calls_left, self.race = race_at, race
+        self.calls_left = race_at
+        self.race = race
 
     def list_names(self, folder: str) -> list[str]:
         self.calls_left -= 1

@@ -32,7 +32,8 @@ def test_git_ignores_only_a_repository_directory_that_it_created(tmp_path: Path)
 
 
 def test_failed_read_is_resumed_up_to_three_times(tmp_path: Path) -> None:
-    backups, content = FileRepository(tmp_path), bytes(range(256))
+    backups = FileRepository(tmp_path)
+    content = bytes(range(256))
     backups.put("files/a", io.BytesIO(content))
     for failures, succeeds in ((3, True), (4, False)):
         failures_left = [failures]

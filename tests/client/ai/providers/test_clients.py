@@ -56,7 +56,8 @@ async def test_stream_helper_yields_same_content_as_its_accumulator(name: str) -
     api, request = open_api(stream)
     async with api.stream(**request) as events:
         chunks, _ = await collect(ui_message_chunks(events))
-        parts, (text, inputs) = build_ui_message(chunks), await read_accumulated(name, events)
+        parts = build_ui_message(chunks)
+        (text, inputs) = await read_accumulated(name, events)
     assert parts == stream.parts
     assert "".join(part.get("text", "") for part in parts) == text
     assert [part["input"] for part in parts if "input" in part] == inputs

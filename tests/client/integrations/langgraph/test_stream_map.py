@@ -18,19 +18,22 @@ async def open_map(client: sync.Client) -> StreamMap:
 @pytest.mark.slow
 def test_scans_match_sorted_dictionary(client: sync.Client) -> None:
     async def scenario() -> None:
-        rng, model = random.Random(1), {}
+        rng = random.Random(1)
+        model = {}
         writers = [await open_map(client), await open_map(client)]
 
         def random_key(length: int) -> bytes:
             return bytes(rng.choices(b"\x00\x01\x7f\xff", k=length))
 
         for step in range(100):
-            key, value = random_key(3), b"%d" % step * rng.choice([1, 1, MAX_NODE_VALUE_BYTES + 1])
+            key = random_key(3)
+            value = b"%d" % step * rng.choice([1, 1, MAX_NODE_VALUE_BYTES + 1])
             model[key] = value
             await rng.choice(writers).update(key, lambda _, value=value: value)
         reader = await open_map(client)
         for _ in range(50):
-            prefix, below = random_key(rng.randrange(4)), rng.choice([None, random_key(rng.randrange(1, 4))])
+            prefix = random_key(rng.randrange(4))
+            below = rng.choice([None, random_key(rng.randrange(1, 4))])
             expected = [(k, v) for k, v in model.items() if k.startswith(prefix) and (below is None or k < below)]
             assert [entry async for entry in reader.scan(prefix, below)] == sorted(expected, reverse=True)
 

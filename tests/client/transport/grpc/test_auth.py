@@ -48,7 +48,8 @@ CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {
 async def test_auth_error_is_raised_without_retry(
     code: grpc.StatusCode, kind: type[e.DurableStreamError], call: str
 ) -> None:
-    server, servicer = grpc.aio.server(), RejectingServicer(code)
+    server = grpc.aio.server()
+    servicer = RejectingServicer(code)
     add_StreamsServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -83,10 +83,13 @@ async def test_opens_one_call_per_used_shard_before_first_write() -> None:
 async def test_hands_over_in_order_if_shards_are_reported_during_call() -> None:
     async with fake_shards() as shards:
         shards.shard_count = 1  # The node has not joined its cluster yet.
-        first, plain, batch = shards.append(1, b"1"), shards.append(1, b"2"), shards.append(1, b"3", seq=1)
+        first = shards.append(1, b"1")
+        plain = shards.append(1, b"2")
+        batch = shards.append(1, b"3", seq=1)
         await run_until_idle()
         (initial,) = shards.calls
-        shards.shard_count, initial.last_stream_ids = 3, [0, 0, 0]
+        shards.shard_count = 3
+        initial.last_stream_ids = [0, 0, 0]
         initial.commit(b"1")
         await first
         later = shards.append(1, b"4")
@@ -126,7 +129,8 @@ async def test_retry_delay_of_initial_writer_does_not_resend_after_handover() ->
         shards.shard_count = 1
         delayed = shards.append(1, b"1")
         await run_until_idle()
-        shards.shard_count, shards.calls[0].last_stream_ids = 3, [0, 0, 0]
+        shards.shard_count = 3
+        shards.calls[0].last_stream_ids = [0, 0, 0]
         shards.calls[0].reject(b"1", pb.Error.OVERLOADED, retry_after_ms=5000)
         await run_until_idle()
         later = shards.append(1, b"2")
@@ -142,7 +146,8 @@ async def test_retry_delay_of_initial_writer_does_not_resend_after_handover() ->
 async def test_handover_keeps_deadline(timeout_s: float, connect_s: float) -> None:
     async with fake_shards() as shards:
         loop = asyncio.get_running_loop()
-        shards.connects, started_s = False, loop.time()
+        shards.connects = False
+        started_s = loop.time()
         write = shards.append(1, b"1", timeout_s=timeout_s)
         await settle()
         loop.call_later(connect_s, shards.calls[0].connected.set)
@@ -262,7 +267,8 @@ def watch_of(world: World, target: str) -> FakeWatch:
 
 
 async def test_follows_split_and_its_rollback() -> None:
-    original, split = make_topology("n1", "n1", "original", 1, n1="seed"), make_report(0, "n1")
+    original = make_topology("n1", "n1", "original", 1, n1="seed")
+    split = make_report(0, "n1")
     split.origin = "original"
     async with test_routing.discovering("seed") as world:
         world.first_responses["seed"] = original
@@ -276,7 +282,8 @@ async def test_follows_split_and_its_rollback() -> None:
 
 
 async def test_refuses_second_split_of_the_same_backup() -> None:
-    first, second = make_report(0, "n1"), make_report(0, "n1")
+    first = make_report(0, "n1")
+    second = make_report(0, "n1")
     first.origin = second.origin = "original"
     second.deployment = "second"
     async with test_routing.discovering("seed") as world:
@@ -389,7 +396,8 @@ class FakeFollow:
     """A ``Follow`` call that answers each new read with one page, whose offset names the node."""
 
     def __init__(self, node: str) -> None:
-        self.node, self.cancelled = node, False
+        self.node = node
+        self.cancelled = False
         self.offsets: list[str] = []
         self._responses: asyncio.Queue[pb.FollowResponseBatch] = asyncio.Queue()
 

@@ -62,11 +62,14 @@ async def test_rejects_oversized_append_locally() -> None:
 
 async def test_broken_stream_resends_batches_and_fails_plain_appends() -> None:
     async with fake_cluster() as cluster:
-        first, plain, second = cluster.send(b"1", 1), cluster.send(b"p"), cluster.send(b"2", 2)
+        first = cluster.send(b"1", 1)
+        plain = cluster.send(b"p")
+        second = cluster.send(b"2", 2)
         await settle()
         cluster.calls[0].reset()
         await settle()
-        third, late = cluster.send(b"3", 3), cluster.send(b"q")
+        third = cluster.send(b"3", 3)
+        late = cluster.send(b"q")
         with pytest.raises(e.OutcomeUnknownError, match="the connection broke: a: reset; the request may or may not"):
             await plain
         call = await cluster.next_call()
@@ -80,7 +83,8 @@ async def test_broken_stream_resends_batches_and_fails_plain_appends() -> None:
 
 async def test_marks_resent_batch() -> None:
     async with fake_cluster() as cluster:
-        resent, other = cluster.send(b"1", 1), cluster.send(b"2", 2)
+        resent = cluster.send(b"1", 1)
+        other = cluster.send(b"2", 2)
         await settle()
         cluster.calls[0].commit(b"2", duplicate=True)
         assert await other == AppendResult("2", duplicate=True)
@@ -98,7 +102,8 @@ async def test_marks_resent_batch() -> None:
 
 async def test_first_batch_is_retried_once_if_stream_is_newer_than_known() -> None:
     async with fake_cluster() as cluster:
-        first, second = cluster.send(b"0", 0), cluster.send(b"1", 1)
+        first = cluster.send(b"0", 0)
+        second = cluster.send(b"1", 1)
         await settle()
         (call,) = cluster.calls
         assert call.bodies == [b"0"], "the second batch would overtake a retry of the first"
@@ -159,7 +164,8 @@ async def test_held_first_batches_are_sent_together() -> None:
 
 async def test_drains_unavailable_node_before_failover() -> None:
     async with fake_cluster() as cluster:
-        first, second = cluster.send(b"1"), cluster.send(b"2")
+        first = cluster.send(b"1")
+        second = cluster.send(b"2")
         await settle()
         (call,) = cluster.calls
         call.reject(b"1", pb.Error.UNAVAILABLE, retryable=True)
@@ -179,7 +185,8 @@ async def test_drains_unavailable_node_before_failover() -> None:
 
 async def test_unknown_outcome_retries_only_producer_batches() -> None:
     async with fake_cluster() as cluster:
-        plain, batch = cluster.send(b"p"), cluster.send(b"1", 0)
+        plain = cluster.send(b"p")
+        batch = cluster.send(b"1", 0)
         await settle()
         (call,) = cluster.calls
         for body in (b"p", b"1"):
@@ -249,7 +256,8 @@ async def test_backs_off_when_streams_end_immediately() -> None:
 async def test_does_not_send_cancelled_request() -> None:
     async with fake_cluster() as cluster:
         cluster.connects = False
-        first, second = cluster.send(b"1"), cluster.send(b"2")
+        first = cluster.send(b"1")
+        second = cluster.send(b"2")
         await settle()
         first.cancel()
         cluster.calls[0].connected.set()
@@ -288,7 +296,8 @@ async def test_rejects_unencodable_request_locally() -> None:
 @pytest.mark.parametrize("code", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNIMPLEMENTED])
 async def test_unexpected_status_counts_as_broken_stream(code: grpc.StatusCode) -> None:
     async with fake_cluster() as cluster:
-        plain, batch = cluster.send(b"p"), cluster.send(b"1", 0)
+        plain = cluster.send(b"p")
+        batch = cluster.send(b"1", 0)
         await settle()
         cluster.calls[0]._responses.put_nowait(AioRpcError(code, Metadata(), Metadata(), "RST_STREAM"))
         with pytest.raises(e.OutcomeUnknownError):
@@ -337,7 +346,8 @@ async def test_abandons_unresponsive_node() -> None:
 
 async def test_drain_ends_when_last_request_times_out() -> None:
     async with fake_cluster() as cluster:
-        first, second = cluster.send(b"1", timeout_s=100), cluster.send(b"2", timeout_s=5)
+        first = cluster.send(b"1", timeout_s=100)
+        second = cluster.send(b"2", timeout_s=5)
         await settle()
         cluster.calls[0].reject(b"1", pb.Error.UNAVAILABLE, retryable=True)
         with pytest.raises(e.OutcomeUnknownError):

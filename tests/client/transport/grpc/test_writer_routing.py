@@ -67,7 +67,8 @@ async def test_leaves_stale_node_without_waiting_for_its_responses() -> None:
     """Regression: the writer waited for a partitioned leader to answer its requests, and sent nothing else."""
     async with fake_cluster() as cluster:
         now = asyncio.get_running_loop().time
-        plain, batch = cluster.send(b"p"), cluster.send(b"1", 1)
+        plain = cluster.send(b"p")
+        batch = cluster.send(b"1", 1)
         await settle()
         started_s = now()
         cluster.routes.set_stale(["a"], started_s)

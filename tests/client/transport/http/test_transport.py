@@ -116,7 +116,8 @@ async def test_serializes_appends_per_stream() -> None:
         return STORED
 
     async with mock_client(server) as client:
-        first, second = client.stream("a", content_type="a/b"), client.stream("b", content_type="a/b")
+        first = client.stream("a", content_type="a/b")
+        second = client.stream("b", content_type="a/b")
         await asyncio.gather(*(stream.append(b"%d" % number) for number in range(5) for stream in (first, second)))
         assert order[::2] == order[1::2] == [b"0", b"1", b"2", b"3", b"4"]
 

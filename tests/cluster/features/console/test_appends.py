@@ -44,7 +44,10 @@ async def append_json(node: ShardNode, path: str, body: bytes) -> str:
 async def test_lists_inherited_and_own_appends_of_fork(shard_count: int) -> None:
     async with running_shards(shard_count, background=False) as deployment:
         paths = sorted((f"s{number}" for number in range(20)), key=deployment.slots.shard_of)
-        source, fork, first, last = paths[0], paths[-1], deployment.shards[0], deployment.shards[-1]
+        source = paths[0]
+        fork = paths[-1]
+        first = deployment.shards[0]
+        last = deployment.shards[-1]
         await first.local.submit(replace(create(source), content_type=JSON))
         start_s = first.world.clock.wall_ms() / 1000
         ends = list(await asyncio.gather(append_json(first, source, b'"a,b"'), append_json(first, source, b"1,[2,3]")))

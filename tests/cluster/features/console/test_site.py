@@ -40,7 +40,8 @@ async def test_setting_switches_console_off() -> None:
 
 async def test_page_allows_scripts_only_by_fresh_nonce() -> None:
     async with serving() as client:
-        first, second = await client.get("/console/"), await client.get("/console/")
+        first = await client.get("/console/")
+        second = await client.get("/console/")
     policy = dict(directive.split(" ", 1) for directive in first.headers["content-security-policy"].split("; "))
     (nonce,) = re.findall(r'nonce="(\w{32})"', first.text)
     assert policy["script-src"] == f"'nonce-{nonce}'"

@@ -94,7 +94,8 @@ async def test_exhausted_quota_rejects_request_before_it_is_sent(limits: str, re
 
 
 async def test_response_that_fills_quota_ends_as_too_large() -> None:
-    world, upstream = await start_node(), FakeResponse()
+    world = await start_node()
+    upstream = FakeResponse()
     proxy = make_process_with_quota(world, upstream, limits="stored-bytes = 3000")
     url = await proxy.create_response()
     upstream.emit(bytes(2500))
@@ -109,7 +110,8 @@ async def test_response_that_fills_quota_ends_as_too_large() -> None:
 @pytest.mark.parametrize("status", [200, 500], ids=["recorded", "forwarded"])
 @pytest.mark.leaves_work_unfinished
 async def test_one_principal_cannot_hold_all_permits(status: int) -> None:
-    world, responses = await start_node(), [FakeResponse(status) for _ in range(6)]
+    world = await start_node()
+    responses = [FakeResponse(status) for _ in range(6)]
     proxy = ProxyProcess(world, *responses, authenticator=make_authenticator(world), max_requests=4)
 
     async def start(subject: str) -> int | None:
@@ -126,7 +128,8 @@ async def test_one_principal_cannot_hold_all_permits(status: int) -> None:
 
 
 async def test_recording_survives_overload_with_long_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, upstream = await start_node(), FakeResponse()
+    world = await start_node()
+    upstream = FakeResponse()
     proxy = make_process(world, upstream)
     url = await proxy.create_response()
     with monkeypatch.context() as patch:
@@ -154,7 +157,8 @@ async def test_passthrough_authenticates_with_proxy_authorization() -> None:
 
 @pytest.mark.parametrize("status", [200, 500], ids=["recorded", "forwarded"])
 async def test_revocation_ends_upstream_request_but_expiry_does_not(status: int) -> None:
-    world, upstream = await start_node(), FakeResponse(status).emit(b"one")
+    world = await start_node()
+    upstream = FakeResponse(status).emit(b"one")
     authenticator = make_authenticator(world)
     proxy = ProxyProcess(world, upstream, authenticator=authenticator)
     live = await proxy.start_request(f"GET /x/model/a\nproxy-authorization: {bearer('proxy')}")

@@ -33,11 +33,9 @@ def outcome(exchange: Exchange) -> tuple[bytes, bytes | None, bytes | None]:
 
 
 async def test_reports_each_outcome() -> None:
-    broken, timed_out, large = (
-        FakeResponse().emit(b"some"),
-        FakeResponse().emit(b"some"),
-        FakeResponse().emit(b"12345", b"67890"),
-    )
+    broken = FakeResponse().emit(b"some")
+    timed_out = FakeResponse().emit(b"some")
+    large = FakeResponse().emit(b"12345", b"67890")
     broken.fail(UpstreamError("reset"))
     timed_out.fail(UpstreamTimeout("timed out"))
     proxy = ProxyProcess(await start_leased_node(), broken, timed_out, large, FakeResponse(204, {}).end(), max_bytes=7)
@@ -72,7 +70,8 @@ async def test_rejected_append_ends_response_with_error() -> None:
 
 async def test_live_read_ends_when_recorder_dies() -> None:
     world = await start_leased_node()
-    proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    proxy = ProxyProcess(world, FakeResponse().emit(b"some"))
+    peer = ProxyProcess(world, seed=2)
     url = await proxy.create_response()
     live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
     await asyncio.sleep(30)  # The recorder is alive, so the response stays open.
@@ -85,7 +84,8 @@ async def test_live_read_ends_when_recorder_dies() -> None:
 
 async def test_response_of_dead_recorder_keeps_error_outcome_after_abort() -> None:
     world = await start_leased_node()
-    proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    proxy = ProxyProcess(world, FakeResponse().emit(b"some"))
+    peer = ProxyProcess(world, seed=2)
     url = await proxy.create_response()
     await settle()
     await proxy.kill()
@@ -98,7 +98,8 @@ async def test_response_of_dead_recorder_keeps_error_outcome_after_abort() -> No
 async def test_closes_aborted_body_of_dead_recorder() -> None:
     """Regression: the outcome was already recorded, so no process ever closed the body."""
     world = await start_leased_node()
-    proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    proxy = ProxyProcess(world, FakeResponse().emit(b"some"))
+    peer = ProxyProcess(world, seed=2)
     url = await proxy.create_response()
     await settle()
     await proxy.kill()
@@ -113,7 +114,8 @@ async def test_closes_aborted_body_of_dead_recorder() -> None:
 async def test_any_process_can_abort() -> None:
     world = await start_leased_node()
     upstream = FakeResponse().emit(b"some")
-    proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
+    proxy = ProxyProcess(world, upstream)
+    peer = ProxyProcess(world, seed=2)
     url = await proxy.create_response()
     await settle()
     assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
@@ -127,7 +129,8 @@ async def test_records_exactly_once_despite_cluster_errors() -> None:
     upstream = FakeResponse()
     proxy = ProxyProcess(world, upstream)
     url = await proxy.create_response()
-    append, failures = world.streams.submit, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
+    append = world.streams.submit
+    failures = [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
 
     def flaky_append(command: Append) -> object:
         error = failures.pop() if failures else None
@@ -150,7 +153,8 @@ async def test_records_exactly_once_despite_cluster_errors() -> None:
 async def test_recorder_stops_after_losing_lease(rest: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     world = await start_leased_node()
     upstream = FakeResponse().emit(b"some")
-    proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
+    proxy = ProxyProcess(world, upstream)
+    peer = ProxyProcess(world, seed=2)
     url = await proxy.create_response()
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -182,8 +186,10 @@ async def test_applies_backpressure_to_upstream() -> None:
 
 async def test_shutdown_completes_or_fails_responses_in_flight() -> None:
     world = await start_leased_node()
-    fast, slow = FakeResponse().emit(b"some"), FakeResponse().emit(b"some")
-    proxy, peer = ProxyProcess(world, fast, slow), ProxyProcess(world, seed=2)
+    fast = FakeResponse().emit(b"some")
+    slow = FakeResponse().emit(b"some")
+    proxy = ProxyProcess(world, fast, slow)
+    peer = ProxyProcess(world, seed=2)
     urls = [await proxy.create_response(), await proxy.create_response()]
     proxy.app.drain()
     shutdown = asyncio.ensure_future(proxy.finish(10))

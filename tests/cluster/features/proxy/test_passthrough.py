@@ -59,7 +59,8 @@ async def test_recording_continues_after_client_disconnects() -> None:
 
 
 async def test_upstream_failure_aborts_response() -> None:
-    recorded, unrecorded = FakeResponse().emit(b"one"), FakeResponse(500).emit(b"one")
+    recorded = FakeResponse().emit(b"one")
+    unrecorded = FakeResponse(500).emit(b"one")
     proxy = ProxyProcess(await start_node(), recorded, unrecorded)
     for upstream in (recorded, unrecorded):
         live = await proxy.start_request(f"POST /x/model/chat\n{AUTHORIZATION}")
@@ -71,11 +72,9 @@ async def test_upstream_failure_aborts_response() -> None:
 
 async def test_forwards_responses_that_are_not_recorded() -> None:
     world = await start_node()
-    failed, unchanged, successful = (
-        FakeResponse(429).emit(b"slow"),
-        FakeResponse(304, {"etag": "1"}),
-        FakeResponse().emit(b"paid"),
-    )
+    failed = FakeResponse(429).emit(b"slow")
+    unchanged = FakeResponse(304, {"etag": "1"})
+    successful = FakeResponse().emit(b"paid")
     proxy = ProxyProcess(world, failed.end(), unchanged.end(), successful.end())
     responses = [await proxy.request(f"GET /x/model/a\n{AUTHORIZATION}") for _ in range(2)]
     assert [(response.status, response.body) for response in responses] == [(429, b"slow"), (304, b"")]

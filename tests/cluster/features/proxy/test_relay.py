@@ -27,7 +27,8 @@ def values(exchange: Exchange, name: bytes) -> list[bytes]:
 async def collect_responses(upstream: FakeResponse, request: str) -> list[Exchange]:
     """Return the response to a request and, if it is recorded, to each kind of read on another process."""
     world = await start_node()
-    proxy, peer = ProxyProcess(world, upstream.emit(b"body").end()), ProxyProcess(world, seed=2)
+    proxy = ProxyProcess(world, upstream.emit(b"body").end())
+    peer = ProxyProcess(world, seed=2)
     first = await proxy.request(request)
     await settle()
     if upstream.status >= 300:

@@ -2,7 +2,9 @@
 
 from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus, is_secret, sign, verify
 
-SECRET, RESPONSE_ID, EXPIRES = "test-secret-key-for-development", "00000000-0000-4000-8000-000000000001", "1893456000"
+SECRET = "test-secret-key-for-development"
+RESPONSE_ID = "00000000-0000-4000-8000-000000000001"
+EXPIRES = "1893456000"
 SIGNATURE = "of9Q2iGkoH5ws4xknVzesAIR-3Py78BFZ-qaEqDgd14"
 """The signature that the reference implementation produces."""
 

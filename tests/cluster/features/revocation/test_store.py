@@ -81,7 +81,8 @@ async def test_revokes_only_earlier_tokens_by_callers_clock(skew_s: int) -> None
 
 async def test_checks_only_operations_of_revoked_subject() -> None:
     async with running() as node:
-        ann, bob = await node.log_in("ann", iat=node.start_s), await node.log_in("bob")
+        ann = await node.log_in("ann", iat=node.start_s)
+        bob = await node.log_in("bob")
         checked: list[Principal] = []
         denials: list[ClusterError] = []
         watch = node.auth.revocations.watch

@@ -93,7 +93,8 @@ async def compact(world: StateWorld, after_s: float = 61) -> StreamMeta:
 
 async def read(world: StateWorld, at: Offset | OffsetSentinel = OffsetSentinel.START) -> tuple[dict[str, Any], int]:
     """Return the materialized rows and the number of bytes read."""
-    rows, size = MaterializedRows(), 0
+    rows = MaterializedRows()
+    size = 0
     while True:
         page = await world.streams.read(PATH, at, 500)
         assert isinstance(page, Page)
@@ -238,7 +239,8 @@ async def test_interference_aborts_compaction(
         monkeypatch.setattr(prefix_rewriter, "PART_RECORDS", 1)
         await fill(world)
         expected, _ = await read(world)
-        propose, proposals = world.driver.group.propose, list[Any]()
+        propose = world.driver.group.propose
+        proposals = list[Any]()
 
         def propose_with_interference(command: Any, size: int = COMMAND_OVERHEAD_BYTES) -> Any:
             proposals.append(command)
@@ -272,7 +274,8 @@ async def test_interference_aborts_compaction(
 async def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_compactor() as world:
         await fill(world)
-        propose, rejections_left = world.driver.group.propose, [3]
+        propose = world.driver.group.propose
+        rejections_left = [3]
 
         def propose_when_overloaded(command: Any, size: int = COMMAND_OVERHEAD_BYTES) -> Any:
             if rejections_left[0]:

@@ -20,7 +20,8 @@ async def test_small_view_does_not_wait_for_large_ones() -> None:
     for path, count in (("large", 5_000), ("small", 1)):
         body = b",".join([EVENT] * count)
         await world.streams.submit(replace(create(path), content_type="application/json", body=body))
-    view, request = StateView(world.streams, world.app.budget, has_remote_data=False), decode_read(b"", {})
+    view = StateView(world.streams, world.app.budget, has_remote_data=False)
+    request = decode_read(b"", {})
     large = [asyncio.ensure_future(view.read("large", request)) for _ in range(2 * MAX_CONCURRENT_READS)]
     await asyncio.sleep(0)
     small = await view.read("small", request)
@@ -36,6 +37,7 @@ async def test_views_of_large_appends_do_not_wait_for_each_others_pages(monkeypa
     body = b",".join([EVENT] * 5000)
     for path in paths:
         await world.streams.submit(replace(create(path), content_type="application/json", body=body))
-    view, request = StateView(world.streams, world.app.budget, has_remote_data=False), decode_read(b"", {})
+    view = StateView(world.streams, world.app.budget, has_remote_data=False)
+    request = decode_read(b"", {})
     responses = await asyncio.gather(*(view.read(path, request) for path in paths))
     assert {response.body for response in responses} == {b"[%b]" % EVENT}

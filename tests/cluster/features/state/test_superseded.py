@@ -39,7 +39,9 @@ def compact(appends: Appends, first_indexed: int, upto: int, expired_upto: int =
             pass
     index.start_pass(expired_upto)
     kept: Appends = []
-    new_end, can_move, has_dropped_deletion = expired_upto, True, False
+    new_end = expired_upto
+    can_move = True
+    has_dropped_deletion = False
     for number, (end, body) in enumerate(appends[:upto]):
         *_, surviving = index.filter_append(end, body, is_indexed=number >= first_indexed)
         assert surviving is not None

@@ -74,7 +74,8 @@ class SubscriptionNode:
         context = node_context(world, seed)
         context = replace(context, authenticator=authenticator, streams=self.streams, shards=shards or context.shards)
         components = SubscriptionComponents(context, _FakeSender(self))
-        self.index, self.api = components.index, components.api
+        self.index = components.index
+        self.api = components.api
         self.handler = JsonHandler(self.api)
         self.tasks = [
             asyncio.ensure_future(world.driver.supervisor.run(name, task)) for name, task in components.tasks.items()

@@ -337,7 +337,8 @@ async def test_late_request_spares_subscription_recreated_by_its_owner(
     operation: str, path: str, expected_status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with secure_node() as node:
-        spec, execute = pull_spec(streams=["a/1"]), getattr(LocalSubscriptions, operation)
+        spec = pull_spec(streams=["a/1"])
+        execute = getattr(LocalSubscriptions, operation)
         assert (await node.send("ada", "PUT", body=spec))[0] == 201
 
         async def execute_after_recreation(*arguments: object) -> None:

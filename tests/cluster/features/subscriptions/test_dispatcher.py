@@ -58,7 +58,8 @@ async def test_webhook_receives_only_new_data() -> None:
 
 async def test_final_message_of_writer_lease_wakes_subscription_but_heartbeat_does_not() -> None:
     async with subscription_node() as node:
-        streams, holder = node.world.streams, LeaseHolder("writer", 0)
+        streams = node.world.streams
+        holder = LeaseHolder("writer", 0)
         node.tasks.append(asyncio.ensure_future(streams.leases.run()))
         await node.write("a/chat")
         await node.request("create", body=webhook_spec())
@@ -305,7 +306,8 @@ async def test_new_leader_resumes_dispatch() -> None:
         grant = await node.claim(name="pulled")
         await asyncio.sleep(12)
         node.stop()
-        attempts, lease_before = len(node.deliveries), node.index.by_name["sub"].lease
+        attempts = len(node.deliveries)
+        lease_before = node.index.by_name["sub"].lease
         successor = SubscriptionNode(node.world, seed=2)
         await asyncio.sleep(1)
         assert successor.index.by_name["sub"].lease == lease_before, "the retry schedule is preserved"
@@ -326,7 +328,8 @@ async def test_claim_resolves_unknown_append_outcome(monkeypatch: pytest.MonkeyP
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(0.5)
-        append, lost = node.world.streams.submit, list[ClusterError]()
+        append = node.world.streams.submit
+        lost = list[ClusterError]()
 
         class AmbiguousAppend:
             def __init__(self, command: Append) -> None:
@@ -381,7 +384,8 @@ async def test_rejected_wake_event_marks_subscription_failed(monkeypatch: pytest
     async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
-        append, rejected = node.world.streams.submit, list[str]()
+        append = node.world.streams.submit
+        rejected = list[str]()
 
         def reject_wake_events(command: Append) -> Any:
             if command.path == "wake":
@@ -420,7 +424,8 @@ async def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.
     async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=spec)
-        append, rejected = node.world.streams.submit, list[str]()
+        append = node.world.streams.submit
+        rejected = list[str]()
 
         def append_when_overloaded(command: Append) -> Any:
             if command.path != "a/1" and len(rejected) < 4:

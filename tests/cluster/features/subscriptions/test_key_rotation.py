@@ -89,7 +89,9 @@ async def test_rotates_in_the_background_once_a_key_is_in_use() -> None:
 
 async def test_verifies_token_of_a_newer_key_while_shard_0_is_down() -> None:
     async with running_shards(2) as deployment:
-        router, path, now_ms = deployment.shards[1].router, deployment.path_on(1), START_MS
+        router = deployment.shards[1].router
+        path = deployment.path_on(1)
+        now_ms = START_MS
         issuer, verifier = (Keyring(router, lambda: now_ms, Random(seed).randbytes, path) for seed in (1, 2))
         old_key = await verifier.current()
         now_ms += ROTATION_MS
@@ -104,7 +106,8 @@ async def test_verifies_token_of_a_newer_key_while_shard_0_is_down() -> None:
 
 async def test_read_only_shard_without_a_copy_publishes_the_keys_of_shard_0() -> None:
     async with running_shards(2) as deployment:
-        router, path = deployment.shards[1].router, deployment.path_on(1)
+        router = deployment.shards[1].router
+        path = deployment.path_on(1)
         published = await Keyring(router, lambda: START_MS, Random(1).randbytes).published()
         await deployment.shards[1].group.propose(SetWriteMode(WriteMode.READ_ONLY))
         assert await Keyring(router, lambda: START_MS, Random(2).randbytes, path).published() == published
@@ -127,7 +130,8 @@ def test_key_stream_is_reserved() -> None:
 
 async def test_copy_waits_for_shard_0_without_failing_its_task() -> None:
     async with running_shards(2) as deployment:
-        router, path = deployment.shards[1].router, deployment.path_on(1)
+        router = deployment.shards[1].router
+        path = deployment.path_on(1)
         deployment.cut(0)
         copying = asyncio.create_task(Keyring(router, lambda: START_MS, Random(1).randbytes, path).run())
         await asyncio.sleep(30)

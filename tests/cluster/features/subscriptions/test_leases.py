@@ -74,7 +74,9 @@ def test_rejects_claim_without_pending_work() -> None:
 
 @given(st.floats(0, 1))
 def test_retry_delay_grows_exponentially(random_fraction: float) -> None:
-    lease, delays_ms, now_ms = leases.start_wake(SubscriptionLease(), "w1", 0), [], 0
+    lease = leases.start_wake(SubscriptionLease(), "w1", 0)
+    delays_ms = []
+    now_ms = 0
     for _ in range(9):
         lease = leases.schedule_retry(lease, DeliveryFailure("refused", now_ms), now_ms, random_fraction)
         assert lease.wake is not None
@@ -92,7 +94,8 @@ def test_retry_delay_grows_exponentially(random_fraction: float) -> None:
 
 
 def test_redelivery_delay_doubles_up_to_limit() -> None:
-    lease, delays_ms = leases.start_wake(SubscriptionLease(), "w1", 0), []
+    lease = leases.start_wake(SubscriptionLease(), "w1", 0)
+    delays_ms = []
     for _ in range(7):
         assert lease.wake is not None
         delays_ms.append(leases.redelivery_delay_ms(lease.wake, 30_000))

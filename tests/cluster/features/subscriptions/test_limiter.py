@@ -9,8 +9,10 @@ from tests.support.virtual_time_node import settle
 
 pytestmark = pytest.mark.loop("virtual")
 
-OWNER_A, OWNER_B = KeyLimit("owner", "a", 2), KeyLimit("owner", "b", 2)
-BUSY_HOST, IDLE_HOST = KeyLimit("host", "busy", 2), KeyLimit("host", "free", 2)
+OWNER_A = KeyLimit("owner", "a", 2)
+OWNER_B = KeyLimit("owner", "b", 2)
+BUSY_HOST = KeyLimit("host", "busy", 2)
+IDLE_HOST = KeyLimit("host", "free", 2)
 
 
 class Holders:

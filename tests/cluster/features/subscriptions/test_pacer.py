@@ -17,7 +17,8 @@ async def work(pacer: Pacer, owner: str, units: int, done: Counter[str]) -> None
 
 
 async def test_bounds_work_per_iteration_across_tasks() -> None:
-    pacer, done = Pacer(), Counter[str]()
+    pacer = Pacer()
+    done = Counter[str]()
     tasks = asyncio.gather(*(work(pacer, f"owner{number % 50}", 20, done) for number in range(500)))
     while not tasks.done():
         before = done.total()
@@ -26,7 +27,8 @@ async def test_bounds_work_per_iteration_across_tasks() -> None:
 
 
 async def test_owner_with_many_tasks_does_not_starve_another() -> None:
-    pacer, done = Pacer(), Counter[str]()
+    pacer = Pacer()
+    done = Counter[str]()
     tasks = [asyncio.ensure_future(work(pacer, "busy", 1000, done)) for _ in range(1000)]
     await asyncio.sleep(0)
     tasks[1].cancel()

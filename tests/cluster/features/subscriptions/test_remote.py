@@ -51,7 +51,8 @@ async def serve_node(
     authenticator: Authenticator | None, *, checks_credentials: bool = False
 ) -> AsyncIterator[tuple[SubscriptionNode, str]]:
     """Serve subscriptions, and yield the node and its gRPC target."""
-    handlers, control_services = WriteOnce[RpcHandlers](), list[ControlService]()
+    handlers = WriteOnce[RpcHandlers]()
+    control_services = list[ControlService]()
     async with grpc_node(
         authenticator=authenticator,
         feature_services=[SERVICE],
@@ -114,7 +115,8 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         assert (await check(409, replace(claim, idempotency_key="other")))["error"]["current_holder"] == "Ada"
         await check(200, make_request("read"))
 
-        lease, valid_token = {"wake_id": grant["wake_id"], "generation": grant["generation"]}, grant["token"]
+        lease = {"wake_id": grant["wake_id"], "generation": grant["generation"]}
+        valid_token = grant["token"]
         await check(401, make_request("ack", "sub", lease, "forged"))
         await remote.api.verify_token("sub", valid_token)
         with pytest.raises(SubscriptionError, match="invalid or expired worker token"):
@@ -211,7 +213,8 @@ async def test_rejects_invalid_fields_that_http_cannot_express(method: str, requ
 
 async def test_revocation_reaches_subscription_created_through_gateway() -> None:
     policy = POLICY.replace("read+append:billing/", "read+subscribe:a/")
-    on_node, on_gateway = make_authenticator(), make_authenticator()
+    on_node = make_authenticator()
+    on_gateway = make_authenticator()
     on_gateway.set_policy(parse(policy))
     client = delegate(await on_gateway.authenticate(Credentials(STATIC_TOKEN)))
     create = replace(make_request("create", body=webhook_spec()), principal=client)

@@ -203,7 +203,9 @@ async def test_concurrent_creates_and_claims_have_one_winner() -> None:
 async def test_slow_create_does_not_overwrite_concurrent_create(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: both creates returned 201, and the slow one overwrote the other and its worker's lease."""
     async with subscription_node() as node:
-        matching, scan_started, resume_scan = node.index.matching_paths, asyncio.Event(), asyncio.Event()
+        matching = node.index.matching_paths
+        scan_started = asyncio.Event()
+        resume_scan = asyncio.Event()
 
         async def slow_scan(pattern: Pattern, owner: str | None) -> AsyncIterator[str]:
             if pattern.prefix == "many":
@@ -287,7 +289,8 @@ async def test_worker_token_is_bound_to_subscription() -> None:
         for name in ("one", "two"):
             await node.request("create", name, pull_spec())
         await node.write("a/1", 1)
-        one, two = await node.claim(name="one"), await node.claim(name="two")
+        one = await node.claim(name="one")
+        two = await node.claim(name="two")
         body = {"wake_id": two["wake_id"], "generation": two["generation"], "done": True}
         for token in (one["token"], "", "x.y.z", two["token"][:-3] + "abc"):
             status, response = await node.request("ack", "two", body, token)
@@ -452,7 +455,8 @@ async def test_accepts_worker_token_on_replica_that_has_not_applied_the_claim(mo
         subscription = node.index.by_name["sub"]
         unclaimed = subscription.lease
         grant = await node.claim()
-        claimed, subscription.lease = subscription.lease, unclaimed
+        claimed = subscription.lease
+        subscription.lease = unclaimed
         assert claimed.generation == unclaimed.generation
 
         async def apply_claim(_path: str) -> None:

@@ -258,7 +258,8 @@ async def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> None:
     async with running_cluster() as cluster:
         await cluster.subscribe()
-        other, node = cluster.name_on(0), cluster.nodes[0]
+        other = cluster.name_on(0)
+        node = cluster.nodes[0]
         await node.request("create", other, webhook_spec(pattern="*"))
         await cluster.write(cluster.paths[0], 1)
         await asyncio.sleep(1)
@@ -278,7 +279,8 @@ async def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> 
 async def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "MAX_SUBSCRIPTIONS_PER_OWNER", 2)
     async with running_cluster() as cluster:
-        node, names = cluster.nodes[0], [cluster.name_on(shard) for shard in (2, 1, 0)]
+        node = cluster.nodes[0]
+        names = [cluster.name_on(shard) for shard in (2, 1, 0)]
         responses = [await node.request("create", name, webhook_spec(), **ADA) for name in names]
         assert [status for status, _ in responses[:2]] == [201, 201]
         assert responses[2][1]["error"]["code"] == "TOO_MANY_SUBSCRIPTIONS"
@@ -289,7 +291,8 @@ async def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -
 
 async def test_scan_of_one_owner_does_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_cluster() as cluster:
-        index, node = cluster.nodes[0].index, cluster.nodes[HOME]
+        index = cluster.nodes[0].index
+        node = cluster.nodes[HOME]
         catch_up_owner = index.catch_up_owner
 
         async def stall_eve(owner: str | None) -> None:
@@ -329,7 +332,8 @@ async def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch:
             await cluster.write(path, 1)
         await cluster.subscribe()
         await cluster.assert_idle()
-        advance_scans, has_written = watch_server.WatchServer._advance_scans, False
+        advance_scans = watch_server.WatchServer._advance_scans
+        has_written = False
 
         async def write_during_scan(server: watch_server.WatchServer, watch: Any, paths: list[str]) -> int:
             nonlocal has_written

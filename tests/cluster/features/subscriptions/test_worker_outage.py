@@ -167,7 +167,8 @@ async def test_backoff_doubles_and_delays_only_its_stream() -> None:
     async with running_cluster() as cluster:
         await subscribe(cluster)
         await cluster.write(cluster.paths[0], 0, 1)
-        calls, start_s = list[tuple[int, int]](), loop_time()
+        calls = list[tuple[int, int]]()
+        start_s = loop_time()
 
         async def handle(work: WorkItem) -> None:
             calls.append((work.json()[0], int(loop_time() - start_s)))
@@ -193,7 +194,8 @@ async def test_backs_off_if_server_stores_no_checkpoints(monkeypatch: pytest.Mon
     async with running_cluster() as cluster:
         await subscribe(cluster)
         await cluster.write(cluster.paths[0], 0)
-        calls, start_s = list[int](), loop_time()
+        calls = list[int]()
+        start_s = loop_time()
 
         async def handle(work: WorkItem) -> None:
             calls.append(round(loop_time() - start_s))
@@ -227,7 +229,9 @@ async def test_dead_letters_message_that_kills_workers_but_not_its_neighbor(max_
         await subscribe(cluster)
         await cluster.write(cluster.paths[0], 0, 1)
         await cluster.write(cluster.paths[1], 2)
-        done, killed, letters = list[int](), asyncio.Event(), list[AppendRequest]()
+        done = list[int]()
+        killed = asyncio.Event()
+        letters = list[AppendRequest]()
 
         async def handle(work: WorkItem) -> None:
             await asyncio.sleep(0.1)

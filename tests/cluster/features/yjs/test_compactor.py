@@ -132,10 +132,8 @@ async def test_new_leader_compacts_recently_written_document(follower_s: float, 
     """Regression: the unfinished compaction of the previous leader remained until the next write."""
     async with running_compactor() as world:
         idle_task = asyncio.ensure_future(world.compactor.watch_idle())
-        leader, world.compactor._group = (
-            world.compactor._group,
-            cast("GroupHandle", SimpleNamespace(is_active_leader=False)),
-        )
+        leader = world.compactor._group
+        world.compactor._group = cast("GroupHandle", SimpleNamespace(is_active_leader=False))
         await world.write(THRESHOLD_BYTES // 2)
         await asyncio.sleep(follower_s)
         assert world.meta.compacted_prefix is None

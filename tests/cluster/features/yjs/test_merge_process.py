@@ -76,7 +76,8 @@ async def test_restarts_after_crash() -> None:
 
 
 async def test_small_request_does_not_wait_for_large_one() -> None:
-    merger, large_body = MergePool(64 * MIB), BODY * 5_000
+    merger = MergePool(64 * MIB)
+    large_body = BODY * 5_000
     try:
         await merger.validate(large_body)
         (process,) = (handle._process for handle in merger._processes if handle._process is not None)
@@ -92,7 +93,8 @@ async def test_small_request_does_not_wait_for_large_one() -> None:
 
 
 async def test_exits_when_idle() -> None:
-    original_timeout_s, module.IDLE_TIMEOUT_S = module.IDLE_TIMEOUT_S, 0.0
+    original_timeout_s = module.IDLE_TIMEOUT_S
+    module.IDLE_TIMEOUT_S = 0.0
     merger = MergePool(64 * MIB)
     try:
         await merger.validate(BODY)

@@ -30,8 +30,11 @@ class Listener:
     """A listener that reads the room whenever it is notified."""
 
     def __init__(self, rooms: Rooms, name: str = "a") -> None:
-        self.rooms, self.name, self.offset = rooms, name, Offset(0, 0)
-        self.updates, self.pages = list[bytes](), list[Page]()
+        self.rooms = rooms
+        self.name = name
+        self.offset = Offset(0, 0)
+        self.updates = list[bytes]()
+        self.pages = list[Page]()
         self.read_task: asyncio.Task[None] | None = None
         rooms.register(name, self, self.wake)
 

@@ -43,7 +43,8 @@ def doc(client: DocumentClient) -> str:
 
 def write(client: DocumentClient, doc: str, size: int, client_id: int = 1) -> Writer:
     """Post at least ``size`` bytes of updates from a new Yjs client, one update per request."""
-    updates, rng = list[bytes](), Random(client_id)
+    updates = list[bytes]()
+    rng = Random(client_id)
     writer = Writer(client_id, updates)
     while sum(map(len, updates)) < size:
         writer.text.insert(0, "".join(rng.choices("abcdefgh", k=50)))
@@ -224,14 +225,16 @@ def test_compresses_catch_up_read_with_its_own_etag(client: DocumentClient, doc:
 def test_compresses_snapshot(client: DocumentClient, doc: str) -> None:
     write(client, doc, COMPACTION_THRESHOLD_BYTES + 100)
     url = f"{doc}?offset={wait_for_snapshot(client, doc)}"
-    plain, compressed = client("GET", url), client("GET", url, Accept_Encoding="gzip, identity;q=0")
+    plain = client("GET", url)
+    compressed = client("GET", url, Accept_Encoding="gzip, identity;q=0")
     assert (compressed.headers["content-encoding"], gzip.decompress(compressed.body)) == ("gzip", plain.body)
     assert plain.headers["vary"] == compressed.headers["vary"] == "accept-encoding"
 
 
 def test_reader_inside_compacted_prefix_misses_no_update(client: DocumentClient, doc: str) -> None:
     writer = write(client, doc, COMPACTION_THRESHOLD_BYTES // 2)
-    partial_reader, offset = read(client, doc), client("HEAD", doc).next_offset
+    partial_reader = read(client, doc)
+    offset = client("HEAD", doc).next_offset
     writer.apply([write(client, doc, 3 * COMPACTION_THRESHOLD_BYTES, client_id=2).doc.get_update()])
     wait_for_snapshot(client, doc)
     partial_reader.apply([read(client, doc, offset).doc.get_update()])
@@ -267,7 +270,8 @@ def test_unknown_snapshot_returns_404(client: DocumentClient, doc: str) -> None:
 
 def test_recreated_document_has_no_old_state(client: DocumentClient, doc: str) -> None:
     write(client, doc, 3 * COMPACTION_THRESHOLD_BYTES)
-    snapshot, end = wait_for_snapshot(client, doc), client("HEAD", doc).next_offset
+    snapshot = wait_for_snapshot(client, doc)
+    end = client("HEAD", doc).next_offset
     client("PUT", f"{doc}?awareness=more")
     assert client("DELETE", doc).status == 204
     assert_error(client("DELETE", doc), 404, "DOCUMENT_NOT_FOUND")

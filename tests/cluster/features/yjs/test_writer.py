@@ -36,7 +36,8 @@ class FlakyStreamService:
     """A stream service whose first ``times`` appends raise ``error``."""
 
     def __init__(self, error: ClusterError, times: int) -> None:
-        self._error, self._failures_left = error, times
+        self._error = error
+        self._failures_left = times
         self.stored = list[bytes]()
 
     def last_stream_id(self, _path: str) -> int:

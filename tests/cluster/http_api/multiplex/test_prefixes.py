@@ -115,7 +115,8 @@ async def test_now_skips_only_the_history_of_existing_streams() -> None:
 
 async def test_now_keeps_its_meaning_when_a_request_ends_before_all_shards_are_listed() -> None:
     async with running_shards(2) as deployment:
-        old, new = deployment.path_on(1, "runs/old"), deployment.path_on(0, "runs/new")
+        old = deployment.path_on(1, "runs/old")
+        new = deployment.path_on(0, "runs/new")
         await put(deployment.shards[1].local, old, b"history")
         await asyncio.sleep(1)
         deployment.cut(1)

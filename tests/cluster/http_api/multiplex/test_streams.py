@@ -29,7 +29,8 @@ async def node_with(*paths: str) -> World:
 @pytest.mark.parametrize("supports_push", [True, False])
 async def test_delivers_and_resumes_streams_of_two_shards(supports_push: bool) -> None:
     async with running_shards(2) as deployment:
-        router, paths = deployment.shards[0].router, [deployment.path_on(shard) for shard in (0, 1)]
+        router = deployment.shards[0].router
+        paths = [deployment.path_on(shard) for shard in (0, 1)]
         for path in paths:
             await router.submit(create(path))
             await router.submit(append(path, b"old\nid:x\n\n"))
@@ -107,7 +108,8 @@ async def test_rejects_stream_with_row_filter() -> None:
 
 async def test_stream_of_an_unavailable_shard_recovers_while_the_others_run() -> None:
     async with running_shards(2) as deployment:
-        node, paths = deployment.shards[0], [deployment.path_on(shard) for shard in (0, 1)]
+        node = deployment.shards[0]
+        paths = [deployment.path_on(shard) for shard in (0, 1)]
         for path in paths:
             await node.router.submit(create(path))
         read = MultiplexedRead(node.app, *paths)

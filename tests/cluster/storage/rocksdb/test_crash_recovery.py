@@ -117,7 +117,8 @@ def fill_block(kv: RocksKv, wal: Path) -> None:
     """Write two batches, the second of which ends exactly at a WAL block boundary."""
 
     def put(size: int) -> int:
-        before, batch = wal.stat().st_size, WriteBatch()
+        before = wal.stat().st_size
+        batch = WriteBatch()
         batch.put(DATA, b"\xff", b"x" * size)
         kv.write(batch)
         return wal.stat().st_size - before
@@ -136,7 +137,8 @@ def test_hole_before_a_record_is_truncated_only_if_unsynced(kv: RocksKv, tmp_pat
     ):  # Keeps both length varints of fill_block at two bytes.
         write(kv)
     kv.sync()
-    offset, last = wal.stat().st_size, kv.last_seq
+    offset = wal.stat().st_size
+    last = kv.last_seq
     fill_block(kv, wal)
     write(kv)
     if synced:

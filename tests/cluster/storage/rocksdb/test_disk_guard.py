@@ -468,7 +468,8 @@ def test_flushes_early_on_low_disk_space(tmp_path: Path) -> None:
 
 
 def test_no_early_flush_of_deletions_while_compactions_are_paused(tmp_path: Path) -> None:
-    disk, clock = FakeDisk(GIB), ManualClock()
+    disk = FakeDisk(GIB)
+    clock = ManualClock()
     kv = RocksKv.open(
         tmp_path, memory_budget=16 * MIB, flush_bytes=MIB, clock=clock, plan=PLAN, stat_disk=disk.stat_disk
     )

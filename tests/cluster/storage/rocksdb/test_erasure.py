@@ -24,7 +24,8 @@ KEPT = {"kept-key", "kept-small", "kept-large", "new-version"}
 
 def open_with_deletions(path: Path) -> RocksKv:
     kv = RocksKv.open(path, memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=SystemClock())
-    puts, deletions = WriteBatch(), WriteBatch()
+    puts = WriteBatch()
+    deletions = WriteBatch()
     puts.put(DATA, b"a-first-key", b"small-value" * 100)
     puts.put(DATA, b"b1", b"large-value" * MIN_BLOB_BYTES)
     puts.put(DATA, b"c", b"old-version")

@@ -67,14 +67,16 @@ def test_defers_l0_compaction_while_base_level_is_too_large() -> None:
     levels = LevelBalancer((data,), data, flush_bytes=10 * MIB)
     option_changes = []
     for base in (0, 40, 41, 90, 21, 20, 40):
-        family.sizes, family.options = {0: 500, 4: base, 5: 1000}, []
+        family.sizes = {0: 500, 4: base, 5: 1000}
+        family.options = []
         levels.balance()
         option_changes.append(family.options)
     assert option_changes == [[], [], [{TRIGGER: "20"}], [], [], [{TRIGGER: "4"}], []]
 
 
 def test_flush_interval_grows_with_l0_file_count() -> None:
-    log, data = FakeColumnFamily(), FakeColumnFamily()
+    log = FakeColumnFamily()
+    data = FakeColumnFamily()
     levels = LevelBalancer((cast("Any", log), cast("Any", data)), cast("Any", data), flush_bytes=MIB)
     pauses = []
     for log.files, data.files in ((0, 12), (0, 13), (20, 13), (0, 35), (36, 0)):

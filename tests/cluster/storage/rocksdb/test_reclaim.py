@@ -239,6 +239,7 @@ def test_marker_updates_tolerate_concurrent_append() -> None:
             self.append(first)
             return iterator
 
-    queue, first = ReclaimQueue([], 0), MarkerUpdate(DeletedRange(b"a", b"b", 1), keep=False)
+    queue = ReclaimQueue([], 0)
+    first = MarkerUpdate(DeletedRange(b"a", b"b", 1), keep=False)
     queue._marker_updates = RacingDeque([first])
     assert queue.marker_updates() == [first]

@@ -94,8 +94,10 @@ def test_reclaimable_ranges_are_never_touched_again(
     # Use only two slots, so that the streams' keys are adjacent.
     monkeypatch.setattr(slots, "slot_of", lambda path: len(path) % 2)
     store = StreamStore(kv)
-    generator, checker = CommandGenerator(rng_seed, store), ReclaimedRangeChecker()
-    reclaims, wal = 0, list_wals(tmp_path / "kv")[-1]
+    generator = CommandGenerator(rng_seed, store)
+    checker = ReclaimedRangeChecker()
+    reclaims = 0
+    wal = list_wals(tmp_path / "kv")[-1]
     for seq in range(1, BATCH_COUNT + 1):
         batch = WriteBatch()
         for _ in range(generator.random.randint(1, 8)):

@@ -208,8 +208,10 @@ def test_close_cancels_reclaim(
     clock.now += FLUSH_DELAY_MS
     kv.sync()
     flush_and_wait(kv)
-    started, closing = threading.Event(), threading.Event()
-    dequeue, cancel = ReclaimQueue.dequeue, kv._database.cancel_all_background
+    started = threading.Event()
+    closing = threading.Event()
+    dequeue = ReclaimQueue.dequeue
+    cancel = kv._database.cancel_all_background
 
     def blocking_dequeue(self: ReclaimQueue, *args: object) -> list[DeletedRange]:
         started.set()

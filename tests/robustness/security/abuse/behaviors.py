@@ -133,7 +133,8 @@ async def send_largest(attacker: Attacker, request: Request) -> None:
 async def disconnect_at_each_stage(attacker: Attacker, request: Request) -> None:
     """Disconnect within the head, after the head, within the body, after the request, and within the response."""
     if isinstance(request, HttpRequest):
-        data, head = _encode(request), request.head(keep_alive=True)
+        data = _encode(request)
+        head = request.head(keep_alive=True)
         for part in (head[:-10], head, _encode(_pad_http(request))[: LARGE_BYTES // 2], data):
             await attacker.send_http(part)
             await attacker.disconnect()

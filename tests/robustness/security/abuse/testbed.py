@@ -106,7 +106,8 @@ class ProbedServer(Server):
         sample = await self.sample()
         while True:
             await asyncio.sleep(SETTLE_INTERVAL_S)
-            previous, sample = sample, await self.sample()
+            previous = sample
+            sample = await self.sample()
             if sample.cpu_s - previous.cpu_s < SETTLE_INTERVAL_S / 5 or time.monotonic() > deadline_s:
                 return sample
 
@@ -191,7 +192,8 @@ class SecondTenant:
 
     def take_results(self) -> list[tuple[float, str, str]]:
         """Return the duration, the name and the result of each operation since the last call."""
-        results, self._results = self._results, []
+        results = self._results
+        self._results = []
         return results
 
     async def _run_job(self) -> str:
