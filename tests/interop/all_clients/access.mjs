@@ -1,5 +1,5 @@
 // Usage: node access.mjs BASE_URL TOKENS_JSON
-// Runs each official package with the least scopes that docs/operations/security.md names, with too few scopes, and
+// Runs each official package with the least scopes that the documentation names, with too few scopes, and
 // with an exhausted quota. TOKENS_JSON maps scopes, such as "read+append", to tokens that grant them on every path.
 
 import assert from "node:assert/strict"
