@@ -263,9 +263,10 @@ bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=al
 	@$(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
 	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
-bench-chart: ## Measure latency and CPU use against the number of chats and redraw the chart in README.md; five minutes
-	@$(MAKE) bench PEERS=redis ARGS="--rows curve --rounds 3 --out .cache/bench/chart $(ARGS)"
-	cp .cache/bench/chart/curve.svg docs/assets/benchmark.svg
+bench-chart: ## Measure the chats sustained, and update the chart and the figures in README.md and docs/; ten minutes
+	@$(MAKE) bench PEERS=redis ARGS="--rows sizing curve --out .cache/bench/chart $(ARGS)"
+	cp .cache/bench/chart/results.json benchmarks/chat_results.json
+	$(BIN)/python -m benchmarks.publish
 
 profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under load (ARGS="--concurrency 500")
 	@$(REQUIRE) $(COMPILER) wrk=wrk perf=linux-perf

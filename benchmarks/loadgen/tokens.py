@@ -1,4 +1,4 @@
-"""The token workload: a wrapper of the C program in ``token_load/``, and the search for the sustainable chat count."""
+"""The token workload: a wrapper of the C program in ``token_load/``."""
 
 import contextlib
 import functools
@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,8 +19,6 @@ TOKENS_PER_S = 40
 """The token rate of a chat with an HTTP writer."""
 BACKEND_TOKENS_PER_S = 100
 """The token rate of a chat that a backend writes."""
-SEARCH_STEP = 1.12
-"""The resolution of the search for the sustainable chat count, as a ratio."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +27,7 @@ class Endpoint:
 
     port: int
     pids: Sequence[int]
-    """The processes whose CPU time is reported as ``server_cores``."""
+    """The processes whose CPU time is reported: the sum as ``server_cores``, the first as ``server_1_cores``."""
     protocol: str = "http"
     read_port: int | None = None
     """The readers' port, if it differs from the writers'."""
@@ -103,31 +101,3 @@ def _start_together(backend: subprocess.Popen[str], generator: subprocess.Popen[
     start_s = time.monotonic() + 0.01
     for child in (backend, generator):
         print(start_s, file=child.stdin, flush=True)
-
-
-def find_capacity(is_sustained: Callable[[int], bool], guess: int, limit: int) -> int:
-    """Return the largest chat count up to ``limit`` that is sustained, to within ``SEARCH_STEP``, or 0 if none is.
-
-    The search moves away from ``guess`` in growing steps until the outcome changes, and then bisects. A good guess
-    therefore needs only two probes.
-    """
-    passed = 0
-    failed = limit + 1
-    chats = max(1, min(guess, limit))
-    step = SEARCH_STEP
-    while True:
-        if is_sustained(chats):
-            passed = chats
-        else:
-            failed = chats
-        if passed == limit or failed == 1:
-            return passed
-        if failed > limit:
-            chats = min(limit, max(passed + 1, int(passed * step)))
-        elif not passed:
-            chats = max(1, min(failed - 1, round(failed / step + 0.5)))
-        elif failed > max(passed + 1, passed * SEARCH_STEP + 1):
-            chats = round((passed * failed) ** 0.5)
-        else:
-            return passed
-        step = min(2.0, step * step)

@@ -1,9 +1,9 @@
-"""Rendering of benchmark results as Markdown tables and as a plot."""
+"""Rendering of benchmark results as Markdown tables."""
 
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 
+from benchmarks.suite.capacity import MAX_P99_MS, Rounds, find_capacity, select_rows
 from benchmarks.suite.cases import Bound, Measurement, Row, Target, evaluate
 
 Results = Mapping[str, Mapping[str, Measurement]]
@@ -15,6 +15,8 @@ TITLES = {
     "long-poll": "This server, long-poll readers",
     "helper": "AI helper, one node",
     "helper-cluster": "AI helper, three nodes",
+    "pinned": "One node, on its own core",
+    "pinned-cluster": "Three nodes, leader on its own core",
     "cluster": "This server, three nodes",
     "all-nodes": "This server, writers at all three nodes",
     "gateway": "This server, writers and readers at a gateway",
@@ -43,8 +45,6 @@ DETAILS = {
     "growth_mib": "{:+,.0f} MiB",
 }
 """The format of each secondary value that the table shows unless it is zero."""
-COLORS = {"helper": "#1f5fd6", "helper-cluster": "#14286e", "redis": "#c9484d"}
-PANELS = {"p99_ms": "p99 token latency, ms", "backend_cores": "Backend CPU, cores", "server_cores": "Server CPU, cores"}
 
 
 def medians(rounds: Mapping[str, Sequence[Measurement]]) -> dict[str, Measurement]:
@@ -104,30 +104,12 @@ def render_results(rows: Sequence[Row], results: Results) -> str:
     return _render_table(["Row", "Workload", "System", "Result", "Details"], lines)
 
 
-def plot_curve(points: Sequence[Mapping[str, Measurement]], path: Path, caption: str) -> bool:
-    """Plot token latency and CPU use against the number of chats. Return False if matplotlib is not installed.
-
-    Each point holds the measurements for one number of chats, by system name.
-    """
-    try:
-        from matplotlib.figure import Figure
-    except ImportError:
-        return False
-    figure = Figure(figsize=(9, 3.8), layout="constrained")
-    panels = figure.subplots(ncols=len(PANELS))
-    for axes, (key, title) in zip(panels, PANELS.items(), strict=True):
-        for system, color in COLORS.items():
-            if series := [point[system] for point in points if system in point]:
-                chats = [values["chats"] for values in series]
-                results = [values[key] for values in series]
-                axes.plot(chats, results, "o-", color=color, markersize=3, label=TITLES[system])
-        axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
-        axes.set_xlabel("Concurrent chats")
-        axes.set_xlim(0)
-        axes.set_ylim(0)
-        axes.grid(color="#e5e7eb")
-        axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(handles=panels[0].lines, loc="outside upper center", ncols=3, frameon=False, fontsize=9)
-    figure.supxlabel(caption, fontsize=9, color="dimgray")
-    figure.savefig(path, bbox_inches="tight", pad_inches=0.2, metadata={"Date": None})
-    return True
+def render_capacities(rounds: Rounds) -> str:
+    """Render the number of chats that each system sustains, for each series that was measured."""
+    lines = []
+    for series, limit_ms in MAX_P99_MS.items():
+        systems = dict.fromkeys(system for row in select_rows(rounds, series) for system in row)
+        for system in systems:
+            capacity = find_capacity(rounds, series, system)
+            lines.append([series, TITLES[system], f"{limit_ms} ms", str(capacity or 0)])
+    return _render_table(["Rows", "System", "p99 limit", "Chats sustained"], lines)

@@ -11,6 +11,7 @@ import datetime
 import json
 import os
 import platform
+import re
 import shutil
 import sys
 import tempfile
@@ -21,6 +22,7 @@ from pathlib import Path
 from benchmarks.loadgen import tokens, workloads
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, seek_rows, token_rows
+from benchmarks.suite.capacity import MAX_P99_MS, Rounds
 from benchmarks.suite.cases import Measurement, Row
 from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
 
@@ -28,8 +30,6 @@ CACHE = workloads.ROOT / ".cache" / "bench"
 PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd"}
 """The executable that each peer system requires."""
 GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
-    "cost": token_rows.cost,
-    "capacity": token_rows.capacity,
     "throughput": token_rows.throughput,
     "latency": token_rows.latency,
     "large": append_rows.large,
@@ -44,7 +44,7 @@ GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "seek": seek_rows.seek,
     "fan-out": read_rows.fan_out,
 }
-TARGET_GROUPS = ("cost", "capacity", "throughput", "latency", "large", "small")
+TARGET_GROUPS = ("throughput", "latency", "large", "small")
 """The groups that ``--rows targets`` selects."""
 
 
@@ -61,10 +61,10 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
         metavar="NAME",
         help=f"rows to run (default all): {', '.join(GROUPS)}; `targets` stands for {', '.join(TARGET_GROUPS)}",
     )
-    parser.add_argument("--rounds", type=int, help="rounds, whose median counts (default 3; 1 for curve and memory)")
+    parser.add_argument("--rounds", type=int, help="rounds, whose median counts (default 3; 1 for memory)")
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each timed trial (default 2)")
     parser.add_argument("--quick", action="store_true", help="run one round of short, small trials as a smoke test")
-    parser.add_argument("--out", type=Path, help="directory for the results and the plot (default .cache/bench/TIME)")
+    parser.add_argument("--out", type=Path, help="directory for the results (default .cache/bench/TIME)")
     options = parser.parse_args(argv)
     if "all" in options.peers:
         options.peers = list(PEERS)
@@ -112,13 +112,21 @@ def run_row(row: Row, rounds: int, failures: list[Failure]) -> dict[str, list[Me
     return measurements
 
 
-def describe_machine(output_dir: Path) -> str:
+def describe_machine(output_dir: Path) -> dict[str, str]:
     with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
         fsync_ms = machine.measure_fsync_ms(Path(scratch))
-    return (
-        f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}. "
-        f"Servers and load generator share {os.cpu_count()} cores. An fsync takes {fsync_ms:.2f} ms."
-    )
+    return {
+        "date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}",
+        "cores": str(os.cpu_count()),
+        "python": platform.python_version(),
+        "fsync_ms": f"{fsync_ms:.2f}",
+    }
+
+
+def format_results(description: dict[str, str], rounds: Rounds) -> str:
+    """Return the contents of ``results.json``, with one line per trial."""
+    text = json.dumps({"machine": description, "rounds": rounds}, indent=1)
+    return re.sub(r"\{[^{}]*\}", lambda innermost: " ".join(innermost[0].split()), text) + "\n"
 
 
 def main() -> int:
@@ -131,10 +139,11 @@ def main() -> int:
     output_dir.mkdir(parents=True, exist_ok=True)
     warm_up_s, scale = (0.1, 0.01) if options.quick else (1.0, 1.0)
     settings = Settings(options.peers, options.seconds, warm_up_s, scale)
-    caption = describe_machine(output_dir)
+    description = describe_machine(output_dir)
     preamble = (
-        f"{caption} Timed trials last {settings.seconds:g} s.\n"
-        f"Python {platform.python_version()} needs {machine.calibrate_cpu_s():.2f} s for a million allocations and "
+        f"{description['date']}. Servers and load generator share {description['cores']} cores. "
+        f"An fsync takes {description['fsync_ms']} ms. Timed trials last {settings.seconds:g} s.\n"
+        f"Python {description['python']} needs {machine.calibrate_cpu_s():.2f} s for a million allocations and "
         f"method calls. wrk reaches {machine.measure_load_ceiling(1):,.0f} requests/s against a no-op server."
     )
     rows: list[Row] = []
@@ -148,13 +157,11 @@ def main() -> int:
         # Save after each group, so that an interrupted run keeps its results.
         results = {name: report.medians(measurements) for name, measurements in rounds.items()}
         sections = [preamble, report.render_targets(rows, results), report.render_results(rows, results)]
+        if any(series in options.rows for series in MAX_P99_MS):
+            sections.append(report.render_capacities(rounds))
         sections += [f"Failed: {failure.row}, {failure.system}: {failure.reason}" for failure in failures]
         (output_dir / "report.md").write_text("\n\n".join(sections) + "\n")
-        (output_dir / "results.json").write_text(json.dumps({"medians": results, "rounds": rounds}, indent=1) + "\n")
+        (output_dir / "results.json").write_text(format_results(description, rounds))
     print((output_dir / "report.md").read_text())
-    if points := [results[row.name] for row in rows if row.name.startswith("curve")]:
-        caption = f"Each chat has {tokens.BACKEND_TOKENS_PER_S} tokens per second and one live reader.\n{caption}"
-        if not report.plot_curve(points, output_dir / "curve.svg", caption):
-            print("matplotlib is not installed, so there is no plot")
     print(f"{time.monotonic() - started:.0f} s; the results are in {os.path.relpath(output_dir)}")
     return int(any(failure.system not in PEERS for failure in failures))

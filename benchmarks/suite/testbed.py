@@ -11,6 +11,7 @@ from pathlib import Path
 from benchmarks.loadgen import tokens
 from benchmarks.loadgen.tokens import Endpoint
 from benchmarks.suite.cases import Measurement, Trial
+from benchmarks.systems.affinity import dedicated_core
 from benchmarks.systems.base import SystemUnderTest, leader_system
 from benchmarks.systems.etcd import Etcd, running_etcd
 from benchmarks.systems.redis import running_redis
@@ -92,7 +93,9 @@ class Testbed:
             case "redis":
                 return self._redis
             case "cluster":
-                return Endpoint(self.server(name).port, list(self.cluster.pids.values()))
+                pids = self.cluster.pids
+                leader_pid = pids.pop(self.cluster.leader())
+                return Endpoint(self.server(name).port, [leader_pid, *pids.values()])
             case "helper":
                 return dataclasses.replace(self._endpoint("ours"), backend_targets=self._node_targets())
             case "helper-cluster":
@@ -112,6 +115,12 @@ class Testbed:
         if name == "memory" and name not in self._servers:
             run(self._endpoint(name), chats=self.scaled(JIT_WARM_UP_CHATS), warm_up_s=warm_up_s)
         return run(self._endpoint(name), warm_up_s=warm_up_s)
+
+    def run_pinned_chats(self, name: str, chats: int, flags: Sequence[str]) -> Measurement:
+        """Run the token workload while the leader has a core of its own."""
+        leader_pid, *follower_pids = self._endpoint(name).pids
+        with dedicated_core(leader_pid, follower_pids):
+            return self.run_chats(name, chats, flags)
 
 
 @contextlib.contextmanager

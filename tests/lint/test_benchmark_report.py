@@ -1,14 +1,11 @@
-"""Tests of the benchmarks' pure logic: target evaluation, row selection, the capacity search and report rendering."""
-
-from pathlib import Path
+"""Tests of the benchmarks' pure logic: target evaluation, row selection and report rendering."""
 
 import pytest
 
-from benchmarks.loadgen.tokens import SEARCH_STEP, find_capacity
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.scale.sustained import percent_per_hour
 from benchmarks.suite.cases import Bound, Measurement, Row, Target, Verdict, evaluate, misses_target
-from benchmarks.suite.report import medians, plot_curve, render_results, render_targets
+from benchmarks.suite.report import medians, render_results, render_targets
 from benchmarks.suite.run import Failure, parse_args, run_row
 
 RATE_TARGET = Target(Bound(1.0, "files"), Bound(0.8, "disk"))
@@ -61,21 +58,7 @@ def test_system_that_fails_one_round_has_no_result() -> None:
 
 def test_targets_selects_its_groups_once() -> None:
     rows = parse_args(["--rows", "curve", "targets", "large"]).rows
-    assert rows == ["cost", "capacity", "throughput", "latency", "large", "small", "curve"]
-
-
-@pytest.mark.parametrize("guess", [0, 7, 500, 9_000])
-@pytest.mark.parametrize("capacity", [0, 1, 9, 480, 520, 3_999, 5_000])
-def test_search_finds_capacity_to_within_one_step(capacity: int, guess: int) -> None:
-    found = find_capacity(lambda chats: chats <= capacity, guess, 4_000)
-    assert found <= min(capacity, 4_000) <= found * SEARCH_STEP
-
-
-def test_plot_allows_missing_points(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
-    few, many = ({"chats": chats, "p99_ms": 2.0, "backend_cores": 0.1, "server_cores": 0.1} for chats in (10.0, 100.0))
-    assert plot_curve([{"helper": few, "redis": few}, {"helper": many}], tmp_path / "plot.svg", "")
-    assert (tmp_path / "plot.svg").stat().st_size
+    assert rows == ["throughput", "latency", "large", "small", "curve"]
 
 
 def test_growth_rate_ignores_outliers() -> None:

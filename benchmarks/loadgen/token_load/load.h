@@ -9,9 +9,10 @@
  * the last token of an append. Filler may follow. backend.py writes the same format. */
 #define TOKEN_HEADER_BYTES 14
 #define MAX_APPEND_BYTES (32 * 1024)
+#define MAX_SERVERS 64
 
 struct options {
-    int port, read_port, chats, tokens_per_s, server_pids[64], server_count, writer_pid;
+    int port, read_port, chats, tokens_per_s, server_pids[MAX_SERVERS], server_count, writer_pid;
     double warm_up_s, seconds;
     bool json, producer_headers, long_poll;
     const char *prefix;

@@ -39,7 +39,7 @@ static const char USAGE[] =
     "  --producer-headers  send Producer-Id, Producer-Epoch and Producer-Seq\n"
     "  --long-poll         read with long-polls instead of SSE\n"
     "  --prefix TEXT       name the streams TEXT-0, TEXT-1 and so on (default: a new prefix)\n"
-    "  --server-pid PID    report the CPU use of this process; repeat it for the sum of several\n"
+    "  --server-pid PID    report the CPU use of this process; repeat it for several, and their sum\n"
     "  --writer-pid PID    only read the streams that this process writes: read their names from standard input,\n"
     "                      print \"ready\", and read the first due time, in seconds on CLOCK_MONOTONIC";
 
@@ -62,7 +62,7 @@ static struct {
 } totals;
 
 struct cpu_sample {
-    double time_s, servers_s, writer_s, own_s;
+    double time_s, servers_s[MAX_SERVERS], writer_s, own_s;
 };
 
 void fail(const char *format, ...) {
@@ -271,7 +271,7 @@ static double process_cpu_s(int pid) {
 static struct cpu_sample sample_cpu(void) {
     struct cpu_sample sample = {.time_s = now_s(), .own_s = process_cpu_s(getpid())};
     if (options.writer_pid) sample.writer_s = process_cpu_s(options.writer_pid);
-    for (int i = 0; i < options.server_count; i++) sample.servers_s += process_cpu_s(options.server_pids[i]);
+    for (int i = 0; i < options.server_count; i++) sample.servers_s[i] = process_cpu_s(options.server_pids[i]);
     return sample;
 }
 
@@ -306,7 +306,13 @@ static void print_results(struct cpu_sample before, struct cpu_sample after) {
     else
         printf("\"appends_per_s\": %.0f, \"retries\": %ld, \"lag_ms\": %.3f, ",
                totals.appends_delivered / options.seconds, totals.retries, totals.lag_s / count * 1e3);
-    if (options.server_count) printf("\"server_cores\": %.3f, ", (after.servers_s - before.servers_s) / elapsed_s);
+    double total_cores = 0;
+    for (int i = 0; i < options.server_count; i++) {
+        double cores = (after.servers_s[i] - before.servers_s[i]) / elapsed_s;
+        printf("\"server_%d_cores\": %.3f, ", i + 1, cores);
+        total_cores += cores;
+    }
+    if (options.server_count) printf("\"server_cores\": %.3f, ", total_cores);
     printf("\"client_cores\": %.3f}\n", (after.own_s - before.own_s) / elapsed_s);
 }
 
@@ -347,7 +353,7 @@ static void parse_options(int argc, char **argv) {
         case 'x': options.prefix = optarg; break;
         case 'W': options.writer_pid = atoi(optarg); break;
         case 'S':
-            if (options.server_count == sizeof options.server_pids / sizeof(int)) fail("too many --server-pid options");
+            if (options.server_count == MAX_SERVERS) fail("too many --server-pid options");
             options.server_pids[options.server_count++] = atoi(optarg);
             break;
         default: fail("%s", USAGE);

@@ -4,7 +4,7 @@ A frame is a four-byte big-endian length (of the rest of the frame), a one-byte 
 ``HELLO``, ``LINK_HELLO`` or an RPC request first. The listener responds, or sends ``REJECTED`` and disconnects.
 
 Peers do not use gRPC: in Python, each gRPC message costs 50 µs and two wake-ups at each end, and a Raft round needs
-four messages (``docs/benchmarks.md``, "Peer transport").
+four messages.
 """
 
 import asyncio
