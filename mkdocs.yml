@@ -18,6 +18,7 @@ theme:
   features:
     - content.code.copy
     - navigation.footer
+    - navigation.sections
     - navigation.tabs
     - navigation.top
     - search.highlight
@@ -48,39 +49,46 @@ markdown_extensions:
 nav:
   - Home:
       - index.md
+      - install.md
+      - concepts.md
       - comparison.md
       - benchmarks.md
   - Tutorials:
-      - tutorials/first-stream.md
-      - tutorials/three-nodes.md
       - tutorials/ai-chat.md
       - tutorials/node.md
       - tutorials/django.md
+      - tutorials/three-nodes.md
+      - tutorials/first-stream.md
   - Guides:
-      - guides/console.md
-      - guides/cli.md
-      - guides/migrating.md
-      - guides/python-sdk.md
-      - guides/browsers.md
-      - guides/embedding.md
-      - guides/metadata.md
-      - guides/writer-leases.md
-      - guides/compression.md
-      - guides/reading.md
-      - guides/retention.md
-      - guides/prefixes.md
-      - guides/subscriptions.md
-      - guides/state.md
-      - guides/postgres.md
-      - guides/yjs.md
-      - guides/proxy.md
-      - guides/ai.md
-      - Agent frameworks:
+      - AI:
+          - guides/ai.md
+          - guides/proxy.md
           - guides/langgraph.md
           - guides/mcp.md
           - guides/openai-agents.md
-      - guides/failover.md
-      - guides/testing.md
+      - Clients:
+          - guides/python-sdk.md
+          - guides/browsers.md
+          - guides/cli.md
+          - guides/failover.md
+      - Streams:
+          - guides/reading.md
+          - guides/metadata.md
+          - guides/forks.md
+          - guides/writer-leases.md
+          - guides/subscriptions.md
+          - guides/retention.md
+          - guides/prefixes.md
+          - guides/compression.md
+      - Live data:
+          - guides/state.md
+          - guides/postgres.md
+          - guides/yjs.md
+      - Development:
+          - guides/console.md
+          - guides/testing.md
+          - guides/embedding.md
+          - guides/migrating.md
   - Operations:
       - operations/deployment.md
       - operations/kubernetes.md

@@ -15,6 +15,7 @@ PAGES = [
     "docs/guides/ai.md",
     "docs/guides/cli.md",
     "docs/guides/embedding.md",
+    "docs/guides/forks.md",
     "docs/guides/metadata.md",
     "docs/guides/proxy.md",
     "docs/guides/reading.md",

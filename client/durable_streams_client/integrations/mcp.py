@@ -1,4 +1,4 @@
-"""An event store for the official MCP Python SDK, so that Streamable HTTP responses resume after a disconnect.
+"""An experimental event store for the official MCP Python SDK, so that responses resume after a disconnect.
 
 Each MCP session has one JSON stream, with a record ``{"seq": ..., "stream_id": ..., "message": ...}`` per event. In
 the MCP SDK, a *stream ID* is the ID of the request that an event belongs to.

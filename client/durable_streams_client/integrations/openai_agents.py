@@ -1,4 +1,4 @@
-"""A session for the OpenAI Agents SDK, so that any process can continue a conversation.
+"""An experimental session for the OpenAI Agents SDK, so that any process can continue a conversation.
 
 Each session is one JSON stream with a record per change: ``{"id": ..., "add": [ITEM, ...]}`` or
 ``{"id": ..., "pop": true}``. Every append is conditional on the tail offset. This serializes concurrent writers, and

@@ -1,4 +1,4 @@
-"""A LangGraph checkpointer that stores each thread in one stream.
+"""An experimental LangGraph checkpointer that stores each thread in one stream.
 
 Modules:
     saver: LangGraph's interface, blocking and asynchronous, and the serialization of values.
