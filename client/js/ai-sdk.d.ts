@@ -1,6 +1,7 @@
 export type Chat = {
     id: string;
     status: string;
+    error?: Error;
     messages: any[];
     generateId: () => string;
     sendMessage: (message?: any, options?: any) => Promise<void>;
@@ -28,6 +29,7 @@ export type SyncOptions = {
  * @typedef {object} Chat
  * @property {string} id
  * @property {string} status
+ * @property {Error} [error]
  * @property {any[]} messages
  * @property {() => string} generateId
  * @property {(message?: any, options?: any) => Promise<void>} sendMessage

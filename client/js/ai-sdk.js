@@ -12,6 +12,7 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
  * @typedef {object} Chat
  * @property {string} id
  * @property {string} status
+ * @property {Error} [error]
  * @property {any[]} messages
  * @property {() => string} generateId
  * @property {(message?: any, options?: any) => Promise<void>} sendMessage
@@ -49,6 +50,11 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   let isRequesting = false;
   /** The ID of the answer to the user's latest request. */
   let requestedAnswerId = "";
+  /**
+   * @type {{error: unknown, questionIds: string[]} | undefined} Set if the user's latest request has failed. An earlier
+   *   response that is still in flight overwrites `chat.status` and `chat.error`.
+   */
+  let failure;
   const isBusy = () => isRequesting || chat.status === "submitted" || chat.status === "streaming";
   const storedIds = new Set();
   /** The IDs of the messages, responses and updates that this page has shown or requested. */
@@ -154,7 +160,8 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   /** Follow the newest response. Return early if the user sends a request, because a refusal requires a new load. */
   async function resume() {
     const answerId = requestedAnswerId;
-    const ended = chat.resumeStream().then(() => true);
+    const response = chat.resumeStream().finally(restoreError);
+    const ended = response.then(() => true);
     while (requestedAnswerId === answerId && !signal.aborted) {
       if (await Promise.race([ended, sleep(CHECK_INTERVAL_MS)])) return;
     }
@@ -169,10 +176,26 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
 
   /** Return the messages of a failed request. They stay on the page, so that `regenerate()` can send them again. */
   function unsentMessages() {
-    if (chat.status !== "error") return [];
-    let start = chat.messages.length;
-    while (chat.messages[start - 1]?.role === "user" && !storedIds.has(chat.messages[start - 1].id)) start--;
-    return chat.messages.slice(start);
+    return chat.messages.filter(({ id }) => failure?.questionIds.includes(id) && !storedIds.has(id));
+  }
+
+  /** Show the error of the unsent messages again, after an earlier response has cleared it. */
+  function restoreError() {
+    if (chat.status !== "ready" || unsentMessages().length === 0) return;
+    // `Chat` has no public way to set an error.
+    /** @type {any} */ (chat).setStatus({ status: "error", error: failure?.error });
+  }
+
+  /**
+   * Record the error of the latest request, and the user messages that have received no answer.
+   * @param {Set<string>} ownIds The IDs of the page's messages before the request, and the ID of its answer.
+   */
+  function recordFailure(ownIds) {
+    // A resume may have appended another tab's answer after the question.
+    const messages = chat.messages.filter(({ id, role }) => role === "user" || ownIds.has(id));
+    let start = messages.length;
+    while (messages[start - 1]?.role === "user" && !storedIds.has(messages[start - 1].id)) start--;
+    failure = { error: chat.error, questionIds: messages.slice(start).map(({ id }) => id) };
   }
 
   /**
@@ -187,8 +210,12 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     knownIds.add(answerId);
     requestedAnswerId = answerId;
     isRequesting = true;
+    failure = undefined;
+    const ownIds = new Set([...chat.messages.map(({ id }) => id), answerId]);
     return send({ ...options, body }).finally(() => {
-      if (requestedAnswerId === answerId) isRequesting = false;
+      if (requestedAnswerId !== answerId) return restoreError();
+      isRequesting = false;
+      if (chat.status === "error") recordFailure(ownIds);
     });
   }
 

@@ -72,6 +72,7 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
         "later_turn_between_history_and_resume",
         "retry_after_refused_approval",
         "retry_while_own_answer_is_silent",
+        "earlier_response_keeps_unsent_question",
         "token_expires_during_direct_read",
     ],
 )

@@ -206,6 +206,34 @@ const scenarios = {
     assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 2")
   },
 
+  async earlier_response_keeps_unsent_question() {
+    for (const version of [6, 7]) {
+      for (const isResumed of [true, false]) {
+        const options = newChat({ version })
+        const page = new Page(options).sync()
+        const { chat } = page
+        const sender = isResumed ? new Page(options) : page
+        sender.chat.sendMessage({ text: "text hangs 0" })
+        await showsText(page)
+        await eventually(() => assert.equal(chat.status, "streaming"))
+        const answer = chat.lastMessage
+        page.nextLoss = "request"
+        await chat.sendMessage({ text: "text ends 1" })
+        assert.equal(chat.status, "error")
+        await stopResponse(chat.id, answer)
+        await eventually(() => assert.equal(chat.messages[1].metadata.responseStatus, "stopped"))
+        const [question, ...rest] = await storedMessages(chat.id)
+        await updateMessages(chat.id, [withText(question, "edited"), ...rest])
+        await eventually(() => assert.equal(textOf(chat.messages[0]), "edited"))
+        assert.equal(textOf(chat.lastMessage), "text ends 1")
+        assert.equal(chat.error?.message, "scripted loss")
+        await chat.regenerate()
+        assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 1")
+        page.close()
+      }
+    }
+  },
+
   async token_expires_during_direct_read() {
     tokens.ttlS = 1 // The server allows 10 more seconds for clock skew.
     const page = new Page(newChat({ transport: "direct" }))
