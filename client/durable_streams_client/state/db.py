@@ -116,6 +116,7 @@ class StreamDB:
             DurableStreamError: A read failed; see ``Stream.read``.
         """
         if self._loaded is None or self._reader is None or self._reader.done():
+            self.failure = None
             self._loaded = asyncio.get_running_loop().create_future()
             self._reader = asyncio.create_task(self._run_reader(self._loaded), name=f"state of {self.stream.path}")
             self._reader.add_done_callback(self._on_reader_done)

@@ -142,6 +142,23 @@ async def test_stops_reading_deleted_stream() -> None:
         assert isinstance(db.failure, StreamNotFoundError)
 
 
+async def test_stopped_database_rejects_writes_until_preload() -> None:
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
+        await db.write(Room.users.insert(ANN))
+        await stream.delete()
+        with pytest.raises(TxidNotObservedError):
+            await db.wait_for_txid("x", timeout_s=10)
+        await stream.create()
+        assert not db.is_live
+        with pytest.raises(ClientClosedError, match=r"nothing was written\. It has stopped: ") as raised:
+            await db.write(Room.users.insert(ANN))
+        assert isinstance(raised.value.__cause__, StreamNotFoundError)
+        await db.preload()
+        await db.write(Room.users.insert(BOB), timeout_s=10)
+        assert list(db[Room.users]) == ["bob"]
+        assert db.failure is None
+
+
 async def test_reloads_recreated_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     read = Stream.read
     is_recreated = asyncio.Event()
