@@ -169,6 +169,9 @@ def test_first_screen_names_failing_node(console: Console, open_deployment: Depl
     with open_deployment.killed("n3"):
         for address in ("", "#/cluster"):
             expect(console.open(open_deployment, address).get_by_text("Node n3 is unreachable.")).to_be_in_viewport()
+        members = console.page.get_by_role("table", name="Members")
+        expect(members.get_by_role("row")).to_have_count(3)
+        assert members.evaluate("({ parentElement }) => parentElement.scrollWidth <= parentElement.clientWidth")
         console.screenshot("cluster-phone")
     expect(console.page.get_by_text("Node n3 is")).to_be_hidden()
 

@@ -16,16 +16,19 @@ const STEPS = { ArrowUp: -1, ArrowDown: 1 };
  * @param {{header: any, cell: (row: any) => any, align?: "end", class?: string}[]} options.columns
  * @param {(row: any) => string | null} [options.rowHref] The address that a row opens. Its first cell becomes a link.
  * @param {(row: any) => any} [options.rowKey] The identity of a row. Defaults to its position.
+ * @param {boolean} [options.stacksOnPhone] Show each row as a list of labeled values on a narrow screen.
  * @returns {{element: HTMLElement, setRows: (rows: any[]) => void}}
  */
-export function table({ label, columns, rowHref, rowKey = (_row, index) => index }) {
+export function table({ label, columns, rowHref, rowKey = (_row, index) => index, stacksOnPhone = false }) {
   const classes = (column) => [column.align === "end" && "align-end", column.class];
   const headers = columns.map((column) => h("th", { scope: "col", class: classes(column) }, column.header));
   const body = h("tbody", { onclick: openRow, onkeydown: moveWithArrows });
   let rowsByKey = new Map();
 
   function createCells(row) {
-    const cells = columns.map((column) => h("td", { class: classes(column) }, column.cell(row)));
+    const cells = columns.map((column) =>
+      h("td", { class: classes(column), "data-label": stacksOnPhone ? column.header : null }, column.cell(row)),
+    );
     const href = rowHref?.(row);
     if (href) {
       const link = cells[0].querySelector("a") ?? cells[0].appendChild(h("a", { href }, [...cells[0].childNodes]));

@@ -32,7 +32,7 @@ const COLUMNS = [
 export function membersCard(shardId) {
   const title = shardId === null ? "Members" : `Members of shard ${shardId}`;
   let latestShard;
-  const members = table({ label: title, columns: COLUMNS, rowKey: ({ member }) => member.node });
+  const members = table({ label: title, columns: COLUMNS, rowKey: ({ member }) => member.node, stacksOnPhone: true });
   const transferButton = button({
     label: "Transfer leadership",
     icon: "crown",
