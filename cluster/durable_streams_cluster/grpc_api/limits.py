@@ -41,10 +41,13 @@ SMALL_RESPONSE_BYTES = 4 * KIB
 MAX_PUBLIC_REQUEST_BYTES = 4 * KIB
 """Maximum size of a health or reflection request, which holds one name."""
 SMALL_REQUEST_BYTES = 4 * KIB
-"""Only the number of calls limits the requests of up to this size that open calls hold."""
-STALLED_SEND_S = 0.5
-"""gRPC keeps an abandoned response until its connection closes. If a caller without credentials has not read one
-for this long when its call ends, the connection is closed."""
+"""A request of up to this size does not count against ``open_call_bytes``. The limit on calls bounds their total."""
+UNAUTHENTICATED_STALL_S = 0.5
+"""The time after which a send to a caller without credentials counts as stalled.
+
+If the call ends during a stalled send, the server closes the connection, because gRPC keeps an abandoned response until
+then. ``ResponseSender`` does not see all of these sends.
+"""
 
 _Handler = Any
 """A ``grpc.RpcMethodHandler``, as created by the generated code."""
@@ -186,7 +189,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         try:
             await context.write(message)
         except asyncio.CancelledError:
-            if loop.time() - started_s >= STALLED_SEND_S:
+            if loop.time() - started_s >= UNAUTHENTICATED_STALL_S:
                 connection.abort_if_unauthenticated()
             raise
         finally:
