@@ -19,7 +19,7 @@ from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_cluster.admin import restore, split
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.storage.ballast import DiskStats
-from durable_streams_cluster.storage.data_dir import DataDir
+from durable_streams_cluster.storage.data_dir import RESTORE_DIR, DataDir
 from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -237,7 +237,7 @@ def test_checks_space_before_downloading(
     assert backups.split(tmp_path) == 1
     advice = re.search(r"but only 1 MB are free.* a disk with (\d+) MB free", capsys.readouterr().err)
     assert advice is not None
-    assert not list(tmp_path.rglob("db"))
+    assert not list(tmp_path.rglob(RESTORE_DIR))
     size = int(advice[1]) * 1_000_000
     monkeypatch.setattr(restore, "stat_disk", lambda _: DiskStats(free_bytes=size, total_bytes=size))
     assert backups.split(tmp_path) == 0

@@ -105,6 +105,17 @@ def test_accepts_usable_files_and_changes_nothing(
     assert set(Path().rglob("*")) == before
 
 
+def test_refuses_bucket_endpoint_without_scheme(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "store.test:9000")
+    assert main(["config", "check"], environment({"BUCKET": "s3://bucket/prefix"})) == 2
+    error = capfd.readouterr().err  # A panic of obstore would bypass sys.stderr.
+    assert "store.test:9000" in error
+    assert "Next step: " in error
+    assert "panic" not in error
+
+
 def register_shards(*clusters: str, peers: tuple[tuple[NodeId, str], ...] = ()) -> None:
     """Give the directories in ``two-shards`` these cluster IDs. The deployment registered c0 and c1, in that order."""
     directory = Directory("c0", (), (ShardEntry("c0"), ShardEntry("c1")))
