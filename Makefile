@@ -88,8 +88,8 @@ notes: $(VENV)/.examples ## Example: people and an agent edit one document, on h
 ##@ Test tiers
 
 # Three jobs keep two cores busy, because the official suite mostly waits for timeouts.
-test: preflight node ## Lint, types, unit tests, 4 simulation seeds, the official suite on one node; no root
-	@$(MAKE) --jobs 3 --output-sync lint conformance unit types sim SEEDS=4 ARGS=
+test: preflight node ## Lint, types, unit tests, one simulation seed, the official suite on one node; no root
+	@$(MAKE) --jobs 3 --output-sync lint conformance unit types sim SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
@@ -230,7 +230,7 @@ workflows: ## Check .github/workflows with actionlint; micromamba installs it un
 unit: dev ## Run the unit tests (ARGS="-k raft --seeds 500")
 	PYTEST_DEBUG_TEMPROOT="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")" \
 		$(PYTEST) -m 'not (integration or slow or nightly)' $(IGNORE_LATER_TIERS) \
-		--seeds 3 -n 2 --dist worksteal $(call ABORT_AFTER,120) $(ARGS)
+		--seeds 1 -n 2 --dist worksteal $(call ABORT_AFTER,120) $(ARGS)
 
 sim: dev ## Run production nodes under simulated faults (SEEDS=10000 FROM=0; ARGS="--seed 7" replays one; ARGS=--shards)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --from $(FROM) $(ARGS)

@@ -1,5 +1,6 @@
 """Options, fixtures and tier checks shared by all tests. ``tests/README.md`` describes the tiers."""
 
+import fcntl
 import functools
 import gc
 import inspect
@@ -14,6 +15,7 @@ from typing import Any
 import httpx
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from durable_streams_client.cli import main as cli_main
 from tests.support.event_loops import on_new_loop
@@ -42,9 +44,25 @@ def pytest_configure(config: pytest.Config) -> None:
     max_examples = HYPOTHESIS_EXAMPLES_PER_SEED * config.getoption("--seeds")
     hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True, max_examples=max_examples)
     hypothesis.settings.load_profile("shared-machine")
+    if config.getoption("--seeds") == 1:
+        # Hypothesis parses every imported module for constants to try. That takes seconds, too long for five examples.
+        providers._get_local_constants = providers.Constants
     # Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker at a time import a test module, so that the others find its bytecode in the cache.
+
+    The workers collect the modules in the same order. In a fresh clone, each of them would compile every module.
+    """
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -1,6 +1,7 @@
 """Run the cluster simulation: replay one seed with a trace, or run many seeds and report their coverage."""
 
 import argparse
+import os
 import subprocess
 import sys
 import time
@@ -27,7 +28,8 @@ def main() -> int:
         runner.REQUIRED_SHARDED_COVERAGE if first >= FIRST_SHARDED_SEED else runner.REQUIRED_COVERAGE
     )
     started_at = last_report_at = time.monotonic()
-    for result in runner.run_seeds(range(first, first + args.seeds), args.processes):
+    processes = args.processes or min(args.seeds, os.cpu_count() or 1)
+    for result in runner.run_seeds(range(first, first + args.seeds), processes):
         summary.add(result)
         if result.violations:
             print(format_failure(result), flush=True)

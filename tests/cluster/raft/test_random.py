@@ -26,6 +26,8 @@ STEPS = 700
 MAX_NODES = 9
 MAX_MEMBERS = 6
 WORLDS_PER_SEED = 8
+MIN_WORLDS = 24
+"""Enough worlds to reach every event in ``REQUIRED_COVERAGE``."""
 REQUIRED_COVERAGE = (
     "truncation",
     "transfer",
@@ -316,7 +318,8 @@ def test_random_schedules_are_safe_and_recover(request: pytest.FixtureRequest, s
     single_seed = request.config.getoption("--seed")
     totals: Counter[str] = Counter()
     worlds: Counter[str] = Counter()
-    for seed in [single_seed] if single_seed is not None else range(seed_count * WORLDS_PER_SEED):
+    world_count = max(seed_count * WORLDS_PER_SEED, MIN_WORLDS)
+    for seed in [single_seed] if single_seed is not None else range(world_count):
         schedule = Schedule(seed)
         try:
             counters = schedule.run()

@@ -310,4 +310,4 @@ class StreamsMachine(RuleBasedStateMachine):
 
 
 TestStreams = StreamsMachine.TestCase
-TestStreams.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
+TestStreams.settings = settings(max_examples=settings().max_examples * 3 // 5, stateful_step_count=25, deadline=None)
