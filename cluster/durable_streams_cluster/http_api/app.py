@@ -1,11 +1,10 @@
 """The ASGI application: admits the requests of every API, and serves the stream routes from ``StreamService``."""
 
 import asyncio
-import types
-from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation
@@ -510,26 +509,17 @@ class HttpApp:
         content_length = headers.get(b"content-length")
         if content_length is not None:
             validation.check_body_size(int(content_length), self._limits)
-        # Most bodies arrive together with their head, and setting a timeout adds 3 to 4% to the instructions of an
-        # append on an embedded node, which has no fast path. So step the receive() coroutine manually first, and set
-        # the timeout only if the body is not complete yet.
-        receiver = receive().__await__()
-        awaited = message = None
-        try:
-            awaited = next(receiver)
-        except StopIteration as stop:
-            message = cast("Message", stop.value)
-            if not message.get("more_body", False) and message["type"] == "http.request":
-                body: bytes = message.get("body", b"")
-                validation.check_body_size(len(body), self._limits)
-                return body
         chunks = []
         principal = current_principal.get()
         reserved_bytes = 0
         try:
             async with asyncio.timeout(self._limits.body_timeout_s) as timeout:
-                if message is None:
-                    message = await _resume(receiver, awaited)
+                message = await receive()
+                if message["type"] == "http.request" and not message.get("more_body", False):
+                    # A body in one piece needs no buffer, so slow uploads that fill the budget do not block it.
+                    body: bytes = message.get("body", b"")
+                    validation.check_body_size(len(body), self._limits)
+                    return body
                 while True:
                     chunk: bytes = message.get("body", b"")
                     validation.check_body_size(reserved_bytes + len(chunk), self._limits)
@@ -666,21 +656,6 @@ def _serve_static(raw_path: bytes, method: str, scope: Scope, mount: bytes) -> R
         message = f"{raw_path.decode()} is served on the --ops address (on a node, port 4440 by default), not here"
         return responses.problem(404, "not_found", message)
     return responses.problem(404, "not_found", "no such route; streams are at /v1/stream/<path>")
-
-
-@types.coroutine
-def _resume(generator: Generator[Any, Any, Message], awaited: Any) -> Generator[Any, Any, Message]:
-    """Resume an awaitable that the caller has stepped manually up to its first suspension."""
-    try:
-        while True:
-            try:
-                sent = yield awaited
-            except BaseException as error:  # Forward a cancellation to the awaitable.
-                awaited = generator.throw(error)
-            else:
-                awaited = generator.send(sent)
-    except StopIteration as stop:
-        return cast("Message", stop.value)
 
 
 async def respond(scope: Scope, send: Send, response: Response) -> None:
