@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
@@ -22,6 +22,7 @@ from durable_streams_cluster.cold_tier.checks import check_no_cold_data
 from durable_streams_cluster.cold_tier.ownership import Placement
 from durable_streams_cluster.cold_tier.tier import READ_ONLY_TASKS, ColdTier
 from durable_streams_cluster.common.errors import DiskUnresponsive
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
@@ -55,6 +56,7 @@ from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.packer import Packer
 from durable_streams_cluster.storage import data_dir
+from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
@@ -126,239 +128,320 @@ class NodeServices(Generic[F]):
         streams_url: Callable[[F], str],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        environment = core.environment
-        authenticator = core.authenticator
-        metrics = core.metrics
-        readiness = core.readiness
-        broadcaster = core.broadcaster
-        admin = core.admin
+        self._core = core
         self._config = config
-        clock = self._clock = environment.clock
-        grpc_handlers = self._grpc_handlers = core.grpc_handlers
+        self._stored_identity = stored_identity
+        self._peering = peering
+        self._endpoint = peering.endpoint if peering is not None else None
+        self._client_address = client_address
+        self._on_fatal = on_fatal
+        self._clock = core.environment.clock
+        self._rng = core.environment.rng
+        self._metrics = core.metrics
+        self._grpc_handlers = core.grpc_handlers
         self._background_task: asyncio.Task[None] | None = None
         self._has_caught_up = False
         """Whether the replica has applied everything that was acknowledged before this start."""
-        endpoint = self._endpoint = peering.endpoint if peering is not None else None
 
-        rng = environment.rng
-        bucket = environment.open_bucket(config.bucket, metrics) if config.bucket is not None else None
-        identity = ReplicaIdentity(
-            node=stored_identity.node,
-            initial_membership=stored_identity.initial_membership,
-            run_id=rng.getrandbits(63),
-            version=__version__,
-            instance_id=stored_identity.instance_id,
-        )
-        driver = self.driver = Driver(
-            replica=environment.create_replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms())),
-            kv=kv,
-            disk=environment.create_disk(kv, asyncio.get_running_loop()),
-            clock=clock,
-            limits=config.limits,
-            metrics=metrics,
-            transport=endpoint.transport if endpoint is not None else NullTransport(),
-            span_factory=grpc_handlers.span_factory,
-            data_dir=config.data_dir,
-            on_fatal=on_fatal,
-        )
+        # Each builder may use the attributes that are assigned before it.
+        bucket = self._open_bucket()
+        run_id = self._rng.getrandbits(63)
+        self.driver = self._build_driver(kv, run_id)
         eraser = None
         if isinstance(kv, RocksKv):
-            driver.subscribe(self._record_feature_level)
-            self._record_feature_level(FeatureLevelApplied(driver.status().feature_level))
-            eraser = Eraser(
-                directory=Path(config.data_dir), kv=kv, driver=driver, clock=clock, within_s=config.erase_within_s
-            )
-            metrics.register(eraser.collect_metrics)
+            self._track_feature_level()
+            eraser = self._build_eraser(kv)
 
-        def build_local(shards: ShardCalls) -> LocalStreamService:
-            return LocalStreamService(
-                driver.group,
-                config.limits,
-                policies=config.policies,
-                authenticator=authenticator,
-                validators=[validator for feature in environment.features for validator in feature.append_validators],
-                shards=shards,
-                bucket=bucket,
-            )
-
-        sharded: ShardedNode | None = None
-        shards: ShardCalls
-        streams: Router | LocalStreamService
-        if config.shards == 1:
-            shards = SingleShardCalls()
-            streams = local = build_local(shards)
+        self.sharded = self._build_sharded_node(bucket)
+        if self.sharded is None:
+            self.shards: ShardCalls = SingleShardCalls()
+            self.local = self._build_local_streams(bucket, self.shards)
+            self.streams: Router | LocalStreamService = self.local
         else:
-            assert peering is not None, "only a node with a peer listener can be sharded"
-            sharded = build_sharded_node(
-                config=config,
-                driver=driver,
-                peering=peering,
-                client_address=client_address,
-                build_local=build_local,
-                budget=grpc_handlers.budget,
-                metrics=metrics,
-                rng=rng,
-                span_factory=grpc_handlers.span_factory,
-                on_fatal=on_fatal,
-            )
-            shards = sharded.calls
-            streams = sharded.router
-            local = sharded.local
-            readiness.checks["shard"] = sharded.check_assigned
-        self.sharded = sharded
-        self.shards = shards
-        self.local = local
-        self.streams = streams
-        metrics.register(local.leases.collect_metrics)
-        context = NodeContext(
-            config=config,
-            streams=streams,
-            local=local,
-            shards=shards,
-            group=driver.group,
-            authenticator=authenticator,
-            base_url=lambda: streams_url(self.frontend),
-            clock=clock,
-            rng=rng,
-            metrics=metrics,
-            supervisor=driver.supervisor,
-            publish=partial(broadcaster.publish, self),
-        )
-        features = self.features = FeatureSet(feature.on_node(context) for feature in environment.features)
-        broadcaster.subscribe(self, features.deliver)
-        leader_tasks = dict(features.leader_tasks)
-        self.cold_tier = None
-        if bucket is not None:
-            self.cold_tier = ColdTier(
-                config=config,
-                group=driver.group,
-                bucket=bucket,
-                reader=local.cold,
-                cluster=stored_identity.cluster,
-                placement=partial(self._describe_placement, str(Path(config.data_dir).resolve())),
-                rng=rng,
-            )
-            metrics.register(self.cold_tier.collect_metrics)
-            for name, task in self.cold_tier.leader_tasks.items():
-                leader_tasks[name] = partial(self._run_if_started, task)
-        elif config.pack_after_s is not None:
-            packer = Packer(driver.group, config.policies, config.pack_after_s)
-            metrics.register(packer.collect_metrics)
-            leader_tasks["packer"] = packer.run_round
-        self.background = BackgroundTasks(
-            driver.group,
-            local,
-            end_live_reads=self._end_live_reads,
-            tasks={
-                "driver": driver.run_maintenance,
-                "broadcast-relay": BroadcastRelay(broadcaster, shards).run,
-                **({"sharding": sharded.run} if sharded is not None else {}),
-                **({"erasure": eraser.run} if eraser is not None else {}),
-                **({"cold-tier": self.cold_tier.run} if self.cold_tier is not None else {}),
-                **features.tasks,
-            },
-            leader_tasks=leader_tasks,
-            read_only_tasks=READ_ONLY_TASKS,
-        )
+            self.shards = self.sharded.calls
+            self.local = self.sharded.local
+            self.streams = self.sharded.router
+        self._metrics.register(self.local.leases.collect_metrics)
+        self.features = self._build_features(base_url=lambda: streams_url(self.frontend))
+        self.cold_tier = self._build_cold_tier(bucket)
+        self.background = self._build_background_tasks(eraser)
 
-        app = self.app = HttpApp(
-            streams=streams,
-            authenticator=authenticator,
-            budget=grpc_handlers.budget,
-            limits=config.limits,
-            clock=clock,
-            rng=rng,
-            metrics=metrics,
-            public_url=config.public_url,
-            origins=config.origins,
-            cache_all_pages=config.cache_all_pages,
-            deployment=grpc_handlers.deployment,
-            extensions=[
-                *features.http,
-                partial(build_whoami_routes, server_kind="node"),
-                partial(build_admin_routes, admin=admin, public_url=config.public_url),
-                *http_extensions,
-            ],
-        )
-        self.frontend: F = create_frontend(app)
-        self._client_address = client_address
-        use_trace_parent = grpc_handlers.span_factory.use_parent if grpc_handlers.span_factory is not None else None
-        self._gateway_links = LinkServer(
-            self._gateway_link_status, config.limits, grpc_handlers.budget, metrics, use_trace_parent
-        )
-        grpc_backend = StreamsBackend(
-            streams=streams,
-            links=self._gateway_links,
-            control_services=[
-                partial(serve_admin_calls, admin),
-                lambda calls, _: GatewayBroadcasts(broadcaster, calls),
-                *features.control_services,
-            ],
-            topology=TopologyPublisher(
-                stored_identity=stored_identity,
-                client_address=client_address,
-                driver=driver,
-                peer_client_addresses=lambda: endpoint.transport.client_addresses if endpoint is not None else {},
-                deployment=sharded,
-            ),
-        )
+        self.app = self._build_http_app(http_extensions)
+        self.frontend: F = create_frontend(self.app)
+        self._gateway_links = self._build_gateway_links()
+        grpc_backend = self._build_grpc_backend()
 
-        status = StatusReporter(
-            stored_identity=stored_identity,
-            driver=driver,
-            readiness=readiness.status,
-            traffic=TrafficSampler(metrics, clock, identity.run_id).sample,
-            rpc=endpoint.rpc if endpoint is not None else None,
-            relocation=peering.joined.relocation if peering is not None else None,
-            eraser=eraser,
-            bucket=self.cold_tier.status if self.cold_tier is not None else None,
-        )
-        checkpoints = None
-        self.membership: MembershipManager | None = None
-        if peering is not None:
-            self.membership = MembershipManager(
-                joined=peering.joined,
-                driver=driver,
-                transport=peering.endpoint.transport,
-                rpc=peering.endpoint.rpc,
-                persist=peering.endpoint.persist,
-                client_address=client_address,
-                on_payload=broadcaster.intercept(driver.deliver),
-                local_status=status.local_status,
-                on_fatal=on_fatal,
-                machine=config.machine,
-                is_shard=sharded is not None,
-            )
-            if isinstance(kv, RocksKv):
-                losses = self.cold_tier.losses if self.cold_tier is not None else None
-                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity, bucket, losses)
-        admin_backend = AdminBackend(
-            shards=ShardAdmin(
-                shards=shards,
-                reporter=status,
-                change_locally=admin.change_local_membership,
-                describe_remote=partial(describe_remote_shard, sharded) if sharded is not None else None,
-            ),
-            usage=UsageLister(driver.group.view, shards),
-            holds=HoldForwarder(shards),
-            purges=PurgeRequester(driver.group, shards),
-            write_modes=WriteModeSetter(driver.group, shards),
-            checkpoints=checkpoints,
-        )
+        status = self._build_status_reporter(eraser, run_id)
+        self.membership = self._build_membership_manager(status)
+        checkpoints = self._build_checkpoint_service(kv, bucket)
+        admin_backend = self._build_admin_backend(status, checkpoints)
+        collector = DriverCollector(self.driver, kv=kv, clock=self._clock, cluster=stored_identity.cluster)
+        self._metrics.register(collector.collect)
+        self._add_readiness_checks()
 
-        metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored_identity.cluster).collect)
-        readiness.checks.update(
-            {
-                "leader": self._check_leader,
-                "caught-up": self._check_caught_up,
-                "disk": lambda: check_disk(driver.status()),
-            }
-        )
         if self.membership is not None:
             core.membership.set(self.membership)
         core.admin_backend.set(admin_backend)
         core.grpc_backend.set(grpc_backend)
-        core.feature_handlers.set(features.rpc_handlers)
+        core.feature_handlers.set(self.features.rpc_handlers)
+
+    # --------------------------------------------------------------------------------------------------------- storage
+
+    def _open_bucket(self) -> Bucket | None:
+        if self._config.bucket is None:
+            return None
+        return self._core.environment.open_bucket(self._config.bucket, self._metrics)
+
+    def _build_driver(self, kv: Kv, run_id: int) -> Driver:
+        environment = self._core.environment
+        identity = ReplicaIdentity(
+            node=self._stored_identity.node,
+            initial_membership=self._stored_identity.initial_membership,
+            run_id=run_id,
+            version=__version__,
+            instance_id=self._stored_identity.instance_id,
+        )
+        now = Now(self._clock.monotonic_ms(), self._clock.wall_ms())
+        return Driver(
+            replica=environment.create_replica(identity, kv, now),
+            kv=kv,
+            disk=environment.create_disk(kv, asyncio.get_running_loop()),
+            clock=self._clock,
+            limits=self._config.limits,
+            metrics=self._metrics,
+            transport=self._endpoint.transport if self._endpoint is not None else NullTransport(),
+            span_factory=self._grpc_handlers.span_factory,
+            data_dir=self._config.data_dir,
+            on_fatal=self._on_fatal,
+        )
+
+    def _track_feature_level(self) -> None:
+        self.driver.subscribe(self._record_feature_level)
+        self._record_feature_level(FeatureLevelApplied(self.driver.status().feature_level))
+
+    def _build_eraser(self, kv: RocksKv) -> Eraser:
+        eraser = Eraser(
+            directory=Path(self._config.data_dir),
+            kv=kv,
+            driver=self.driver,
+            clock=self._clock,
+            within_s=self._config.erase_within_s,
+        )
+        self._metrics.register(eraser.collect_metrics)
+        return eraser
+
+    # --------------------------------------------------------------------------------------------------------- streams
+
+    def _build_sharded_node(self, bucket: Bucket | None) -> ShardedNode | None:
+        if self._config.shards == 1:
+            return None
+        assert self._peering is not None, "only a node with a peer listener can be sharded"
+        return build_sharded_node(
+            config=self._config,
+            driver=self.driver,
+            peering=self._peering,
+            client_address=self._client_address,
+            build_local=partial(self._build_local_streams, bucket),
+            budget=self._grpc_handlers.budget,
+            metrics=self._metrics,
+            rng=self._rng,
+            span_factory=self._grpc_handlers.span_factory,
+            on_fatal=self._on_fatal,
+        )
+
+    def _build_local_streams(self, bucket: Bucket | None, shards: ShardCalls) -> LocalStreamService:
+        features = self._core.environment.features
+        return LocalStreamService(
+            self.driver.group,
+            self._config.limits,
+            policies=self._config.policies,
+            authenticator=self._core.authenticator,
+            validators=[validator for feature in features for validator in feature.append_validators],
+            shards=shards,
+            bucket=bucket,
+        )
+
+    def _build_features(self, base_url: Callable[[], str]) -> FeatureSet:
+        broadcaster = self._core.broadcaster
+        context = NodeContext(
+            config=self._config,
+            streams=self.streams,
+            local=self.local,
+            shards=self.shards,
+            group=self.driver.group,
+            authenticator=self._core.authenticator,
+            base_url=base_url,
+            clock=self._clock,
+            rng=self._rng,
+            metrics=self._metrics,
+            supervisor=self.driver.supervisor,
+            publish=partial(broadcaster.publish, self),
+        )
+        features = FeatureSet(feature.on_node(context) for feature in self._core.environment.features)
+        broadcaster.subscribe(self, features.deliver)
+        return features
+
+    def _build_cold_tier(self, bucket: Bucket | None) -> ColdTier | None:
+        if bucket is None:
+            return None
+        directory = str(Path(self._config.data_dir).resolve())
+        cold_tier = ColdTier(
+            config=self._config,
+            group=self.driver.group,
+            bucket=bucket,
+            reader=self.local.cold,
+            cluster=self._stored_identity.cluster,
+            placement=partial(self._describe_placement, directory),
+            rng=self._rng,
+        )
+        self._metrics.register(cold_tier.collect_metrics)
+        return cold_tier
+
+    def _build_background_tasks(self, eraser: Eraser | None) -> BackgroundTasks:
+        leader_tasks = self._build_leader_tasks()
+        tasks: dict[str, Task] = {
+            "driver": self.driver.run_maintenance,
+            "broadcast-relay": BroadcastRelay(self._core.broadcaster, self.shards).run,
+        }
+        if self.sharded is not None:
+            tasks["sharding"] = self.sharded.run
+        if eraser is not None:
+            tasks["erasure"] = eraser.run
+        if self.cold_tier is not None:
+            tasks["cold-tier"] = self.cold_tier.run
+        tasks.update(self.features.tasks)
+        return BackgroundTasks(
+            self.driver.group,
+            self.local,
+            end_live_reads=self._end_live_reads,
+            tasks=tasks,
+            leader_tasks=leader_tasks,
+            read_only_tasks=READ_ONLY_TASKS,
+        )
+
+    def _build_leader_tasks(self) -> dict[str, Task]:
+        tasks = dict(self.features.leader_tasks)
+        if self.cold_tier is not None:
+            for name, task in self.cold_tier.leader_tasks.items():
+                tasks[name] = partial(self._run_if_started, task)
+        elif self._config.pack_after_s is not None:
+            packer = Packer(self.driver.group, self._config.policies, self._config.pack_after_s)
+            self._metrics.register(packer.collect_metrics)
+            tasks["packer"] = packer.run_round
+        return tasks
+
+    # ------------------------------------------------------------------------------------------------------- frontends
+
+    def _build_http_app(self, extensions: Sequence[HttpExtension]) -> HttpApp:
+        config = self._config
+        return HttpApp(
+            streams=self.streams,
+            authenticator=self._core.authenticator,
+            budget=self._grpc_handlers.budget,
+            limits=config.limits,
+            clock=self._clock,
+            rng=self._rng,
+            metrics=self._metrics,
+            public_url=config.public_url,
+            origins=config.origins,
+            cache_all_pages=config.cache_all_pages,
+            deployment=self._grpc_handlers.deployment,
+            extensions=[
+                *self.features.http,
+                partial(build_whoami_routes, server_kind="node"),
+                partial(build_admin_routes, admin=self._core.admin, public_url=config.public_url),
+                *extensions,
+            ],
+        )
+
+    def _build_gateway_links(self) -> LinkServer:
+        span_factory = self._grpc_handlers.span_factory
+        use_trace_parent = span_factory.use_parent if span_factory is not None else None
+        return LinkServer(
+            self._gateway_link_status, self._config.limits, self._grpc_handlers.budget, self._metrics, use_trace_parent
+        )
+
+    def _build_grpc_backend(self) -> StreamsBackend:
+        return StreamsBackend(
+            streams=self.streams,
+            links=self._gateway_links,
+            control_services=[
+                partial(serve_admin_calls, self._core.admin),
+                lambda calls, _: GatewayBroadcasts(self._core.broadcaster, calls),
+                *self.features.control_services,
+            ],
+            topology=TopologyPublisher(
+                stored_identity=self._stored_identity,
+                client_address=self._client_address,
+                driver=self.driver,
+                peer_client_addresses=self._peer_client_addresses,
+                deployment=self.sharded,
+            ),
+        )
+
+    # -------------------------------------------------------------------------------------------------- administration
+
+    def _build_status_reporter(self, eraser: Eraser | None, run_id: int) -> StatusReporter:
+        return StatusReporter(
+            stored_identity=self._stored_identity,
+            driver=self.driver,
+            readiness=self._core.readiness.status,
+            traffic=TrafficSampler(self._metrics, self._clock, run_id).sample,
+            rpc=self._endpoint.rpc if self._endpoint is not None else None,
+            relocation=self._peering.joined.relocation if self._peering is not None else None,
+            eraser=eraser,
+            bucket=self.cold_tier.status if self.cold_tier is not None else None,
+        )
+
+    def _build_membership_manager(self, status: StatusReporter) -> MembershipManager | None:
+        peering = self._peering
+        if peering is None:
+            return None
+        return MembershipManager(
+            joined=peering.joined,
+            driver=self.driver,
+            transport=peering.endpoint.transport,
+            rpc=peering.endpoint.rpc,
+            persist=peering.endpoint.persist,
+            client_address=self._client_address,
+            on_payload=self._core.broadcaster.intercept(self.driver.deliver),
+            local_status=status.local_status,
+            on_fatal=self._on_fatal,
+            machine=self._config.machine,
+            is_shard=self.sharded is not None,
+        )
+
+    def _build_checkpoint_service(self, kv: Kv, bucket: Bucket | None) -> CheckpointService | None:
+        if self._peering is None or not isinstance(kv, RocksKv):
+            return None
+        losses = self.cold_tier.losses if self.cold_tier is not None else None
+        return CheckpointService(Path(self._config.data_dir), kv, self.driver, self._stored_identity, bucket, losses)
+
+    def _build_admin_backend(self, status: StatusReporter, checkpoints: CheckpointService | None) -> AdminBackend:
+        group = self.driver.group
+        return AdminBackend(
+            shards=ShardAdmin(
+                shards=self.shards,
+                reporter=status,
+                change_locally=self._core.admin.change_local_membership,
+                describe_remote=partial(describe_remote_shard, self.sharded) if self.sharded is not None else None,
+            ),
+            usage=UsageLister(group.view, self.shards),
+            holds=HoldForwarder(self.shards),
+            purges=PurgeRequester(group, self.shards),
+            write_modes=WriteModeSetter(group, self.shards),
+            checkpoints=checkpoints,
+        )
+
+    def _add_readiness_checks(self) -> None:
+        checks = self._core.readiness.checks
+        if self.sharded is not None:
+            checks["shard"] = self.sharded.check_assigned
+        checks["leader"] = self._check_leader
+        checks["caught-up"] = self._check_caught_up
+        checks["disk"] = lambda: check_disk(self.driver.status())
+
+    # ------------------------------------------------------------------------------------------------------- lifecycle
 
     async def start(self) -> None:
         """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up.
@@ -401,7 +484,10 @@ class NodeServices(Generic[F]):
         if self.sharded is not None:
             # An operator who starts shard 0 alone may wait for its ready line before starting the other shards.
             is_started_first = self._config.shard == 0 and self._config.listen.shared_grpc is None
-            await (self.sharded.wait_until_registered() if is_started_first else self.sharded.wait_until_assigned())
+            if is_started_first:
+                await self.sharded.wait_until_registered()
+            else:
+                await self.sharded.wait_until_assigned()
         await self.driver.wait_until_serving()
 
     async def drain(self) -> None:
@@ -444,6 +530,8 @@ class NodeServices(Generic[F]):
         await self.features.aclose()
         await self.frontend.stop()
 
+    # ------------------------------------------------------------------------------------------------------- callbacks
+
     def _record_feature_level(self, event: ReplicaEvent) -> None:
         """Mark the data directory, so that builds that lack the applied feature level refuse to open it."""
         if isinstance(event, FeatureLevelApplied):
@@ -485,9 +573,13 @@ class NodeServices(Generic[F]):
             return ShardStatus(is_leader=knows_leader, leader="", last_stream_id=0)
         if shard != self.shards.shard:
             return self.sharded.forwarding_status(shard) if self.sharded is not None else UNAVAILABLE
-        peers = self._endpoint.transport.client_addresses if self._endpoint is not None else {}
-        addresses = {**peers, self.driver.identity.node: self._client_address}
+        addresses = {**self._peer_client_addresses(), self.driver.identity.node: self._client_address}
         return member_status(self.driver.group, self.local, lambda node: addresses.get(node, ""))
+
+    def _peer_client_addresses(self) -> Mapping[NodeId, str]:
+        if self._endpoint is None:
+            return {}
+        return self._endpoint.transport.client_addresses
 
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
