@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import cast
@@ -44,32 +45,77 @@ CONFIRMATION_TIMEOUT_S = 5.0
 """Time for which a starting node waits for shard 0. It must outlast an election in that shard."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class ShardSettings:
+    """The position of a node in its deployment.
+
+    Attributes:
+        shard: The number of this node's shard.
+        shard_count: The number of shards.
+        cluster: The cluster ID of this node's shard.
+        address: The peer address of this node.
+        seeds: Peer addresses of shard 0, which are dialed in addition to those in the directory.
+        moved_from: The node's ``--moved-from`` addresses.
+    """
+
+    shard: int
+    shard_count: int
+    cluster: str
+    address: str
+    seeds: Sequence[str]
+    moved_from: Sequence[str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardNetwork:
+    """A node's access to other nodes.
+
+    Attributes:
+        connected_members: Returns this node and the members of its shard that it is connected to, by name.
+        create_dialer: Returns the carrier of the links to a shard. It gets the shard and a source of the deployment ID.
+        probe: Tests whether a cluster that is to be replaced still runs.
+    """
+
+    connected_members: Callable[[], Mapping[NodeId, ShardMember]]
+    create_dialer: Callable[[int, Callable[[], str]], Dialer]
+    probe: Probe
+
+
+@dataclass(frozen=True, kw_only=True)
+class LinkResources:
+    """The limits and telemetry that all links of a node share.
+
+    Attributes:
+        limits: The limits of each link.
+        budget: The budget for responses that have not been sent yet.
+        metrics: The metrics of this process.
+        rng: The source of session IDs.
+        traceparent: See ``ShardClient``.
+        use_trace_parent: See ``LinkServer``.
+    """
+
+    limits: Limits
+    budget: ResponseBudget
+    metrics: Metrics
+    rng: Random
+    traceparent: Callable[[], str] | None
+    use_trace_parent: UseTraceParent | None
+
+
 class ShardedNode:
     """The connection of one member of a shard to the rest of its deployment.
 
     It opens no socket and no file itself, so it also runs on a simulated network.
 
     Args:
-        shard: The number of this node's shard.
-        shard_count: The number of shards.
-        seeds: Peer addresses of shard 0, which are dialed in addition to those in the directory.
-        cluster: The cluster ID of this node's shard.
-        address: The peer address of this node.
+        settings: The position of this node in its deployment.
+        network: Its access to other nodes.
+        resources: The limits and telemetry of its links.
         driver: The driver of the local replica, which must not have started.
         build_local: Builds the stream service of the local replica.
-        connected_members: Returns this node and the members of its shard that it is connected to, by name.
-        create_dialer: Returns the carrier of the links to a shard. It gets the shard and a source of the deployment ID.
         cache: Keeps the directory across restarts.
         relocation: While it is pending, this node ignores the cache, contacts no other shard and does not serve.
-        moved_from: The node's ``--moved-from`` addresses.
-        probe: Tests whether a cluster that is to be replaced still runs.
-        limits: The limits of each link.
-        budget: The budget for responses that have not been sent yet.
-        metrics: The metrics of this process.
-        rng: The source of session IDs.
         on_fatal: Called if the node's configuration contradicts the deployment. The node must stop.
-        traceparent: See ``ShardClient``.
-        use_trace_parent: See ``LinkServer``.
 
     Attributes:
         calls: The calls to all shards.
@@ -82,76 +128,53 @@ class ShardedNode:
     def __init__(
         self,
         *,
-        shard: int,
-        shard_count: int,
-        seeds: Sequence[str],
-        cluster: str,
-        address: str,
+        settings: ShardSettings,
+        network: ShardNetwork,
+        resources: LinkResources,
         driver: Driver,
         build_local: Callable[[ShardCalls], LocalStreamService],
-        connected_members: Callable[[], Mapping[NodeId, ShardMember]],
-        create_dialer: Callable[[int, Callable[[], str]], Dialer],
         cache: DirectoryCache,
         relocation: Relocation,
-        moved_from: Sequence[str],
-        probe: Probe,
-        limits: Limits,
-        budget: ResponseBudget,
-        metrics: Metrics,
-        rng: Random,
         on_fatal: Callable[[ConfigError], None],
-        traceparent: Callable[[], str] | None = None,
-        use_trace_parent: UseTraceParent | None = None,
     ) -> None:
-        self.shard = shard
-        self._seeds = seeds
+        self.shard = settings.shard
+        self._seeds = settings.seeds
         self._relocation = relocation
-        self._dial_seed = create_dialer(0, lambda: "")
+        self._dial_seed = network.create_dialer(0, lambda: "")
         self._driver = driver
         self._group = driver.group
-        self._connected_members = connected_members
+        self._connected_members = network.connected_members
         self._on_fatal = on_fatal
         self._listeners: list[Callable[[], None]] = []
-        slots = self._slots = SlotMap.even(shard_count)
+        self._slots = SlotMap.even(settings.shard_count)
         self.clients: dict[int, ShardClient] = {}
-        self.calls = RoutedShardCalls(shard, slots, self.clients.__getitem__)
+        self.calls = RoutedShardCalls(self.shard, self._slots, self.clients.__getitem__)
         self.local = build_local(self.calls)
-        self._seed_client = ShardClient(0, lambda: seeds, self._dial_seed, limits, metrics, cache_bytes=0)
-        """Carries the directory calls until this node knows its deployment. It connects on first use."""
-        self.directory = DirectoryClient(
-            shards=self.calls if shard == 0 else RoutedShardCalls(shard, slots, self._directory_shard_client),
-            cluster=cluster,
-            address=address,
-            cache=cache,
-            group_state=self._group.view.group_state,
-            moved_from=moved_from,
-            members=self._members_to_register,
-            connected=lambda: [member.peer_address for member in connected_members().values()],
-            on_change=self._on_directory_change,
-            on_refused=on_fatal,
+
+        self._seed_client = ShardClient(
+            0, lambda: self._seeds, self._dial_seed, resources.limits, resources.metrics, cache_bytes=0
         )
-        if shard == 0:
-            DirectoryService(self._group, self.local, self.calls, cluster, probe)
-        services: list[ShardService] = [self.local] * shard_count
-        for other in range(shard_count):
-            if other != shard:
-                services[other] = self.clients[other] = ShardClient(
-                    other,
-                    partial(self._peer_addresses, other),
-                    create_dialer(other, lambda: self.directory.deployment_id),
-                    limits,
-                    metrics,
-                    cache_bytes=limits.shares.tail_cache_bytes // (shard_count - 1),
-                    traceparent=traceparent,
-                    on_status_change=self._notify,
-                    rng=rng,
-                )
-        self.router = Router(slots, services)
-        metrics.register(partial(collect_routing_metrics, self.clients))
+        """Carries the directory calls until this node knows its deployment. It connects on first use."""
+        self.directory = self._build_directory_client(settings, cache)
+        if self.shard == 0:
+            DirectoryService(self._group, self.local, self.calls, settings.cluster, network.probe)
+
+        services: list[ShardService] = []
+        for shard in range(settings.shard_count):
+            if shard == self.shard:
+                services.append(self.local)
+            else:
+                self.clients[shard] = self._build_shard_client(shard, network, resources)
+                services.append(self.clients[shard])
+        self.router = Router(self._slots, services)
+        resources.metrics.register(partial(collect_routing_metrics, self.clients))
         # The node that received a read counts it. Counting it here too would inflate the totals of the cluster.
         unexported = Metrics()
-        self._links = LinkServer(lambda _: self._link_status(), limits, budget, unexported, use_trace_parent)
-        self._balancer = LeaderBalancer(driver, self.calls, connected_members)
+        self._links = LinkServer(
+            lambda _: self._link_status(), resources.limits, resources.budget, unexported, resources.use_trace_parent
+        )
+        self._balancer = LeaderBalancer(driver, self.calls, network.connected_members)
+
         self._is_confirmation_overdue = False
         self._may_serve = asyncio.Event()
         self._has_adopted_directory = asyncio.Event()
@@ -161,6 +184,37 @@ class ShardedNode:
         if self._is_cache_loaded:
             self.directory.load_cache()
             self._serve_if_entitled()
+
+    def _build_directory_client(self, settings: ShardSettings, cache: DirectoryCache) -> DirectoryClient:
+        calls = self.calls
+        if self.shard != 0:
+            calls = RoutedShardCalls(self.shard, self._slots, self._directory_shard_client)
+        return DirectoryClient(
+            shards=calls,
+            cluster=settings.cluster,
+            address=settings.address,
+            cache=cache,
+            group_state=self._group.view.group_state,
+            moved_from=settings.moved_from,
+            members=self._members_to_register,
+            connected=lambda: [member.peer_address for member in self._connected_members().values()],
+            on_change=self._on_directory_change,
+            on_refused=self._on_fatal,
+        )
+
+    def _build_shard_client(self, shard: int, network: ShardNetwork, resources: LinkResources) -> ShardClient:
+        remote_shard_count = self._slots.shard_count - 1
+        return ShardClient(
+            shard,
+            partial(self._peer_addresses, shard),
+            network.create_dialer(shard, lambda: self.directory.deployment_id),
+            resources.limits,
+            resources.metrics,
+            cache_bytes=resources.limits.shares.tail_cache_bytes // remote_shard_count,
+            traceparent=resources.traceparent,
+            on_status_change=self._notify,
+            rng=resources.rng,
+        )
 
     # ------------------------------------------------------------------------------------------------------- lifecycle
 

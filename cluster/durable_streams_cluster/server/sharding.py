@@ -16,7 +16,7 @@ from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.directory import ShardMember
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.peer_link import PeerLinkAcceptor
-from durable_streams_cluster.routing.sharded_node import ShardedNode
+from durable_streams_cluster.routing.sharded_node import LinkResources, ShardedNode, ShardNetwork, ShardSettings
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -30,7 +30,7 @@ class Peering(NamedTuple):
     Attributes:
         endpoint: The peer listener.
         joined: The outcome of the node's bootstrap or join.
-        create_dialer: See ``ShardedNode``. Unused if there is only one shard.
+        create_dialer: See ``ShardNetwork``. Unused if there is only one shard.
         directory_cache: Keeps the shard directory across restarts. Unused if there is only one shard.
     """
 
@@ -65,27 +65,36 @@ def build_sharded_node(
             peer.node: ShardMember(peer.node, peer.address, peer.client_address, machine=peer.machine) for peer in peers
         }
 
-    node = ShardedNode(
+    settings = ShardSettings(
         shard=config.shard,
         shard_count=config.shards,
-        seeds=[str(address) for address in config.directory],
         cluster=joined.stored_identity.cluster,
         address=joined.address,
-        driver=driver,
-        build_local=build_local,
+        seeds=[str(address) for address in config.directory],
+        moved_from=[str(address) for address in config.moved_from],
+    )
+    network = ShardNetwork(
         connected_members=connected_members,
         create_dialer=peering.create_dialer,
-        cache=peering.directory_cache,
-        relocation=joined.relocation,
-        moved_from=[str(address) for address in config.moved_from],
         probe=peering.endpoint.rpc.get_status,
+    )
+    resources = LinkResources(
         limits=config.limits,
         budget=budget,
         metrics=metrics,
         rng=rng,
-        on_fatal=on_fatal,
         traceparent=span_factory.current_traceparent if span_factory is not None else None,
         use_trace_parent=span_factory.use_parent if span_factory is not None else None,
+    )
+    node = ShardedNode(
+        settings=settings,
+        network=network,
+        resources=resources,
+        driver=driver,
+        build_local=build_local,
+        cache=peering.directory_cache,
+        relocation=joined.relocation,
+        on_fatal=on_fatal,
     )
     transport.accept_links(PeerLinkAcceptor(config.shard, lambda: node.directory.registered_in, node.accept))
     return node
