@@ -2,7 +2,7 @@
 
 Each subscription is stored as a log of changes in a reserved stream.
 
-- ``errors``, ``model``, ``leases``, ``patterns``, ``validation``: values and rules, without I/O.
+- ``errors``, ``model``, ``leases``, ``next_action``, ``patterns``, ``validation``: values and rules, without I/O.
 - ``index``, ``service``, ``compactor``: the in-memory state, compare-and-append changes to it, and log compaction.
 - ``pending``: the fair order of the streams that have pending work.
 - ``quota``: the limits on subscriptions and links, per owner and in total.

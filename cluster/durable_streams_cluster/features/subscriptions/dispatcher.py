@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterator
 from enum import Enum
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, assert_never
 
 from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.api.interface import StreamService
@@ -31,6 +31,7 @@ from durable_streams_cluster.features.subscriptions.index import IndexedSubscrip
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease, Wake
 from durable_streams_cluster.features.subscriptions.limiter import ConcurrencyLimiter, KeyLimit
 from durable_streams_cluster.features.subscriptions.model import Change, StreamProgress
+from durable_streams_cluster.features.subscriptions.next_action import Action, Wait, choose_next_action
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import JSON, MAX_STREAMS_PER_WAKE, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
@@ -288,34 +289,42 @@ class WakeDispatcher:
         is_revoked = is_suspended or await self._authorizer.is_claimant_revoked(subscription)
         if not self._should_dispatch(subscription) or subscription.lease is not lease:
             return True  # The checks yielded, and their results are out of date.
-        spec = subscription.checked_definition.spec
-        wake = lease.wake
         now_ms = self._service.now_ms()
-        if subscription.delayed and min(subscription.delayed.values()) <= now_ms:
-            await self._service.end_backoffs(subscription.id)
-        elif wake is None and not self._index.has_pending(subscription):
-            if not subscription.delayed:
+        has_work = lease.wake is not None or self._index.has_pending(subscription)  # This may update ``delayed``.
+        action = choose_next_action(
+            spec=subscription.checked_definition.spec,
+            wake=lease.wake,
+            has_work=has_work,
+            next_retry_ms=min(subscription.delayed.values(), default=None),
+            is_revoked=is_revoked,
+            last_delivered=state.last_delivered,
+            wake_id_suffix=self._wake_id_suffix,
+            now_ms=now_ms,
+        )
+        match action:
+            case Action.STOP:
                 return False
-            await self._wait_for_change(state, min(subscription.delayed.values()) - now_ms)
-        elif is_revoked:
-            await self._revoke_wake(subscription, state)
-        elif wake is None:
-            await self._start_wake(subscription, lease)
-        elif wake.due_ms > now_ms:
-            await self._wait_for_change(state, wake.due_ms - now_ms)
-        elif wake.holder is not None:
-            await self._swap_lease(subscription, lease, leases.end_wake(lease))  # The holder's lease has expired.
-        elif spec.type == "webhook" and not wake.id.endswith(self._wake_id_suffix):
-            await self._swap_lease(subscription, lease, leases.replace_wake(lease, self._new_wake_id()))
-        elif wake != state.last_delivered:
-            state.last_delivered = wake
-            await self._deliver(subscription, state, lease)
-        elif spec.type == "webhook":
-            await state.changed.wait()  # The delivery task records the outcome, which sets this event.
-        elif now_ms < wake.due_ms + (delay_ms := leases.redelivery_delay_ms(wake, spec.lease_ttl_ms)):
-            await self._wait_for_change(state, wake.due_ms + delay_ms - now_ms)
-        else:
-            await self._swap_lease(subscription, lease, leases.schedule_redelivery(lease, now_ms))
+            case Wait(timeout_ms):
+                await self._wait_for_change(state, timeout_ms)
+            case Action.END_BACKOFFS:
+                await self._service.end_backoffs(subscription.id)
+            case Action.REVOKE_WAKE:
+                await self._revoke_wake(subscription, state)
+            case Action.START_WAKE:
+                await self._start_wake(subscription, lease)
+            case Action.EXPIRE_LEASE:
+                await self._swap_lease(subscription, lease, leases.end_wake(lease))
+            case Action.REPLACE_WAKE:
+                await self._swap_lease(subscription, lease, leases.replace_wake(lease, self._new_wake_id()))
+            case Action.DELIVER:
+                state.last_delivered = lease.wake
+                await self._deliver(subscription, state, lease)
+            case Action.AWAIT_WEBHOOK:
+                await state.changed.wait()  # The delivery task records the outcome, which sets this event.
+            case Action.SCHEDULE_REDELIVERY:
+                await self._swap_lease(subscription, lease, leases.schedule_redelivery(lease, now_ms))
+            case _:
+                assert_never(action)
         return True
 
     async def _start_wake(self, subscription: IndexedSubscription, lease: SubscriptionLease) -> None:
@@ -351,7 +360,9 @@ class WakeDispatcher:
         """Replace ``expected`` with ``updated``, unless the subscription's lease has changed in the meantime."""
 
         def decide(current: IndexedSubscription) -> tuple[Change | None, None]:
-            return Change(lease=updated) if current is subscription and current.lease == expected else None, None
+            if current is subscription and current.lease == expected:
+                return Change(lease=updated), None
+            return None, None
 
         await self._service.update(subscription.id, decide)
 
@@ -407,11 +418,10 @@ class WakeDispatcher:
                 if not self._should_dispatch(subscription) or subscription.lease.wake != lease.wake:
                     return  # While this request was queued, its wake ended or leadership moved.
                 work = self._service.pending_streams(subscription)
-                result = (
-                    await self._call_webhook(subscription, lease, work)
-                    if work
-                    else DeliveryResult(DeliveryOutcome.DONE)
-                )
+                if work:
+                    result = await self._call_webhook(subscription, lease, work)
+                else:
+                    result = DeliveryResult(DeliveryOutcome.DONE)
         except Exception as error:  # An outcome must always be recorded, or the wake would never be retried.
             self._report(subscription, error)
             result = DeliveryResult(DeliveryOutcome.FAILED, "internal error; see the leader's log")
