@@ -6,7 +6,7 @@ import contextlib
 import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from typing import Any
+from typing import NamedTuple
 
 import psycopg
 from psycopg import sql
@@ -25,6 +25,7 @@ _TARGET_CHUNK_BYTES = 2 * 1024 * 1024
 _RETRY_DELAY_S = 0.2
 _MAX_ATTEMPTS = 20
 _ROW_ERRORS = (psycopg.DataError, psycopg.errors.ProgramLimitExceeded)
+_COMMA = sql.SQL(", ")
 
 # A statement that returned the rows would keep its lock for as long as a paused connector does not read them. This one
 # stores them in a session variable. Base64 keeps PostgreSQL from rejecting text that it cannot convert to UTF-8. The
@@ -36,6 +37,24 @@ SELECT length(set_config('durable_streams.chunk', encode(convert_to(json_build_a
 )::text, getdatabaseencoding()), 'base64'), false))
 FROM (SELECT * FROM {target} WHERE {start} ORDER BY {key} LIMIT {limit}) {alias}
 """
+
+
+class _Chunk(NamedTuple):
+    """The result of one statement.
+
+    Attributes:
+        rows: The rows that pass the filter.
+        limit: The maximum number of rows that the statement could scan.
+        scanned: The number of rows that it has scanned, including those that the filter rejects.
+        last_key: The primary key of the last scanned row. Empty if there is none.
+        size_bytes: The size of the encoded result.
+    """
+
+    rows: list[Values]
+    limit: int
+    scanned: int
+    last_key: list[str]
+    size_bytes: int
 
 
 class TableScanner:
@@ -69,13 +88,16 @@ class TableScanner:
         async with connect(config, settings) as connection:
             codec = await disable_conversion(connection)
             await connection.execute("SET client_encoding = 'UTF8'")  # For identifiers. The rows arrive in Base64.
-            yield cls(connection, table, await table.build_encoder(connection, table.columns), codec)
+            encoder = await table.build_encoder(connection, table.columns)
+            yield cls(connection, table, encoder, codec)
 
     async def estimate_rows(self) -> int:
         """Return the number of rows in the table's statistics."""
         query = "SELECT sum(greatest(reltuples, 0))::bigint FROM pg_class WHERE oid = ANY(%s::oid[]) AND relkind = 'r'"
-        cursor = await self.connection.execute(query, ([member.oid for member in self._table.members],))
-        return int((await cursor.fetchall())[0][0] or 0)
+        oids = [member.oid for member in self._table.members]
+        cursor = await self.connection.execute(query, (oids,))
+        ((estimate,),) = await cursor.fetchall()
+        return int(estimate or 0)
 
     async def iter_chunks(self, on_unreadable: Callable[[str, str], None]) -> AsyncIterator[list[Values]]:
         """Yield the rows that pass the filter, with the values of ``Table.columns``.
@@ -89,57 +111,90 @@ class TableScanner:
         """
         last_key: list[str] | None = None
         limit = _FIRST_CHUNK_ROWS
+        while True:
+            chunk = await self._read_chunk_with_retries(last_key, limit, on_unreadable)
+            yield chunk.rows
+            if chunk.scanned < chunk.limit:
+                return
+            last_key = chunk.last_key
+            limit = _choose_next_limit(chunk)
+
+    async def _read_chunk_with_retries(
+        self, after_key: list[str] | None, limit: int, on_unreadable: Callable[[str, str], None]
+    ) -> _Chunk:
+        """Read the next chunk. Halve the limit after each failure, and skip a single row that cannot be read."""
         failures = Counter[type]()
         while True:
             try:
-                size, (count, key, rows) = await self._read_chunk(last_key, limit, self._table.condition)
-            except (*_ROW_ERRORS, psycopg.errors.LockNotAvailable, psycopg.errors.QueryCanceled) as error:
-                is_row_error = isinstance(error, _ROW_ERRORS)
+                return await self._read_chunk(after_key, limit, self._table.condition)
+            except _ROW_ERRORS as error:
+                if limit == 1:
+                    return await self._skip_row(after_key, error, on_unreadable)
+                await asyncio.sleep(0)
+            except (psycopg.errors.LockNotAvailable, psycopg.errors.QueryCanceled) as error:
                 failures[type(error)] += 1
-                if limit > 1 or (not is_row_error and failures[type(error)] < _MAX_ATTEMPTS):
-                    limit = max(1, limit // 2)
-                    await asyncio.sleep(0 if is_row_error else _RETRY_DELAY_S)
-                    continue
-                if isinstance(error, psycopg.errors.LockNotAvailable):
-                    raise
-                size, (count, key, rows) = await self._read_chunk(last_key, limit, sql.SQL("false"))
-                if count:
-                    on_unreadable(ascii(", ".join(key))[1:-1], f"cannot read it: {error.diag.message_primary}")
-            yield rows or []
-            if count < limit:
-                return
-            last_key = key
-            failures.clear()
-            limit = max(1, min(_MAX_CHUNK_ROWS, 2 * limit, limit * _TARGET_CHUNK_BYTES // size))
+                if limit == 1 and failures[type(error)] >= _MAX_ATTEMPTS:
+                    if isinstance(error, psycopg.errors.LockNotAvailable):
+                        raise
+                    return await self._skip_row(after_key, error, on_unreadable)
+                await asyncio.sleep(_RETRY_DELAY_S)
+            limit = max(1, limit // 2)
 
-    async def _read_chunk(self, last_key: list[str] | None, limit: int, condition: sql.Composable) -> tuple[int, Any]:
+    async def _skip_row(
+        self, after_key: list[str] | None, error: psycopg.Error, on_unreadable: Callable[[str, str], None]
+    ) -> _Chunk:
+        """Read only the key of the next row, and report that row as unreadable."""
+        chunk = await self._read_chunk(after_key, 1, sql.SQL("false"))
+        if chunk.scanned:
+            quoted_key = ascii(", ".join(chunk.last_key))
+            on_unreadable(quoted_key[1:-1], f"cannot read it: {error.diag.message_primary}")
+        return chunk
+
+    async def _read_chunk(self, after_key: list[str] | None, limit: int, condition: sql.Composable) -> _Chunk:
+        statement = self._build_statement(after_key, limit, condition)
+        await self.connection.execute(statement, binary=True)
+        cursor = await self.connection.execute("SHOW durable_streams.chunk")
+        ((encoded,),) = await cursor.fetchall()
+        text = base64.b64decode(encoded).decode(self._codec, "surrogateescape")
+        scanned, last_key, rows = json.loads(text)
+        # An aggregate of no rows is null.
+        return _Chunk(rows=rows or [], limit=limit, scanned=scanned, last_key=last_key or [], size_bytes=len(encoded))
+
+    def _build_statement(self, after_key: list[str] | None, limit: int, condition: sql.Composable) -> sql.Composed:
         table = self._table
-        join = sql.SQL(", ").join
-        key = [sql.Identifier(name) for name in table.key]
+        key_columns = [sql.Identifier(name) for name in table.key]
+        key = _COMMA.join(key_columns)
         start: sql.Composable = sql.SQL("true")
-        if last_key is not None:
-            types = {attribute.name: attribute.type_name for attribute in table.attributes}
-            values = (self._quote(text, types[name]) for name, text in zip(table.key, last_key, strict=True))
-            start = sql.SQL("({}) > ({})").format(join(key), join(values))
-        statement = sql.SQL(_CHUNK).format(
-            key_texts=join(map(_select_text, table.key)),
-            descending_key=join(name + sql.SQL(" DESC") for name in key),
-            texts=join(_select_text(column.name) for column in table.columns),
+        if after_key is not None:
+            start = sql.SQL("({}) > ({})").format(key, self._quote_key(after_key))
+        return sql.SQL(_CHUNK).format(
+            key_texts=_COMMA.join(_select_text(name) for name in table.key),
+            descending_key=_COMMA.join(column + sql.SQL(" DESC") for column in key_columns),
+            texts=_COMMA.join(_select_text(column.name) for column in table.columns),
             filter=condition,
             target=table.target,
             start=start,
-            key=join(key),
+            key=key,
             limit=limit,
             alias=sql.Identifier(table.config.table),
         )
-        await self.connection.execute(statement, binary=True)
-        ((text,),) = await (await self.connection.execute("SHOW durable_streams.chunk")).fetchall()
-        return len(text), json.loads(base64.b64decode(text).decode(self._codec, "surrogateescape"))
+
+    def _quote_key(self, key: list[str]) -> sql.Composed:
+        type_names = {attribute.name: attribute.type_name for attribute in self._table.attributes}
+        literals = [self._quote(text, type_names[name]) for name, text in zip(self._table.key, key, strict=True)]
+        return _COMMA.join(literals)
 
     def _quote(self, text: str, type_name: str) -> sql.SQL:
         """Return a literal with the bytes that the server has stored, even if they are not valid UTF-8."""
         escaped = "".join(f"\\x{byte:02x}" for byte in text.encode(self._codec, "surrogateescape"))
         return sql.SQL(f"E'{escaped}'::{type_name}")
+
+
+def _choose_next_limit(chunk: _Chunk) -> int:
+    """Return the row limit of the next chunk, which approaches the target size and at most doubles."""
+    rows_at_target_size = chunk.limit * _TARGET_CHUNK_BYTES // chunk.size_bytes
+    limit = min(rows_at_target_size, 2 * chunk.limit, _MAX_CHUNK_ROWS)
+    return max(1, limit)
 
 
 def _select_text(column: str) -> sql.Composed:

@@ -21,6 +21,7 @@ from durable_streams_client.postgres.snapshot import Snapshotter
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus
 from durable_streams_client.postgres.tables import TableTracker
+from durable_streams_client.postgres.transactions import DecoderCache, TransactionAssembler
 from durable_streams_client.postgres.writer import StreamWriter, check_writable
 
 log = logging.getLogger(__name__)
@@ -56,8 +57,9 @@ class Session:
         state = await source.read_state(tables.publication_oid)
         writer = StreamWriter(client, config, control, status, state.wal_lsn, tables.invalidate_stream)
         await self._find_checkpoint(state, writer)
-        replicator = Replicator(client, config, source, control, tables, writer, status, state.wal_lsn)
-        snapshotter = Snapshotter(client, config, control, tables, replicator, writer, status)
+        assembler = TransactionAssembler(client, config, control, tables, DecoderCache(source), writer, status)
+        replicator = Replicator(config, source, control, assembler, writer, status, state.wal_lsn)
+        snapshotter = Snapshotter(client, config, control, tables, replicator, assembler, writer, status)
         writer.write(config.path, RowChange(b""))  # This creates the main stream, or finds that it has lost its rows.
         await race(
             writer.run(), replicator.run(), snapshotter.run(), self._poll_database(), self._poll(replicator, writer)
@@ -76,8 +78,9 @@ class Session:
         elif checkpoint.server_start != state.server_start:
             # A server that starts from a disk snapshot looks the same as one that was only restarted.
             reason = "PostgreSQL has restarted, possibly from a copy of its disk"
-        for event_type in [*control.tables] if reason else ():
-            self._tables.invalidate(event_type, reason or "")
+        if reason:
+            for event_type in list(control.tables):
+                self._tables.invalidate(event_type, reason)
         control.set_checkpoint(replace(checkpoint, server_start=state.server_start))
         await control.save()
         log.info("following changes", extra={"fields": {"lsn": format_lsn(checkpoint.lsn)}})

@@ -28,6 +28,7 @@ from durable_streams_client.postgres.scan import TableScanner
 from durable_streams_client.postgres.status import SyncStatus
 from durable_streams_client.postgres.tables import TableTracker
 from durable_streams_client.postgres.tasks import for_each
+from durable_streams_client.postgres.transactions import TransactionAssembler
 from durable_streams_client.postgres.writer import MAX_BUFFERED_BYTES, StreamWriter
 
 _MAX_QUEUED_BYTES = MAX_BUFFERED_BYTES // 2
@@ -57,6 +58,7 @@ class Snapshotter:
         control: ControlStream,
         tables: TableTracker,
         replicator: Replicator,
+        assembler: TransactionAssembler,
         writer: StreamWriter,
         status: SyncStatus,
     ) -> None:
@@ -66,6 +68,7 @@ class Snapshotter:
         self._status = status
         self._tables = tables
         self._replicator = replicator
+        self._assembler = assembler
         self._writer = writer
         self._type = ""
         self._generation = 0
@@ -114,7 +117,7 @@ class Snapshotter:
         await self._replicator.catch_up(includes_unflushed=has_mutable_types)
         self._check_generation()
         log.info("starting a snapshot", extra={"fields": {"type": event_type}})
-        with contextlib.closing(RowIndex(event_type)) as index, self._replicator.record_changes(index):
+        with contextlib.closing(RowIndex(event_type)) as index, self._assembler.record_changes(index):
             await self._writer.drain()
             await index.load(self._client, self._control.find_streams(event_type))
             if table is not None:
