@@ -17,3 +17,9 @@ async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
     for task in tasks:
         if task in done:
             task.result()
+
+
+def discard_exception(future: asyncio.Future[Any]) -> None:
+    """Retrieve the exception of a finished future that may have no caller left, so that asyncio does not log it."""
+    if not future.cancelled():
+        future.exception()

@@ -534,7 +534,12 @@ def _convert_message(source: Chunk) -> Message:
         signature = {"signature": source["encryptedValue"]} if source.get("encryptedValue") else {}
         parts = [{"type": "thinking", "content": content or "", **signature}] if content or signature else []
     else:
-        parts = content if isinstance(content, list) else [{"type": "text", "content": content}] if content else []
+        if isinstance(content, list):
+            parts = content
+        elif content:
+            parts = [{"type": "text", "content": content}]
+        else:
+            parts = []
         for call in source.get("toolCalls") or ():
             parts.append({"type": "tool-call", "id": call["id"], "arguments": "", **call["function"]})
             parts[-1]["state"] = "input-streaming"

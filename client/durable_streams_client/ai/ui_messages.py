@@ -192,10 +192,11 @@ class UIMessageBuilder:
     def _apply_data(self, chunk: Chunk) -> None:
         if chunk.get("transient"):
             return
-        for part in self._parts if chunk.get("id") is not None else ():
-            if (part["type"], part.get("id")) == (chunk["type"], chunk["id"]):
-                part["data"] = chunk["data"]
-                return
+        if chunk.get("id") is not None:
+            for part in self._parts:
+                if (part["type"], part.get("id")) == (chunk["type"], chunk["id"]):
+                    part["data"] = chunk["data"]
+                    return
         self._parts.append(dict(chunk))
 
     def _step_start(self) -> int:

@@ -206,8 +206,10 @@ class ControlStream:
             self.tables.pop(name, None)
         elif kind == "table":
             self.tables[name] = msgspec.convert(value, TableState)
+        elif kind == "repair" and value is None:
+            self.repairs.discard(name)
         elif kind == "repair":
-            (self.repairs.discard if value is None else self.repairs.add)(name)
+            self.repairs.add(name)
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -219,4 +221,6 @@ class ControlStream:
         except DurableStreamError as error:
             message = f"cannot use the control stream {self._stream.path!r}: {error}"
             is_transient = error.retryable or error.maybe_applied or isinstance(error, QuotaExceededError)
-            raise (SessionInterruptedError if is_transient else PostgresSyncError)(message) from None
+            if is_transient:
+                raise SessionInterruptedError(message) from None
+            raise PostgresSyncError(message) from None

@@ -250,14 +250,13 @@ def _check_columns(table: Table) -> Iterator[Problem]:
     config = table.config
     names = [attribute.name for attribute in table.attributes]
     if not table.key:
-        yield Problem(
-            f"{table.name} has no primary key",
-            f"ALTER TABLE {table.name} ADD PRIMARY KEY (...); with unique columns that include the partition key"
-            if table.kind == "p"
-            else f"ALTER TABLE {table.name} ADD PRIMARY KEY (id);"
-            if "id" in names
-            else f"ALTER TABLE {table.name} ADD COLUMN id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY;",
-        )
+        if table.kind == "p":
+            fix = f"ALTER TABLE {table.name} ADD PRIMARY KEY (...); with unique columns that include the partition key"
+        elif "id" in names:
+            fix = f"ALTER TABLE {table.name} ADD PRIMARY KEY (id);"
+        else:
+            fix = f"ALTER TABLE {table.name} ADD COLUMN id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY;"
+        yield Problem(f"{table.name} has no primary key", fix)
     if table.has_deferrable_key:
         key = sql.SQL(", ").join(map(sql.Identifier, table.key)).as_string()
         yield Problem(

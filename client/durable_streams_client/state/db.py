@@ -10,6 +10,7 @@ from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode_json
 from durable_streams_client._internal.retry import Backoff
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
@@ -197,7 +198,7 @@ class StreamDB:
     def _prefetch(self, offset: Offset) -> "asyncio.Task[Page]":
         """Start reading a page in the background."""
         page = asyncio.create_task(self.stream.read(offset))
-        page.add_done_callback(lambda page: page.cancelled() or page.exception())  # Mark a failure as retrieved.
+        page.add_done_callback(discard_exception)
         return page
 
     def _new_batch(self, on_malformed: MalformedHandler | None = None, *, reset: bool = False) -> ChangeBatch:
@@ -378,7 +379,10 @@ class StreamDB:
         self._update_optimistic_rows()
         self._notify()
         try:
-            await (self._append_transaction(txid, payload, timeout_s) if send is None else send(payload))
+            if send is None:
+                await self._append_transaction(txid, payload, timeout_s)
+            else:
+                await send(payload)
             await self.wait_for_txid(txid, timeout_s=timeout_s)
         finally:
             if self._optimistic_events.pop(txid, None) is not None:

@@ -207,12 +207,18 @@ class Rows(Mapping[str, T]):
         Args:
             changes: The result of ``collect_changes``. If it is empty, no listener is called.
         """
-        for listener in list(self._listeners.values()) if changes else ():
+        if not changes:
+            return
+        for listener in list(self._listeners.values()):
             self._run_callback(lambda listener=listener: listener(changes))  # type: ignore[misc]
 
 
 def _change_kind(old: object, new: object) -> Literal["insert", "update", "delete"]:
-    return "insert" if old is MISSING else "delete" if new is MISSING else "update"
+    if old is MISSING:
+        return "insert"
+    if new is MISSING:
+        return "delete"
+    return "update"
 
 
 class Watch:

@@ -194,7 +194,9 @@ class Collection(Generic[T]):
         return json_value
 
     def _resolve_key(self, json_value: Any, key: str | None) -> str:
-        resolved = key if key is not None else json_value.get(self._json_key) if isinstance(json_value, dict) else None
+        resolved = key
+        if resolved is None and isinstance(json_value, dict):
+            resolved = json_value.get(self._json_key)
         if resolved is None or resolved == "":
             raise InvalidRowError(f"{self.type} row has no value for its key field {self.key!r}; set it or pass key=")
         return str(resolved)

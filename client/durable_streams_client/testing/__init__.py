@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import IO, Any
 
 from durable_streams_client import tokens
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.errors import NodeNotReadyError
 
 __all__ = ["NodeNotReadyError", "NodeProcess", "RunningNode", "running_node"]
@@ -95,7 +96,7 @@ class NodeProcess:
         self._start()
         ready = asyncio.ensure_future(asyncio.to_thread(self._wait_until_ready))
         # After a cancellation, the thread keeps waiting until the node is killed below. Discard its result.
-        ready.add_done_callback(lambda done: done.cancelled() or done.exception())
+        ready.add_done_callback(discard_exception)
         try:
             return await asyncio.shield(ready)
         except BaseException:

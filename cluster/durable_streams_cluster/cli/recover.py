@@ -152,7 +152,12 @@ def _format_result(recovered: RecoveryResult) -> str:
 
 def _table_row(report: DataDirInfo, plan: RecoveryPlan) -> list[str]:
     identity_cells = [report.directory, report.node or "-", str(report.instance_id or "-"), report.cluster or "-"]
-    state = "corrupt" if report.corruption else "chosen" if report is plan.source else "intact"
+    if report.corruption:
+        state = "corrupt"
+    elif report is plan.source:
+        state = "chosen"
+    else:
+        state = "intact"
     if (log_state := report.summary) is None:
         return [*identity_cells, "-", "-", "-", "-", "-", state]
     numbers = (log_state.term, log_state.last.term, log_state.last.index, log_state.applied.index)

@@ -132,8 +132,10 @@ _RULES: Mapping[str, tuple[str, Callable[[str], int]]] = {
 
 def parse_policies(text: str) -> Policies:
     """Parse the text form. Prefixes are percent-encoded and have no leading slash. Raises ValueError."""
+    if not text.strip():
+        return Policies({})
     policies: dict[str, Policy] = {}
-    for item in text.split(",") if text.strip() else ():
+    for item in text.split(","):
         raw_prefix, *rules = item.split() or [""]
         prefix = _parse_prefix(raw_prefix)
         if prefix in policies:
@@ -160,7 +162,9 @@ def format_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
 
 
 def _format_rule(rule: str, value: object) -> str:
-    return f"{rule}={('on' if value else 'off') if isinstance(value, bool) else value}"
+    if isinstance(value, bool):
+        value = "on" if value else "off"
+    return f"{rule}={value}"
 
 
 def _parse_prefix(raw_prefix: str) -> str:

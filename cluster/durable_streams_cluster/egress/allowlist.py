@@ -133,7 +133,13 @@ def _parse_pattern(text: str) -> _Pattern:
     if host != "*" and url is None:
         raise ValueError(f"invalid host {host!r} in pattern {text!r}")
     name = url.hostname if url is not None else ""
-    port_number = _DEFAULT_PORTS[scheme] if port is None else None if port == "*" else int(port)
+    port_number: int | None
+    if port is None:
+        port_number = _DEFAULT_PORTS[scheme]
+    elif port == "*":
+        port_number = None
+    else:
+        port_number = int(port)
     return _Pattern(
         scheme, f".{name}" if is_wildcard and name else name, not is_wildcard, port_number, _compile_glob(path)
     )
@@ -143,7 +149,8 @@ def _compile_glob(path: str | None) -> re.Pattern[str] | None:
     if path is None or path == "/**":
         return None
     parts = re.split(r"(\*\*|\*)", path)
-    return re.compile("".join(".*" if part == "**" else "[^/]*" if part == "*" else re.escape(part) for part in parts))
+    wildcards = {"**": ".*", "*": "[^/]*"}
+    return re.compile("".join(wildcards.get(part, re.escape(part)) for part in parts))
 
 
 def _effective_port(url: ada_url.URL, scheme: str) -> int:

@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.grpc_api.control_link import ControlHandlers
 from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Receiver
 from durable_streams_cluster.routing.link_server import LinkServer
@@ -80,7 +81,7 @@ class GrpcChannel:
             self._is_closed = True
             for task in tasks:
                 task.cancel()
-                task.add_done_callback(lambda done: done.cancelled() or done.exception())
+                task.add_done_callback(retrieve_exception)
             self._receiver.add_done_callback(lambda started: started.result().on_closed(reason))
 
     async def _receive_all(self) -> None:

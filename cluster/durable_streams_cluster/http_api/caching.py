@@ -39,7 +39,12 @@ def etag(page: Page, coding: str | None = None) -> bytes:
     because the bytes depend on the compression library, and an incompressible page is sent as it is. A 304 therefore
     needs no compression.
     """
-    suffix = b":c" if page.closed else b":u" if page.up_to_date else b""
+    if page.closed:
+        suffix = b":c"
+    elif page.up_to_date:
+        suffix = b":u"
+    else:
+        suffix = b""
     if page.at_start:  # Trimming can make a page the first one without changing its range.
         suffix += b":s"
     if page.start.position < page.compacted_upto:  # A cache must not keep the values that compaction has removed.

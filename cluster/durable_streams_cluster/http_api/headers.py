@@ -314,7 +314,12 @@ def producer(headers: Headers, limits: Limits) -> Producer | None:
     epoch = integer(headers, b"producer-epoch", "Producer-Epoch")
     seq = integer(headers, b"producer-seq", "Producer-Seq")
     if producer_id is None or epoch is None or seq is None:
-        missing = "Producer-Id" if producer_id is None else "Producer-Epoch" if epoch is None else "Producer-Seq"
+        if producer_id is None:
+            missing = "Producer-Id"
+        elif epoch is None:
+            missing = "Producer-Epoch"
+        else:
+            missing = "Producer-Seq"
         raise BadRequest(missing, "is missing; Producer-Id, Producer-Epoch and Producer-Seq must be sent together")
     return Producer(validation.parse_producer_id(producer_id, "Producer-Id", limits), epoch, seq)
 

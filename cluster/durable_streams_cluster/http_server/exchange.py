@@ -376,7 +376,9 @@ class Exchange(msgspec.Struct, eq=False):
         self.state.coalescer.flush()
         if self.chunked_encoding:
             prefix = b"%s%x\r\n" % (self.head, len(body)) if body else self.head
-            suffix = (b"\r\n" if body else b"") if more_body else (b"\r\n0\r\n\r\n" if body else b"0\r\n\r\n")
+            suffix = b"\r\n" if body else b""
+            if not more_body:
+                suffix += b"0\r\n\r\n"
         else:
             prefix = self.head
             suffix = b""

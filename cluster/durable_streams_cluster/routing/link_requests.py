@@ -102,7 +102,8 @@ class RequestExecutor:
             if isinstance(error, ShuttingDown) and not is_call:
                 self._drain()  # The client repeats the request on its next link.
                 return
-            internal_error = (OutcomeUnknown if is_call else Unavailable)("internal error in the node")
+            error_type = OutcomeUnknown if is_call else Unavailable
+            internal_error = error_type("internal error in the node")
             reply = encode_reply(request.id, to_reportable(error, internal_error))
         self._link.send(reply, request.id)
         if self._link.small_backlog_bytes > MAX_SMALL_REPLY_BYTES:

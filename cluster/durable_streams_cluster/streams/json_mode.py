@@ -26,7 +26,8 @@ BATCH_MESSAGES = 500
 STEPS_PER_YIELD = 2_000
 """Scan steps between yields; also about two milliseconds of work."""
 _CHUNK_BYTES = 256 * 1024
-_DEPTH_CHANGES = bytes(1 if byte in b"[{;" else 255 if byte in b"]}," else 0 for byte in range(256))
+_NONZERO_DEPTH_CHANGES = dict.fromkeys(b"[{;", 1) | dict.fromkeys(b"]},", 255)
+_DEPTH_CHANGES = bytes(_NONZERO_DEPTH_CHANGES.get(byte, 0) for byte in range(256))
 """Translation of each byte outside a string to its change of the nesting depth, as a signed byte."""
 # The patterns below find message boundaries without parsing. A single match skips any number of strings, numbers and
 # literals, and a limited number of flat containers (objects or arrays that contain no other object or array).

@@ -374,7 +374,8 @@ def split_by_tier(meta: StreamMeta | None, after: int, upto: int) -> list[tuple[
     if meta is not None and meta.cold_upto and after < min(upto, meta.cold_upto):
         parts.append((after, min(upto, meta.cold_upto), Tier.BUCKET))
         after = meta.cold_upto
-    for packed in meta.packed if meta is not None else ():
+    packed_ranges = meta.packed if meta is not None else ()
+    for packed in packed_ranges:
         low = max(after, packed.after)
         high = min(upto, packed.upto)
         if low < high:

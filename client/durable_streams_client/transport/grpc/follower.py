@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 
 from durable_streams_client import errors
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY
 from durable_streams_client.transport.grpc import codec
@@ -218,7 +219,7 @@ class _Call:
             return  # The call began before the client was pinned. The next one carries the pin.
         sender = asyncio.create_task(self._send_all())
         # Mark a send failure as retrieved. The next read reports it.
-        sender.add_done_callback(lambda done: done.cancelled() or done.exception())
+        sender.add_done_callback(discard_exception)
         try:
             while isinstance(batch := await self._rpc.read(), pb.FollowResponseBatch):
                 await self._dispatch(batch)

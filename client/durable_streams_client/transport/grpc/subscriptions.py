@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Literal
 from uuid import uuid4
 
 import grpc
@@ -158,13 +158,21 @@ def _decode_linked_stream(stream: pb.LinkedStream) -> types.LinkedStream:
     )
 
 
+def _decode_status(info: pb.SubscriptionInfo) -> Literal["active", "failed", "suspended"]:
+    if info.suspended:
+        return "suspended"
+    if info.failing:
+        return "failed"
+    return "active"
+
+
 def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
     backlog = info.backlog
     failure = info.last_error
     return SubscriptionInfo(
         id=info.id,
         type="webhook" if info.type == pb.SUBSCRIPTION_TYPE_WEBHOOK else "pull-wake",
-        status="suspended" if info.suspended else "failed" if info.failing else "active",
+        status=_decode_status(info),
         pattern=info.pattern if info.HasField("pattern") else None,
         streams=tuple(map(_decode_linked_stream, info.streams)),
         webhook=info.webhook_url if info.HasField("webhook_url") else None,

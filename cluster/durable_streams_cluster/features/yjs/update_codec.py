@@ -100,7 +100,12 @@ def _validate_entries(entries: Iterable[Item | DeletedRange]) -> None:
             for client, clock in filter(None, (item.origin, item.right_origin, parent)):
                 if client == item.client and clock >= item.clock:
                     raise ValueError("item refers to itself or to a later item of the same client")
-            depth = depths.get(parent, 0) + 1 if parent else depths.get(item.origin, 0) if item.origin else 0
+            if parent:
+                depth = depths.get(parent, 0) + 1
+            elif item.origin:
+                depth = depths.get(item.origin, 0)
+            else:
+                depth = 0
             if depth > MAX_DEPTH:
                 raise ValueError(f"shared types are nested more than {MAX_DEPTH} levels deep")
             if depth:
@@ -186,7 +191,8 @@ class _Reader:
         if origin is right_origin is None:
             match self._read_uint():
                 case 0:
-                    self._read_uint(), self._read_uint()
+                    self._read_uint()  # The parent's client.
+                    self._read_uint()  # The parent's clock.
                 case 1:
                     self._read_string()
                 case other:

@@ -115,13 +115,15 @@ def select_ranges(
     ratios = [_dead_ratio(overlapping, dead_bytes) for overlapping in overlaps]
     selected = {index for index, ratio in enumerate(ratios) if ratio >= MIN_DEAD_RATIO}
     selected_files = {file for index in selected for file in overlaps[index]}
-    for index in sorted(set(range(len(pending))) - selected, key=lambda index: -ratios[index]) if budget_bytes else ():
-        extra_files = set(overlaps[index]) - selected_files
-        budget_bytes -= sum(file.size for file in extra_files)
-        if budget_bytes < 0 and selected:
-            break
-        selected.add(index)
-        selected_files |= extra_files
+    if budget_bytes:
+        remaining = set(range(len(pending))) - selected
+        for index in sorted(remaining, key=lambda index: -ratios[index]):
+            extra_files = set(overlaps[index]) - selected_files
+            budget_bytes -= sum(file.size for file in extra_files)
+            if budget_bytes < 0 and selected:
+                break
+            selected.add(index)
+            selected_files |= extra_files
     return [deleted_range for index, deleted_range in enumerate(pending) if index in selected]
 
 
