@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from durable_streams_client._processes import INHERITED_OBJECT, ProcessLocal, find_greenlet_library
-from durable_streams_client._threads import ThreadFuture, call_in_thread, create_native_lock, start_thread
-from durable_streams_client.errors import ClientClosedError
+from durable_streams_client._threads import ThreadFuture, call_in_thread, create_hub, create_native_lock, start_thread
+from durable_streams_client.errors import ClientClosedError, DurableStreamError
 
 T = TypeVar("T")
 
@@ -73,6 +73,8 @@ class LoopThread:
         self._started: ThreadFuture[asyncio.AbstractEventLoop] = ThreadFuture()
         self._loop: _EventLoop | None = None
         self._join_thread: Callable[[], None] | None = None
+        self._greenlet_library: str | None = None
+        """The monkey patching for which the thread is prepared."""
         self._closed = False
         self._tracked: set[Future[Any]] = set()
 
@@ -145,6 +147,7 @@ class LoopThread:
         try:
             self._check_caller()
             loop = self._start()
+            self._prepare_for_late_patch(loop)
             with self._lock:
                 self._check_open()
                 loop.call_soon_threadsafe(_start_task, coroutine, future)
@@ -174,9 +177,23 @@ class LoopThread:
         with self._lock:
             self._check_open()
             if self._join_thread is None:
+                self._greenlet_library = find_greenlet_library()
                 self._join_thread = start_thread(self._run_loop)
                 atexit.register(self.close)
         return self._started.result()
+
+    def _prepare_for_late_patch(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Handle monkey patching that happened after the thread had started. That is safe only if the loop is idle."""
+        library = find_greenlet_library()
+        if library == self._greenlet_library:
+            return
+        if asyncio.all_tasks(loop):
+            raise DurableStreamError(
+                f"{library} patched this process while the client was working in the background, which can deadlock. "
+                "Next step: apply the monkey patch before the client's first call, and use an HTTP URL"
+            )
+        create_hub()
+        self._greenlet_library = library
 
     def _run_loop(self) -> None:
         # Under gevent, the loop's sockets belong to the thread that creates them.

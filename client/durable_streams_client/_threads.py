@@ -101,14 +101,23 @@ def start_thread(function: Callable[[], None]) -> Callable[[], None]:
         finally:
             ended.set_result(None)
 
+    create_hub()
     if library == "gevent":
-        # The first hub imports modules. Two threads that create theirs at once can deadlock on the import lock.
-        import_module("gevent").get_hub()
         start_new_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
     else:
         start_new_thread = sys.modules["eventlet.patcher"].original("_thread").start_new_thread
     start_new_thread(run, ())
     return ended.result
+
+
+def create_hub() -> None:
+    """Create this thread's gevent hub, if gevent is in use. Call this before another thread does any I/O.
+
+    The first hub imports modules, and a patched import lock needs a hub to wait. Two threads that create the first hubs
+    at the same time can therefore deadlock.
+    """
+    if find_greenlet_library() == "gevent":
+        import_module("gevent").get_hub()
 
 
 def _stop_hub(library: str) -> None:

@@ -216,5 +216,26 @@ def greenlets(library: str, moment: str) -> None:
     run_in_child(lambda: write(30))
 
 
+def patch_while_idle() -> None:
+    from gevent._hub_local import get_hub_if_exists
+
+    stream = shared_stream()
+    stream.append(0)
+    monkey_patch("gevent")
+    assert get_hub_if_exists() is None
+    future = stream.loop.submit(stream.inner.append(1))
+    assert get_hub_if_exists() is not None, "the caller and the loop's thread race to create the first hub"
+    future.result()
+
+
+def patch_while_busy() -> None:
+    stream = shared_stream()
+    stream.loop.submit(asyncio.sleep(3600))
+    stream.append(0)
+    monkey_patch("gevent")
+    with raises("before the client's first call"):
+        stream.append(-1)
+
+
 if __name__ == "__main__":
     globals()[NAME](*ARGUMENTS)

@@ -87,6 +87,9 @@ def test_celery(pool: str, stream: sync.Stream, environment: dict[str, str], tmp
         ("greenlets gevent after-construction", 31),
         ("greenlets gevent after-use", 31),
         ("greenlets eventlet before-import", 31),
+        ("greenlets eventlet after-use", 31),
+        ("patch_while_idle", 2),
+        ("patch_while_busy", 1),
     ],
 )
 def test_program(program: str, appends: int, node: RunningNode, stream: sync.Stream) -> None:
