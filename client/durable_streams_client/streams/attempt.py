@@ -27,7 +27,9 @@ from durable_streams_client.errors import (
     LeaseNotHeldError,
     OutcomeUnknownError,
     ProducerFencedError,
+    QuotaExceededError,
     StreamClosedError,
+    StreamFullError,
     StreamNotFoundError,
 )
 from durable_streams_client.streams.consumer import Consumer
@@ -36,7 +38,16 @@ from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, escape
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, Offset, Page, ReadBounds, WriterLease, is_json
+from durable_streams_client.types import (
+    NOW,
+    AppendRequest,
+    Offset,
+    Page,
+    ProducerBatch,
+    ReadBounds,
+    WriterLease,
+    is_json,
+)
 
 T = TypeVar("T")
 
@@ -143,6 +154,11 @@ class Attempt:
             raise RuntimeError("this attempt has already started; call Stream.attempt() again for each attempt")
         try:
             await self._start()
+        except (QuotaExceededError, StreamFullError) as error:
+            if not isinstance(error, self._retry_on):
+                with contextlib.suppress(DurableStreamError):
+                    await self._close_stream(b"", None)
+            raise
         except DurableStreamError as error:
             raise _classify(error, self._stream.path) from None
         return self
@@ -218,7 +234,9 @@ class Attempt:
         try:
             await self._check_running().close_stream(build_marker(self.number, "completed"))
         except DurableStreamError as error:
-            raise self._stop(error) from None
+            failure = self._stop(error)
+            await self._fail_job_without_producer(failure)
+            raise failure from None
 
     async def _report_exception(self, producer: Producer, exc: Exception) -> None:
         """Write the last marker, if that is possible in time. Otherwise the expiry of the lease writes one.
@@ -227,16 +245,38 @@ class Attempt:
             JobEndedError: The job must not be retried. A retry because of ``exc`` could fence a later attempt.
         """
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._lease.duration_s):
-                    if isinstance(exc, self._retry_on):
-                        await producer.release_lease(build_marker(self.number, "interrupted"))
-                    else:
-                        await producer.close_stream(build_marker(self.number, "failed"))
+            async with asyncio.timeout(self._lease.duration_s):
+                if isinstance(exc, self._retry_on):
+                    await producer.release_lease(build_marker(self.number, "interrupted"))
+                else:
+                    await producer.close_stream(build_marker(self.number, "failed"))
+        except TimeoutError:
+            await self._fail_job_without_producer(exc)
         except DurableStreamError as error:
             self._stop(error)
+            await self._fail_job_without_producer(exc)
         if isinstance(self._failure, JobEndedError) and self._failure is not exc:
             raise self._failure from exc
+
+    async def _fail_job_without_producer(self, exc: Exception) -> None:
+        """Close the stream if no retry follows ``exc``, so that readers do not wait forever.
+
+        This sends the first batch of the next epoch, which has no effect if a later attempt has started. A job whose
+        lease has expired stays open, because the queue may already have delivered it again.
+        """
+        if isinstance(exc, self._retry_on) or isinstance(self._failure, JobEndedError | LeaseExpiredError):
+            return
+        batch = ProducerBatch(PRODUCER_ID, self.number + 1, 0)
+        with contextlib.suppress(DurableStreamError):
+            try:
+                await self._close_stream(encode_json(build_marker(self.number, "failed")), batch)
+            except (QuotaExceededError, StreamFullError):
+                await self._close_stream(b"", batch)  # Even the marker does not fit.
+
+    async def _close_stream(self, body: bytes, batch: ProducerBatch | None) -> None:
+        content_type = self._stream.content_type if body else None
+        request = AppendRequest(self._stream.path, body, content_type, close=True, producer=batch)
+        await self._session.transport.begin_append(request, self._lease.duration_s)
 
     async def _watch_producer(self, producer: Producer) -> None:
         self._stop(await producer.wait_stopped())

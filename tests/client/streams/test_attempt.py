@@ -17,6 +17,7 @@ from durable_streams_client import (
     JobEndedError,
     JobState,
     LeaseExpiredError,
+    QuotaExceededError,
     Stream,
     StreamNotFoundError,
     WriterLease,
@@ -59,6 +60,23 @@ class FaultyTransport:
         result = await method(*arguments)
         await self._delay()
         return result
+
+
+class RejectingTransport(FaultyTransport):
+    """A transport that answers ``QuotaExceededError`` to an append for which ``rejects(body)`` is true."""
+
+    def __init__(self, stream: Stream, rejects: Callable[[bytes], bool]) -> None:
+        super().__init__(stream, partial(asyncio.sleep, 0), loses_responses=False)
+        self._rejects = rejects
+
+    async def _append(self, request: AppendRequest, timeout_s: float) -> AppendResult:
+        if self._rejects(request.body):
+            raise QuotaExceededError("the quota is used up")
+        return await super()._append(request, timeout_s)
+
+
+def with_rejections(stream: Stream, rejects: Callable[[bytes], bool]) -> Stream:
+    return make_client(RejectingTransport(stream, rejects)).stream(stream.path)
 
 
 def with_faults(stream: Stream, delay: Callable[[], Awaitable[object]], *, loses_responses: bool = False) -> Stream:
@@ -271,6 +289,52 @@ async def test_exception_allows_immediate_retry_unless_it_is_final(route: str) -
             with pytest.raises(type(error)):
                 await work(stream.attempt(retry_on=(ConnectionError,)), error)
         assert await final_state(stream) == ("failed", 2, ["final"])
+
+
+@on_every_route
+@pytest.mark.parametrize("work_s", [0, LONG_S])
+@pytest.mark.parametrize(
+    ("rejected", "status"),
+    [([b"output"], "failed"), ([b"output", b"failed"], "cancelled"), ([b"running"], "cancelled")],
+)
+async def test_rejected_write_ends_job_only_in_last_attempt(
+    route: str, work_s: int, rejected: list[bytes], status: str
+) -> None:
+    async def work(stream: Stream, retry_on: tuple[type[Exception], ...]) -> None:
+        worker = with_rejections(stream, lambda body: any(text in body for text in rejected))
+        async with worker.attempt(retry_on=retry_on) as attempt:
+            await attempt.append("output")
+            if work_s:
+                await attempt.run(asyncio.sleep(work_s))
+
+    async with new_job(route) as stream:
+        with pytest.raises(QuotaExceededError):
+            await work(stream, (Exception,))
+        assert not (await stream.head()).closed
+        with pytest.raises(QuotaExceededError):
+            await work(stream, ())
+        assert (await stream.head()).closed
+        assert (await watch(stream))[-1].status == status
+
+
+@on_every_route
+async def test_attempt_with_rejected_write_does_not_fail_its_successor(route: str) -> None:
+    is_replaced = asyncio.Event()
+
+    async def work(stream: Stream) -> None:
+        async with with_rejections(stream, lambda body: b"output" in body).attempt(retry_on=()) as attempt:
+            await attempt.append("output")
+            await is_replaced.wait()
+
+    async with new_job(route) as stream:
+        worker = asyncio.create_task(work(stream))
+        await asyncio.sleep(1)
+        async with stream.attempt() as attempt:
+            is_replaced.set()
+            with pytest.raises(QuotaExceededError):
+                await worker
+            await attempt.append("new")
+        assert await final_state(stream) == ("completed", 2, ["new"])
 
 
 @on_every_route
