@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shutil
 import signal
 import sys
 import time
@@ -17,7 +18,7 @@ from durable_streams_client.testing import running_node
 from tests.e2e.devtools import Browser, Tab, running_browser
 from tests.e2e.django_tutorial.project import FILE_BLOCK, PASSWORD, TUTORIAL, ModelCalls, Project, User
 from tests.support.process_models import CELERY_POOLS, GUNICORN_MODELS, running_celery, running_gunicorn
-from tests.support.server_process import LOOPBACK, Process, clean_environment, free_ports, wait_until
+from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports, wait_until
 
 pytestmark = pytest.mark.nightly(part="django")
 
@@ -47,7 +48,10 @@ if __name__ == "__main__":
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
-    folder = tmp_path_factory.mktemp("web")
+    clone = tmp_path_factory.mktemp("clone")
+    shutil.copy(ROOT / "pyproject.toml", clone)  # The reader's project inherits the clone's pytest settings.
+    folder = clone / "web"
+    folder.mkdir()
     (port,) = free_ports(1)
     command = ["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", ""]
     with contextlib.ExitStack() as cleanup:
@@ -216,7 +220,8 @@ def test_code_that_touches_streams_has_at_most_40_lines() -> None:
 
 
 def test_example_test_passes(project: Project) -> None:
-    project.run_shell("pytest")
+    (command,) = re.findall(r"and run\s`(.*pytest)`", TUTORIAL)
+    project.run_shell(command)
 
 
 @pytest.mark.parametrize("pool", CELERY_POOLS)
