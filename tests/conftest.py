@@ -15,7 +15,6 @@ from typing import Any
 import httpx
 import hypothesis
 import pytest
-from hypothesis.internal.conjecture import providers
 
 from durable_streams_client.cli import main as cli_main
 from tests.support.event_loops import on_new_loop
@@ -44,9 +43,6 @@ def pytest_configure(config: pytest.Config) -> None:
     max_examples = HYPOTHESIS_EXAMPLES_PER_SEED * config.getoption("--seeds")
     hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True, max_examples=max_examples)
     hypothesis.settings.load_profile("shared-machine")
-    if config.getoption("--seeds") == 1:
-        # Hypothesis parses every imported module for constants to try. That takes seconds, too long for five examples.
-        providers._get_local_constants = providers.Constants
     # Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

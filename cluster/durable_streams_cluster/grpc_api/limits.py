@@ -23,6 +23,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
+from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.fields import PARSED_REQUEST_BYTES, decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
@@ -305,7 +306,7 @@ class _CallContext:
         self._headers_sent = asyncio.ensure_future(self._context.send_initial_metadata(metadata))
         # If the client disconnects, the send can fail after the caller was cancelled. asyncio would log that error
         # unless it is retrieved, and ``asyncio.shield`` always logs it in Python 3.14.
-        self._headers_sent.add_done_callback(lambda done: done.cancelled() or done.exception())
+        self._headers_sent.add_done_callback(retrieve_exception)
         await asyncio.wait([self._headers_sent])
         self._headers_sent.result()
 
