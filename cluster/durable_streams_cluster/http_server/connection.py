@@ -853,7 +853,10 @@ class Connection(asyncio.Protocol):
             return False
         state = self.server_state
         if self.tls_drain is None:
-            self.tls_drain = TlsDrainMonitor(self.transport.get_extra_info("socket"), state.limits)
+            tcp = self.transport.get_extra_info("socket")
+            if tcp is None:  # The TLS layer has lost the connection, and has not reported that yet.
+                return False
+            self.tls_drain = TlsDrainMonitor(tcp, state.limits)
         return self.tls_drain.is_draining(now_ms, under_pressure=state.is_under_pressure)
 
     def _respond_and_linger(self, status: int) -> None:

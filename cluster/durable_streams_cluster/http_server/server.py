@@ -204,8 +204,9 @@ class HttpServer:
         return Connection(self._app, self.state)
 
     def _tick(self) -> None:
-        self.sweep()
+        # Set the timer first. Otherwise, one exception in a sweep would disable all timeouts until a restart.
         self._timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._tick)
+        self.sweep()
 
     def _sweep_batch(self, connections: list[Connection], start: int) -> None:
         for connection in connections[start : start + SWEEP_BATCH]:
