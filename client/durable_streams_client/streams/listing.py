@@ -32,7 +32,7 @@ async def iterate_listing(
     while count != limit:
         page_size = LIST_PAGE_SIZE if limit is None else min(limit - count, LIST_PAGE_SIZE)
         page = await session.transport.list_streams(
-            prefix, after, page_size, session.timeout(timeout_s), forks_of, descending=descending
+            prefix, after, page_size, session.timeout(timeout_s), forks_of=forks_of, descending=descending
         )
         for stream in page.streams:
             yield stream

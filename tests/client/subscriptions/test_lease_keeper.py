@@ -15,6 +15,9 @@ pytestmark = pytest.mark.loop("virtual")
 class TrimmedStream:
     """A transport whose only stream retains the data from offset 5."""
 
+    def prepare(self) -> None:
+        pass
+
     async def read(self, path: str, offset: str, *_: Any) -> Page:
         if offset < "5":
             raise RetentionGoneError("trimmed", "5")
@@ -37,6 +40,9 @@ async def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -
 
 class PartialOutage:
     """A transport on which the shard of the paths that start with ``down`` is unavailable."""
+
+    def prepare(self) -> None:
+        pass
 
     def shard_of(self, path: str) -> int:
         return int(path.startswith("down"))

@@ -19,6 +19,9 @@ class Called(Exception):
 class Interceptor:
     """A transport on which every operation raises ``Called``."""
 
+    def prepare(self) -> None:
+        pass
+
     def __getattr__(self, name: str) -> "Interceptor":
         return self
 

@@ -19,6 +19,7 @@ from durable_streams_client.types import (
     AppendResult,
     CreateRequest,
     CreateResult,
+    HeadResult,
     Page,
     StreamAck,
     SubscriptionLeaseGrant,
@@ -48,6 +49,12 @@ class DirectTransport:
         self._node = cluster.nodes[2]
         self.is_cut = False
         self.letters: list[AppendRequest] = []
+
+    def prepare(self) -> None:
+        pass
+
+    async def head(self, path: str, timeout_s: float) -> HeadResult:
+        return HeadResult(JSON, "", "", False, None, None)
 
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
         return CreateResult(False, JSON, "", False, None, None)
