@@ -94,7 +94,7 @@ test: preflight node ## Lint, types, unit tests, one simulation seed, the offici
 test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
 	@$(MAKE) sim SEEDS=10 ARGS=
-	$(PYTEST) -m '$(INTEGRATION) and not serial' -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
+	$(PYTEST) -m '$(INTEGRATION) and not serial' --seeds 10 -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 
 test-nightly: preflight node ## Everything else, in the parts below; needs root (PART="chaos crash")
@@ -107,8 +107,9 @@ test-nightly: preflight node ## Everything else, in the parts below; needs root 
 
 ##@ Parts of test-nightly
 
-nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200), and 60 sharded ones
+nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200), 60 sharded ones, and the randomized tests
 	@$(MAKE) sim SEEDS=60 ARGS=--shards
+	$(PYTEST) -m 'randomized and not nightly and not serial' -n 2
 
 nightly-planted: planted ## Mutation testing: insert known bugs one at a time; the tests must catch each
 
