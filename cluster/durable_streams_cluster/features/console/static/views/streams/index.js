@@ -13,7 +13,7 @@ import { addShortcut } from "../../lib/shortcuts.js";
 import { watchProblems } from "../cluster/problems.js";
 import { watchListing } from "./changes.js";
 import { openCreateDialog } from "./create.js";
-import { findListedStream } from "./operations.js";
+import { tryFindListedStream } from "./operations.js";
 import { pager } from "./pager.js";
 import { fetchPage } from "./pages.js";
 import { isReadablePath, noStreamsState, restrictedState } from "./placeholders.js";
@@ -97,10 +97,9 @@ function searchForm(prefix, onPrefix, signal) {
     event.preventDefault();
     const path = input.value;
     if (!isReadablePath(path)) return;
-    // The list reports a failed request itself. While a shard is down, the path may still name a stream of another.
-    const mayExist = (error) => error.status === 503;
-    const isStream = !session.canList(path) || (await findListedStream(path, signal).catch(mayExist));
-    if (isStream) navigate(href("streams", path));
+    // The list reports a failed request itself.
+    const mayExist = !session.canList(path) || (await tryFindListedStream(path, signal).catch(() => null)) !== null;
+    if (mayExist) navigate(href("streams", path));
   }
 
   return h("form", { class: "streams-search", role: "search", onsubmit }, searchField(input));

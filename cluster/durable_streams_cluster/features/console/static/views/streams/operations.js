@@ -3,6 +3,9 @@
 import { getJson, request, streamPath } from "../../lib/api.js";
 import { session } from "../../lib/session.js";
 
+/** A listing takes the server's whole request timeout to fail while a shard is down. */
+const OPTIONAL_LISTING_TIMEOUT_MS = 3000;
+
 /**
  * A row of `GET /v1/stream/`, extended with the headers of `HEAD`. The optional fields from `sizeBytes` on come only
  * from the listing, so they need the `list` scope and all shards.
@@ -47,6 +50,19 @@ export async function findListedStream(path, signal) {
 }
 
 /**
+ * Fetch a stream's row of the listing, if all shards respond promptly. Its own shard may work while another is down.
+ * @returns {Promise<Stream | null | undefined>} Null if the stream does not exist, and undefined if that is unknown.
+ */
+export async function tryFindListedStream(path, signal) {
+  try {
+    return await findListedStream(path, AbortSignal.any([signal, AbortSignal.timeout(OPTIONAL_LISTING_TIMEOUT_MS)]));
+  } catch (error) {
+    if (error.status === 503 || error.name === "TimeoutError") return undefined;
+    throw error;
+  }
+}
+
+/**
  * Fetch everything about a stream that the session may see.
  * @returns {Promise<Stream | null>} Null if the stream does not exist.
  */
@@ -56,15 +72,9 @@ export async function describeStream(path, signal) {
     const row = await findListedStream(path, signal);
     return row && { ...row, metadataJson: JSON.stringify(row.metadata) };
   }
-  // A listing needs all shards. The stream's own shard may work while another one is down.
-  const listed = mayList ? findListedStream(path, signal).catch(ignoreUnavailable) : null;
+  const listed = mayList ? tryFindListedStream(path, signal) : null;
   const [head, row] = await Promise.all([headStream(path, signal), listed]);
   return head && { ...row, ...head };
-}
-
-function ignoreUnavailable(error) {
-  if (error.status !== 503) throw error;
-  return null;
 }
 
 async function headStream(path, signal) {
