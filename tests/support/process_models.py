@@ -5,7 +5,6 @@ in the ``nightly`` dependency group.
 """
 
 import contextlib
-import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -31,13 +30,15 @@ CELERY_POOLS = ("prefork", "threads", "gevent")
 def running_gunicorn(app: str, model: str, folder: Path, environment: Mapping[str, str]) -> Iterator[str]:
     """Serve a WSGI application, such as ``app:application``, with two workers. Yield its URL.
 
-    The workers may still be starting. Requests wait for them in the listen queue.
+    This waits for both workers, because a worker that is still starting can miss the signal to stop.
     """
+    with (folder / "gunicorn.conf.py").open("a") as config:
+        config.write("\ndef post_worker_init(worker):\n    worker.log.info('Worker is ready')\n")
     (port,) = free_ports(1)
     arguments = ["gunicorn", f"--bind={LOOPBACK}:{port}", "--workers=2", "--no-control-socket"]
     arguments += [*GUNICORN_MODELS[model], app]
     with _running(arguments, folder, environment, f"gunicorn-{port}") as process:
-        wait_until(lambda: _is_listening(port), lambda: f"gunicorn did not start:\n{process.stderr}")
+        wait_until(lambda: process.stderr.count("Worker is ready") >= 2, lambda: process.stderr)
         yield f"http://{LOOPBACK}:{port}"
 
 
@@ -68,8 +69,3 @@ def _running(arguments: Sequence[str], folder: Path, environment: Mapping[str, s
         yield process
     finally:
         process.terminate()
-
-
-def _is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((LOOPBACK, port)) == 0
