@@ -27,13 +27,17 @@ CELERY_POOLS = ("prefork", "threads", "gevent")
 
 
 @contextlib.contextmanager
-def running_gunicorn(app: str, model: str, folder: Path, environment: Mapping[str, str]) -> Iterator[str]:
+def running_gunicorn(
+    app: str, model: str, folder: Path, environment: Mapping[str, str], config: str = ""
+) -> Iterator[str]:
     """Serve a WSGI application, such as ``app:application``, with two workers. Yield its URL.
+
+    ``config`` is the start of ``gunicorn.conf.py``.
 
     This waits for both workers, because a worker that is still starting can miss the signal to stop.
     """
-    with (folder / "gunicorn.conf.py").open("a") as config:
-        config.write("\ndef post_worker_init(worker):\n    worker.log.info('Worker is ready')\n")
+    hook = "def post_worker_init(worker):\n    worker.log.info('Worker is ready')\n"
+    (folder / "gunicorn.conf.py").write_text(config + hook)
     (port,) = free_ports(1)
     arguments = ["gunicorn", f"--bind={LOOPBACK}:{port}", "--workers=2", "--no-control-socket"]
     arguments += [*GUNICORN_MODELS[model], app]

@@ -262,13 +262,9 @@ def shared_workers(project: Project) -> Iterator[Workers]:
 @pytest.mark.usefixtures("shared_workers")
 class TestWebServer:
     @pytest.mark.parametrize("model", GUNICORN_MODELS)
-    def test_only_members_who_are_logged_in_access_a_run(self, model: str, project: Project, tmp_path: Path) -> None:
-        environment = dict(project.environment)
-        if model == "gevent-preload":
-            config = tmp_path / "gunicorn.conf.py"
-            config.write_text("import gevent.monkey\ngevent.monkey.patch_all()\n")
-            environment["GUNICORN_CMD_ARGS"] = f"--config={config}"
-        with running_gunicorn("mysite.wsgi", model, project.folder, environment) as url:
+    def test_only_members_who_are_logged_in_access_a_run(self, model: str, project: Project) -> None:
+        config = "import gevent.monkey\ngevent.monkey.patch_all()\n" if model == "gevent-preload" else ""
+        with running_gunicorn("mysite.wsgi", model, project.folder, project.environment, config) as url:
             alice = User(url, "alice")
             bob = User(url, "bob")
             carol = User(url, "carol")
