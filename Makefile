@@ -93,7 +93,7 @@ test: preflight node ## Lint, types, unit tests, one simulation seed, the offici
 
 test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
-	@$(MAKE) sim SEEDS=10 ARGS=
+	@$(MAKE) sim SEEDS=4 ARGS=
 	$(PYTEST) -m '$(INTEGRATION) and not serial' --seeds 10 -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 

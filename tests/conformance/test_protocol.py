@@ -42,7 +42,7 @@ def assert_conforms_behind_load_balancer(urls: Sequence[str]) -> None:
         assert min(balancer.requests.values()) > runner.EXPECTED_TESTS, balancer.requests
 
 
-@pytest.mark.integration
+@pytest.mark.nightly(part="conformance")
 def test_three_nodes_behind_load_balancer(cluster: LocalCluster) -> None:
     assert_conforms_behind_load_balancer(cluster.urls)
 
