@@ -57,7 +57,7 @@ class CreationGuard:
         self._seen_at_s = loop_time()
 
     def reset(self) -> None:
-        """Allow a new stream, because the application starts anew."""
+        """Allow the stream to be created again, because the session was cleared or has expired."""
         self._seen_at_s = None
 
     def reset_if_expired(self) -> None:

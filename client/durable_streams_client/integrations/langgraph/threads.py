@@ -82,7 +82,7 @@ class Anchor(NamedTuple):
 
 @dataclass(slots=True)
 class _Observations:
-    """What a store has observed of one thread. Times are in the form of checkpoint IDs."""
+    """The state of one thread, as this store last observed it. Times are encoded as checkpoint IDs."""
 
     last_used_id: str
     """The time of the last lookup or write."""
