@@ -34,10 +34,13 @@ PYTEST = $(BIN)/python -m pytest
 MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs
 RUN_EXAMPLE = PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python examples
 INTEGRATION = (integration or slow or randomized) and not nightly
-# Omits the modules whose `pytestmark` selects a later tier. pytest would import them before it deselects their tests.
-IGNORE_LATER_TIERS = $$(grep -rlE --include 'test_*.py' '^pytestmark = .*mark\.(integration|slow|nightly)' tests | sed 's/^/--ignore=/')
 # Fails a test that hangs for this many seconds, and prints its stack. pytest-xdist replaces the worker.
 ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
+# Runs unit tests. Each target has its own temporary directory, on tmpfs if possible.
+UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")/$@" && mkdir -p "$$root" && \
+	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,120)
+# The directories that take about half of the unit tests' time.
+FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api lint regression simulation)
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 # Checks that programs are installed. Each argument is PROGRAM=DEBIAN-PACKAGE.
@@ -87,9 +90,9 @@ notes: $(VENV)/.examples ## Example: people and an agent edit one document, on h
 
 ##@ Test tiers
 
-# Three jobs keep two cores busy, because the official suite mostly waits for timeouts.
+# The official suite mostly waits for timeouts, so two cores need more than two jobs.
 test: preflight node ## Lint, types, unit tests, one simulation seed, the official suite on one node; no root
-	@$(MAKE) --jobs 3 --output-sync lint conformance unit types sim SEEDS=1 ARGS=
+	@$(MAKE) --jobs 4 --output-sync lint unit-first-half unit-second-half conformance types sim SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
@@ -229,9 +232,7 @@ workflows: ## Check .github/workflows with actionlint; micromamba installs it un
 	actionlint $(ARGS)
 
 unit: dev ## Run the unit tests (ARGS="-k raft --seeds 500")
-	PYTEST_DEBUG_TEMPROOT="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")" \
-		$(PYTEST) -m 'not (integration or slow or nightly)' $(IGNORE_LATER_TIERS) \
-		--seeds 1 -n 2 --dist worksteal $(call ABORT_AFTER,120) $(ARGS)
+	$(UNIT) -n 2 --dist worksteal $(ARGS)
 
 sim: dev ## Run production nodes under simulated faults (SEEDS=10000 FROM=0; ARGS="--seed 7" replays one; ARGS=--shards)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --from $(FROM) $(ARGS)
@@ -315,6 +316,14 @@ dev: $(VENV)/.dev ## Create .venv with the development dependencies
 clean: ## Remove everything that was built or downloaded; keeps ./data
 	rm -rf $(VENV) .cache dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -not -path './.git/*' -prune -exec rm -rf {} +
+
+# Parts of `make test`. Two processes need less CPU time than two pytest-xdist workers, which both import every module.
+
+unit-first-half: dev
+	$(UNIT) $(FIRST_HALF)
+
+unit-second-half: dev
+	$(UNIT) $(addprefix --ignore=,$(FIRST_HALF))
 
 # Prerequisites
 

@@ -23,6 +23,7 @@ from tests.support.leaks import LeakChecker
 ROOT = Path(__file__).parents[1]
 NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t.*\$\(NIGHTLY\)", re.MULTILINE)
 SERVER_COMMAND = re.compile(r"durable.streams.* (serve|gateway|cluster up)( |$)|tests\.\S+ .*serve( |$)")
+LATER_TIER_MODULE = re.compile(r"^pytestmark = .*mark\.(integration|slow|nightly)", re.MULTILINE)
 HYPOTHESIS_EXAMPLES_PER_SEED = 5
 
 # The thresholds of a production node. With the defaults, garbage collection takes a tenth of the tests' time.
@@ -34,18 +35,30 @@ for _phase in ("connect", "read", "write", "pool"):
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("durable streams")
+    group.addoption("--unit", action="store_true", help="run only the unit tests; replaces -m")
     group.addoption("--rewrite", action="store_true", help="overwrite expected output in testdata/ and golden files")
     group.addoption("--seed", type=int, help="run seeded tests with this seed only, to replay a failure")
     group.addoption("--seeds", type=int, default=20, help="run seeded tests with this many seeds (default %(default)s)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--unit"):
+        config.option.markexpr = "not (integration or slow or nightly)"
     max_examples = HYPOTHESIS_EXAMPLES_PER_SEED * config.getoption("--seeds")
     hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True, max_examples=max_examples)
     hypothesis.settings.load_profile("shared-machine")
     # Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With ``--unit``, omit the modules of later tiers. pytest would import them before it deselects their tests."""
+    if not config.getoption("--unit") or not collection_path.match("test_*.py"):
+        return None
+    if LATER_TIER_MODULE.search(collection_path.read_text()):
+        return True
+    return None
 
 
 @pytest.hookimpl(wrapper=True)

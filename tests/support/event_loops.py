@@ -18,6 +18,8 @@ class VirtualTimeSelector(selectors.SelectSelector):
         self.now_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout == 0 and len(self.get_map()) == 1:
+            return []  # Only the loop's wakeup socket is registered, and the loop is already awake.
         # Without a pending timer, only a worker thread can make progress, so wait for it in real time.
         events = super().select(MAX_THREAD_WAIT_S if timeout is None else 0)
         if not events:

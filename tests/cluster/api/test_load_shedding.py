@@ -66,6 +66,7 @@ def stall(start_ms: int, end_ms: int, usual_ms: int = 2) -> Callable[[int], int]
     return lambda now_ms: usual_ms + (end_ms - now_ms if start_ms <= now_ms < end_ms else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load_factor", [1.2, 3, 6])
 @pytest.mark.parametrize("latency_ms", [2, 50])
 @pytest.mark.parametrize("max_round_writes", [500, MAX_QUEUED_WRITES])
