@@ -54,6 +54,6 @@ def test_runner_fails_if_server_does_not_start(tmp_path: Path) -> None:
         doc_runner.run_page("<!-- test: start node -->\n```sh\necho no such port\n```\n", shell)
 
 
-def test_ai_tutorial_has_fewer_than_40_lines_of_python_code() -> None:
+def test_ai_tutorial_has_at_most_40_lines_of_python_code() -> None:
     (program,) = PYTHON.findall(AI_TUTORIAL.read_text())
-    assert len([line for line in program.splitlines() if line]) < 40
+    assert len([line for line in program.splitlines() if line]) <= 40

@@ -40,7 +40,7 @@ class Project:
         self.node = node
         self.redis_port = redis_port
         self.environment = {"SIGNING_KEY": node.signing_key}
-        _, create_project, create_users, _ = SHELL_BLOCK.findall(TUTORIAL)
+        _, create_project, create_users, *_ = SHELL_BLOCK.findall(TUTORIAL)
         self.run_shell(create_project)
         for verb, name, block in FILE_BLOCK.findall(TUTORIAL):
             code = block.replace("http://127.0.0.1:4437", node.url).replace(":6379", f":{redis_port}")

@@ -184,10 +184,13 @@ async def test_answers_stay_exact_or_show_an_error(application: Application, tmp
         await asyncio.sleep(SILENCE_S)
         await call.continue_in(tab)
         call.events.put_nowait(FINISH)
+        stale_tab = tab
         tab = await browser.open_tab(application.url)
         await call.wait_until_shown(tab)
 
         call = await ask(tab, calls)
+        await click(stale_tab, "Send", text="Hello")
+        await stale_tab.wait_until(f"{ALERT}.includes('The chat has changed')")
         await click(tab, "Stop")
         await asyncio.wait_for(call.ended.wait(), READY_TIMEOUT_S)
         await call.wait_until_shown(tab)
