@@ -175,11 +175,11 @@ def test_editors_converge_in_browser(tmp_path: Path, capsys: pytest.CaptureFixtu
     # leak another one, which blocks further requests until the server closes it.
     short_sse_cluster = yjs_cluster(tmp_path, "--sse-lifetime", "5s")
     with short_sse_cluster as (servers, gateways), chromium.serve_pages(reports) as origin, capsys.disabled():
-        urls = [f"http://*.editors.test:{gateways[0].ports['http']}/v1/yjs/test"]
+        urls = [f"http://*.editors.internal:{gateways[0].ports['http']}/v1/yjs/test"]
 
         def run_editors(options: dict[str, Any]) -> dict[str, Any]:
             page = f"{origin}/yjs.html#{quote(json.dumps(options | {'urls': urls}))}"
-            with chromium.launch_browser(page, tmp_path, f"--host-resolver-rules=MAP *.editors.test {LOOPBACK}"):
+            with chromium.launch_browser(page, tmp_path, f"--host-resolver-rules=MAP *.editors.internal {LOOPBACK}"):
                 return reports.get(timeout=SECONDS + TIMEOUT_S)
 
         run_all_seeds(run_editors, servers, gateways, "browser")
