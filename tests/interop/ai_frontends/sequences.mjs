@@ -207,7 +207,7 @@ class Tab {
       try {
         assertPrompt(prompt, messages, hasSeenAll)
       } catch (error) {
-        chat.errors.push(describe(error))
+        chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`)
       }
     }
     if (fault === "lost reply") throw new TypeError("fetch failed")
