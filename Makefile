@@ -149,8 +149,11 @@ nightly-failover: node ## The official clients through nodes, gateways and nginx
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(NETNS)
 	$(NIGHTLY)
 
-nightly-browser: node $(VENV)/.nightly ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
+nightly-browser: node $(VENV)/.nightly ## Example applications, the Python tutorial, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
+	$(NIGHTLY)
+
+nightly-ai-frontends: node $(VENV)/.nightly ## The AI SDK and TanStack AI in Node.js, with generated sequences of user actions
 	$(NIGHTLY)
 
 nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing

@@ -20,7 +20,7 @@ from tests.client.ai.corpus import STREAMS
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, Server, running_server
 
-pytestmark = pytest.mark.nightly(part="browser")
+pytestmark = pytest.mark.nightly(part="ai-frontends")
 
 PROJECT = Path(__file__).parent / "ai_frontends"
 TENANT = "ann"

@@ -14,7 +14,7 @@ from tests.client.ai.corpus import STREAMS
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, running_server
 
-pytestmark = pytest.mark.nightly(part="browser")
+pytestmark = pytest.mark.nightly(part="ai-frontends")
 
 PROJECT = Path(__file__).parent / "ai_sdk"
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"

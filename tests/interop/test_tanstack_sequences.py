@@ -16,7 +16,7 @@ import pytest
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, running_server
 
-pytestmark = pytest.mark.nightly(part="browser")
+pytestmark = pytest.mark.nightly(part="ai-frontends")
 
 PROJECT = Path(__file__).parent / "ai_frontends"
 
