@@ -39,6 +39,7 @@ jwks = "keys.json"
 allow = ["all:log"]
 """
 ROTATIONS = 3
+REQUESTS_PER_ROTATION = 35
 LOAD_S = 2.0
 """Duration of the load after each change. It exceeds the interval at which the files are reloaded."""
 TIMEOUT_S = 30.0
@@ -138,8 +139,15 @@ class Load:
             for _ in range(ROTATIONS):
                 await asyncio.to_thread(change)
                 await asyncio.sleep(LOAD_S)
+                await self._wait_for_requests()
             self._stopped = True
-        assert self.completed > 100
+
+    async def _wait_for_requests(self) -> None:
+        """Wait until enough further requests have completed, however slow the machine is."""
+        target = self.completed + REQUESTS_PER_ROTATION
+        async with asyncio.timeout(TIMEOUT_S):
+            while self.completed < target:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
 
     async def _run_grpc_client(self, token: Callable[[], str]) -> None:
         async with Client(self._targets, token=token, tls=self._setup.tls) as client:
