@@ -58,12 +58,20 @@ function withStoredId(message, prompt) {
   return { ...message, id: stored?.id ?? message.id }
 }
 
+/** Return whether a snapshot has moved the reasoning of a page's message into a later message of the prompt. */
+function isMerged(message, prompt) {
+  if (!isOnlyThinking(message) || prompt.some(({ id }) => id === message.id)) return false
+  const storedParts = prompt.flatMap(({ parts }) => parts)
+  return message.parts.every(({ content }) => storedParts.some((part) => part.content === content))
+}
+
 /** Check a prompt against the messages that its page showed. Only a stale page may lack some of the prompt. */
 function assertPrompt(prompt, shown, isCurrent) {
   assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content")
   const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }))
   if (!isCurrent) return assert.equal(prompt.at(-1).id, shown.at(-1).id)
   shown = shown.map((message) => withStoredId(message, prompt)).filter(({ id }) => id !== FORGED_TEXT)
+  shown = shown.filter((message) => !isMerged(message, prompt))
   assert.deepEqual(outline(prompt), outline(shown))
   // The page may not have read the end of an answer yet.
   const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("")
