@@ -201,7 +201,10 @@ class Tenant:
             response = await call.read()
         except grpc.aio.AioRpcError as error:
             trailer: Any = dict(error.trailing_metadata() or ()).get(ERROR_TRAILER)
-            return pb.Error.Code.Name(pb.Error.FromString(trailer).code) if trailer else error.code().name
+            result = pb.Error.Code.Name(pb.Error.FromString(trailer).code) if trailer else error.code().name
+            if result == "UNAVAILABLE":
+                print(f"{name} is unavailable: {error.details()}")
+            return result
         finally:
             call.cancel()
         if isinstance(response, pb.WriteResponseBatch | pb.FollowResponseBatch) and response.responses[0].HasField(
