@@ -45,6 +45,8 @@ SWEEP_INTERVAL_S = 1.0
 FLUSH_TIMEOUT_S = 5.0
 """Time that a client has to read the last bytes after gRPC has closed its connection."""
 STOP_TIMEOUT_S = 0.5
+MAX_CONNECT_ATTEMPTS = 100
+"""How often the relay connects to gRPC for one client, in search of an unused source port."""
 
 current_connection: ContextVar["RelayedConnection | None"] = ContextVar("current_connection", default=None)
 """The connection of the call that is being served. It is None if there is no relay."""
@@ -425,16 +427,21 @@ class RelayedConnection(asyncio.BufferedProtocol):
         self._is_server_full = is_full
         self._update_reading()
 
-    def on_server_connected(self, server: asyncio.Transport) -> None:
-        """Start forwarding."""
-        if self.transport.is_closing():
-            server.abort()
-            return
+    def attach_server(self, server: asyncio.Transport) -> bool:
+        """Start forwarding. Return False instead if the client is gone, or if another connection has the same peer.
+
+        The kernel can give one source port to connections to different gRPC servers, but a call names only that port.
+        Binding a port first would also prevent this, but closed connections would then block their ports for a minute.
+        """
+        peer = f"ipv4:{LOOPBACK}:{server.get_extra_info('sockname')[1]}"
+        if self.transport.is_closing() or peer in self._relay.by_peer:
+            return False
         self._server = server
-        self.peer = f"ipv4:{LOOPBACK}:{server.get_extra_info('sockname')[1]}"
-        self._relay.by_peer[self.peer] = self
+        self.peer = peer
+        self._relay.by_peer[peer] = self
         server.write(self._early_data)
         self._early_data = b""
+        return True
 
     def on_server_closed(self) -> None:
         """Close the connection after the client has read the remaining bytes."""
@@ -447,10 +454,13 @@ class RelayedConnection(asyncio.BufferedProtocol):
     # --- Internals.
 
     async def _connect(self) -> None:
-        try:
-            await asyncio.get_running_loop().create_connection(lambda: _ServerSide(self), LOOPBACK, self.server_port)
-        except OSError:
-            self.abort()
+        loop = asyncio.get_running_loop()
+        with contextlib.suppress(OSError):
+            for _ in range(MAX_CONNECT_ATTEMPTS):
+                _, server_side = await loop.create_connection(lambda: _ServerSide(self), LOOPBACK, self.server_port)
+                if server_side.is_attached or self.transport.is_closing():
+                    return
+        self.abort()
 
     def _renew_allowance(self) -> None:
         if not self.is_authenticated:
@@ -470,12 +480,17 @@ class _ServerSide(asyncio.Protocol):
 
     def __init__(self, client: RelayedConnection) -> None:
         self._client = client
+        self.is_attached = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._client.on_server_connected(cast("asyncio.Transport", transport))
+        server = cast("asyncio.Transport", transport)
+        self.is_attached = self._client.attach_server(server)
+        if not self.is_attached:
+            server.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._client.on_server_closed()
+        if self.is_attached:
+            self._client.on_server_closed()
 
     def data_received(self, data: bytes) -> None:
         if not self._client.transport.is_closing():

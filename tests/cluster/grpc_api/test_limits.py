@@ -1,6 +1,8 @@
 """Limits for slow clients, and the budgets of callers without credentials."""
 
+import asyncio
 import contextlib
+import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
@@ -166,6 +168,31 @@ async def test_call_does_not_wait_for_a_burst_on_another_connection() -> None:
         other.send_message(call := other.open_call(HEAD, metadata), request)
         assert await other.status(call) == OK
         assert node.world.metrics.grpc_calls["Head", "OK"] < burst_size
+
+
+async def test_connection_survives_reuse_of_its_relay_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the kernel gave two relayed connections one source port, and all calls of the first then failed."""
+    loop = asyncio.get_running_loop()
+    create_connection = loop.create_connection
+    source_ports: list[int] = []
+
+    async def connect_with_repeated_port(factory: Any, host: str, port: int) -> Any:
+        source = socket.socket()
+        source.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        source.bind((host, source_ports[0] if len(source_ports) == 1 else 0))
+        source_ports.append(source.getsockname()[1])
+        source.setblocking(False)
+        await loop.sock_connect(source, (host, port))
+        return await create_connection(factory, sock=source)
+
+    async with secured() as node, grpc.aio.insecure_channel(node.target, OWN_CONNECTION) as first:
+        monkeypatch.setattr(loop, "create_connection", connect_with_repeated_port)
+        await authenticated_head(StreamsStub(first))
+        async with grpc.aio.insecure_channel(node.target, OWN_CONNECTION) as second:
+            await authenticated_head(StreamsStub(second), "other")
+        assert source_ports[0] == source_ports[1]
+        await wait_until(lambda: node.world.metrics.limit_registry.measure()[Limit.GRPC_CONNECTIONS].used == 1)
+        await authenticated_head(StreamsStub(first))
 
 
 async def test_principal_leaves_connections_for_others() -> None:
