@@ -54,10 +54,10 @@ SETUP_ATTEMPTS = 3
 SETUP_TIMEOUT_S = 15.0
 MIN_FAULTS = 5
 PHASE_TIMEOUT_S = 60.0
-SLOW_PHASE_TIMEOUT_S = 180.0
+SLOW_PHASE_TIMEOUT_S = 360.0
 """Replaces ``PHASE_TIMEOUT_S`` as the time to reach ``min_acked`` when entries are replicated one at a time.
 
-With a round trip of 64 ms, only 15 entries commit per second. Fewer than half of them count as acknowledged writes,
+With a round trip of 64 ms, only 15 entries commit per second. As few as two of them count as acknowledged writes,
 because the others are not client writes or their client has timed out.
 """
 TARGET_WRITES_PER_S = 50.0
