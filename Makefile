@@ -40,7 +40,7 @@ ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")/$@" && mkdir -p "$$root" && \
 	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,120)
 # The directories that take about half of the unit tests' time.
-FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api lint regression simulation)
+FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api cluster/storage lint regression simulation)
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 # Checks that programs are installed. Each argument is PROGRAM=DEBIAN-PACKAGE.

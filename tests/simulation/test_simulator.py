@@ -50,6 +50,7 @@ def test_seed_has_no_violations(number: int) -> None:
     assert result.faults >= MIN_FAULTS
 
 
+@pytest.mark.slow
 def test_sharded_seed_has_no_violations() -> None:
     assert run(FIRST_SHARDED_SEED + 1).violations == []
 

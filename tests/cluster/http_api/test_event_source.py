@@ -72,6 +72,7 @@ def fail_reads(world: World, error: ClusterError, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(world.streams, "read", read)
 
 
+@pytest.mark.slow
 async def test_delivers_data_and_close_once_wherever_connection_is_cut() -> None:
     world = await start_node()
     await put(world, "s", "one\r")

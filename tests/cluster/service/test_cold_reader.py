@@ -183,9 +183,8 @@ def draw_command(rng: Random, node: ColdNode, path: str, offsets: list[Offset]) 
     return Trim(path, None, offset.position, offset.generation) if action == "trim" else Delete(path)
 
 
-@pytest.mark.parametrize(
-    "rng_seed", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("rng_seed", range(3))
 async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPatch, rng_seed: int) -> None:
     monkeypatch.setattr(blocks, "MAX_BLOCK_APPENDS", 5)
     monkeypatch.setattr(packing, "MIN_PACK_BYTES", 1)

@@ -218,7 +218,8 @@ def run(kv: Kv, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not cold.dump()
 
 
-@pytest.mark.parametrize("rng_seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("rng_seed", range(2))
 def test_offloading_changes_no_result_in_memory(rng_seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     run(MemoryKv(), rng_seed, monkeypatch)
 

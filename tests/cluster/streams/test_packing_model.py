@@ -185,7 +185,8 @@ def run(kv: Kv, seed: int) -> None:
     assert not packed.dump()
 
 
-@pytest.mark.parametrize("rng_seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("rng_seed", range(2))
 def test_packing_changes_no_result_in_memory(rng_seed: int) -> None:
     run(MemoryKv(), rng_seed)
 
