@@ -46,7 +46,7 @@ FLUSH_TIMEOUT_S = 5.0
 """Time that a client has to read the last bytes after gRPC has closed its connection."""
 STOP_TIMEOUT_S = 0.5
 MAX_CONNECT_ATTEMPTS = 100
-"""How often the relay connects to gRPC for one client, in search of an unused source port."""
+"""Maximum number of attempts per client to connect to gRPC from a unique source port."""
 
 current_connection: ContextVar["RelayedConnection | None"] = ContextVar("current_connection", default=None)
 """The connection of the call that is being served. It is None if there is no relay."""
