@@ -90,14 +90,14 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   }
 
   /** @param {string} path */
-  async function request(path, method = "GET") {
+  async function request(path, method = "GET", cancel = signal) {
     const url = `${api}/${encodeURIComponent(chat.id)}${path}`;
     const timeout = new AbortController();
     const onTimeout = () => timeout.abort(new Error(`${method} ${url} timed out after ${RESPONSE_TIMEOUT_MS} ms`));
     const timer = setTimeout(onTimeout, RESPONSE_TIMEOUT_MS);
     const init =
       method === "GET"
-        ? { signal: AbortSignal.any([signal, timeout.signal]) }
+        ? { signal: AbortSignal.any([signal, cancel, timeout.signal]) }
         : { method, keepalive: true, signal: timeout.signal };
     const response = await fetch(url, init).finally(() => clearTimeout(timer));
     if (!response.ok) {
@@ -120,8 +120,23 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     }
   }
 
+  /**
+   * Wait for the chat's next change, unless the page is receiving a response, which a change would end. Each tab
+   * therefore holds only one of the six connections that a browser opens to a host over HTTP/1.1.
+   */
   async function watch() {
-    announcedId = (await request(`/changes?after=${announcedId}`)).responseId;
+    if (isBusy()) return;
+    const poll = new AbortController();
+    const timer = setInterval(() => {
+      if (isBusy()) poll.abort();
+    }, CHECK_INTERVAL_MS);
+    try {
+      announcedId = (await request(`/changes?after=${announcedId}`, "GET", poll.signal)).responseId;
+    } catch (error) {
+      if (!poll.signal.aborted) throw error;
+    } finally {
+      clearInterval(timer);
+    }
   }
 
   async function load() {
@@ -134,6 +149,8 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const newest = stored.at(-1);
     keepUnsentAnswers(newest, before.lastMessage);
     rememberMessages();
+    // Only a replay carries the error of a response that has failed before this page could follow it.
+    const hasMissedError = hasFailed(newest) && chat.status !== "error" && (!loaded || !isKnown(newest));
     if (responseId === basisId && stored.every(isKnown)) {
       show(withStoredAnswers(chat.messages, stored));
     } else {
@@ -148,7 +165,8 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const failedId = chat.status === "error" && responseIdOf(before.lastMessage);
     const hasOutdatedError = failedId && failedId !== responseIdOf(newest);
     const showsNewest = chat.messages.includes(newest);
-    const needsResume = isStreaming(newest) || hasOutdatedError || (!loaded && newest?.parts.some(isPendingTool));
+    const hasMissedTool = !loaded && newest?.parts.some(isPendingTool);
+    const needsResume = isStreaming(newest) || hasOutdatedError || hasMissedError || hasMissedTool;
     loaded = { ...before, lastMessage: chat.messages.at(-1), isLive: showsNewest && isStreaming(newest) };
     if (!showsNewest || !needsResume) return;
     // A resume would clear the error of the unsent messages that follow, so the response is polled instead.
@@ -278,6 +296,8 @@ function keepUnsentAnswers(stored, local) {
 const responseIdOf = (message) => (message?.role === "assistant" ? message.metadata?.responseId : undefined);
 /** @param {any} message */
 const isStreaming = (message) => message?.role === "assistant" && message.metadata?.responseStatus === "streaming";
+/** @param {any} message */
+const hasFailed = (message) => message?.role === "assistant" && message.metadata?.responseStatus === "failed";
 /** @param {any} part */
 const isPendingTool = (part) => /^(tool-|dynamic-tool$)/.test(part.type) && PENDING_TOOL_STATES.includes(part.state);
 /** @param {number} delayMs */

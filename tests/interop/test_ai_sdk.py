@@ -67,6 +67,7 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
         "synced_page_removes_only_what_it_has_shown",
         "synced_page_keeps_local_change",
         "pages_follow_backend_updates",
+        "synced_page_reports_missed_failure_once",
         "stop_before_headers",
         "stop_keeps_result_for_next_request",
         "later_turn_between_history_and_resume",

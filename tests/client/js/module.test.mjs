@@ -441,14 +441,29 @@ test("keeps one large request after an outage", async () => {
 test("the chat adapters report and repeat a request that gets no response", async () => {
   const onRetry = mock.fn();
   chatConnection({ api: "/history", url: A, fetch, onRetry }).subscribe(stop.signal).next();
-  const chat = Object.create({ id: "1", status: "streaming", messages: [] });
+  const chat = Object.create({ id: "1", status: "ready", messages: [] });
   const endSync = syncChat(chat, { fetch, onRetry });
   await advance(61_500);
   endSync();
   const urls = requests.map((request) => request.url);
   assert.equal(urls.filter((url) => url === "/history").length, 2);
   assert.equal(urls.filter((url) => url.includes("/changes")).length, 2);
-  assert.equal(onRetry.mock.callCount(), 3);
+  assert.equal(urls.filter((url) => url === "/api/chat/1").length, 2);
+  assert.equal(onRetry.mock.callCount(), 4);
+});
+
+test("syncChat holds no long poll while the page receives a response", async () => {
+  const onRetry = mock.fn();
+  const chat = Object.create({ id: "1", status: "ready", messages: [] });
+  const openPolls = () => requests.filter(({ url, init }) => url.includes("/changes") && !init.signal.aborted).length;
+  const endSync = syncChat(chat, { fetch, onRetry });
+  for (const [status, expected] of [["ready", 1], ["streaming", 0], ["ready", 1]]) {
+    chat.status = status;
+    await advance(1000);
+    assert.equal(openPolls(), expected, status);
+  }
+  endSync();
+  assert.equal(onRetry.mock.callCount(), 0);
 });
 
 test("a read fails over to the next URL, but a write is never resent", async () => {

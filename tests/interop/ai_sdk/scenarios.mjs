@@ -114,6 +114,28 @@ const scenarios = {
     }
   },
 
+  async synced_page_reports_missed_failure_once() {
+    for (const options of VARIANTS.map(newChat)) {
+      const disconnected = new Page(options).sync()
+      await eventually(() => assert.ok(disconnected.loadCount > 0))
+      let reconnect
+      disconnected.connected = new Promise((resolve) => (reconnect = resolve))
+      const sender = new Page(options).sync()
+      await sender.chat.sendMessage({ text: "text fails 0" })
+      const { message } = sender.chat.error
+      reconnect()
+      const pages = [sender, disconnected, new Page(options).sync()]
+      for (const page of pages) await eventually(() => assert.equal(page.chat.error?.message, message))
+      await sender.chat.sendMessage({ text: "text ends 1" })
+      const stored = await storedMessages(options.id)
+      for (const page of pages) {
+        await eventually(() => page.assertShows(stored))
+        assert.deepEqual(page.errors, [message])
+        page.close()
+      }
+    }
+  },
+
   async stop_before_headers() {
     const { chat } = new Page(newChat()).sync()
     chat.sendMessage({ parts: [{ type: "text", text: "text hangs 0" }] })
