@@ -135,6 +135,11 @@ async def resume(chat_id: str, user: User) -> Response:
     return await chats.resume_response(chat_id, tenant=user, sdk_version=7)
 
 
+@app.get("/api/chat/{chat_id}/changes")
+async def wait_for_change(chat_id: str, after: str, user: User) -> Response:
+    return await chats.changes_response(chat_id, after, tenant=user)
+
+
 @app.post("/api/chat/{chat_id}/stop")
 async def stop(chat_id: str, response_id: str, user: User) -> Response:
     return await chats.stop_response(chat_id, response_id, tenant=user)

@@ -16,9 +16,11 @@ EXAMPLES = ROOT / "examples"
 
 def build_example(name: str, directory: Path) -> Path:
     """Copy an example into ``directory``, build its pages with the installed Node.js, and return the copy's path."""
-    example_dir = directory / name
+    examples_dir = directory / "examples"
+    example_dir = examples_dir / name
     shutil.copytree(EXAMPLES / name, example_dir, ignore=shutil.ignore_patterns("node_modules", "built"))
-    shutil.copy(EXAMPLES / "__main__.py", directory)
+    shutil.copy(EXAMPLES / "__main__.py", examples_dir)
+    (directory / "client").symlink_to(ROOT / "client")  # An example can refer to client/js by a relative path.
     npm.build(example_dir)
     return example_dir
 

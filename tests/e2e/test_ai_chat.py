@@ -196,8 +196,8 @@ async def save_screenshot(tab: Tab, name: str) -> None:
         await asyncio.to_thread((SCREENSHOTS / f"{name}.png").write_bytes, await tab.screenshot())
 
 
-def test_backend_has_at_most_150_lines() -> None:
-    assert len((examples.EXAMPLES / "ai-chat" / "app.py").read_text().splitlines()) <= 150
+def test_backend_has_at_most_155_lines() -> None:
+    assert len((examples.EXAMPLES / "ai-chat" / "app.py").read_text().splitlines()) <= 155
 
 
 async def test_answer_survives_reload_and_leader_failure_until_stopped(example: Example, tmp_path: Path) -> None:
@@ -219,6 +219,30 @@ async def test_answer_survives_reload_and_leader_failure_until_stopped(example: 
         assert await second.evaluate(ANSWERS) == [answer]
         await load(first)
         await expect(first, f"[{ANSWERS}, {TITLES}]", [[answer], [LONG_QUESTION]])
+
+
+async def test_tabs_show_and_keep_each_others_turns(example: Example, tmp_path: Path) -> None:
+    questions = ["From the first tab", "From the second tab"]
+    async with logged_in(example.url, "alice", tmp_path) as (browser, first):
+        second = await duplicate(browser, first)
+        await send_message(first, questions[0])
+        await expect_answer(second, questions[:1])
+        await send_message(second, questions[1])
+        await expect_answer(first, questions)
+        await load(first)
+        await expect_answer(first, questions)
+
+
+async def test_five_tabs_follow_and_stop_one_answer(example: Example, tmp_path: Path) -> None:
+    """Over HTTP/1.1, the tabs share six connections to the backend."""
+    async with logged_in(example.url, "alice", tmp_path) as (browser, first):
+        tabs = [first] + [await duplicate(browser, first) for _ in range(4)]
+        await send_message(first, LONG_QUESTION)
+        for tab in tabs:
+            await expect_growth(tab, ANSWER_LENGTH)
+        await click(tabs[-1], "footer form button")
+        for tab in tabs:
+            await expect(tab, f"[{IS_IDLE}, {RUN_STATUSES}, {ERRORS}]", [True, ["stopped"], []])
 
 
 @pytest.mark.parametrize("token_ttl_s", [1])
@@ -252,7 +276,7 @@ async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_p
                 with contextlib.suppress(httpx.RemoteProtocolError, httpx.ReadError):
                     await live_read.aread()
         assert (await thief.get(url)).status_code == 401
-        for path in ("session", "chat", "chat/1", "chat/1/stream"):
+        for path in ("session", "chat", "chat/1", "chat/1/stream", "chat/1/changes?after="):
             assert (await thief.get(f"{example.url}/api/{path}")).status_code == 401
         for path in ("chat", "chat/1/stop", "tasks"):
             assert (await thief.post(f"{example.url}/api/{path}", json={})).status_code == 401

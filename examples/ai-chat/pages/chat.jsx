@@ -1,15 +1,14 @@
 // One chat, with the AI SDK's default transport. It talks only to the backend.
 import { useChat } from "@ai-sdk/react"
-import { chatPath, post } from "./api.js"
+import { syncChat } from "durable-streams-cluster/ai-sdk"
+import { useEffect } from "react"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Please fail halfway"]
 
-export function Chat({ id, initialMessages }) {
-  const { messages, sendMessage, regenerate, status, error } = useChat({ id, messages: initialMessages, resume: true })
+export function Conversation({ chat }) {
+  useEffect(() => syncChat(chat), [chat])
+  const { messages, sendMessage, regenerate, stop, status, error } = useChat({ chat })
   const isBusy = status === "submitted" || status === "streaming"
-  const responseId = messages.at(-1)?.metadata?.responseId
-  // The hook's own `stop` would only disconnect this tab.
-  const stop = () => post(`${chatPath(id)}/stop?response_id=${responseId}`)
 
   function submit(event) {
     event.preventDefault()
@@ -51,7 +50,7 @@ export function Chat({ id, initialMessages }) {
         <form className="composer" onSubmit={submit}>
           <input name="text" placeholder="Send a message" aria-label="Message" autoComplete="off" required autoFocus />
           {isBusy ? (
-            <button key="stop" type="button" onClick={stop} disabled={!responseId}>
+            <button key="stop" type="button" onClick={stop}>
               Stop
             </button>
           ) : (

@@ -1,9 +1,10 @@
 // The layout and the chat list. A chat's URL is /?chat=ID.
+import { Chat } from "@ai-sdk/react"
 import { generateId } from "ai"
 import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
 import { chatPath, deleteAccount, get, pageUrl, post } from "./api.js"
-import { Chat } from "./chat.jsx"
+import { Conversation } from "./chat.jsx"
 import { Dashboard } from "./dashboard.jsx"
 import { Login } from "./login.jsx"
 
@@ -40,7 +41,7 @@ function Sidebar({ session, chats, currentId }) {
   )
 }
 
-function App({ session, id, messages }) {
+function App({ session, chat }) {
   const [chats, setChats] = useState([])
   useEffect(() => {
     const refresh = () => document.hidden || get("/chat").then(setChats, console.warn)
@@ -50,8 +51,8 @@ function App({ session, id, messages }) {
   }, [])
   return (
     <>
-      <Sidebar session={session} chats={chats} currentId={id} />
-      <Chat id={id} initialMessages={messages} />
+      <Sidebar session={session} chats={chats} currentId={chat.id} />
+      <Conversation chat={chat} />
       <Dashboard session={session} chats={chats} />
     </>
   )
@@ -64,7 +65,7 @@ async function loadPage() {
   const id = query.get("chat") || `${Date.now()}-${generateId()}` // The dashboard needs IDs that sort by time.
   history.replaceState(null, "", pageUrl(id))
   const { messages } = await get(chatPath(id))
-  return <App session={session} id={id} messages={messages} />
+  return <App session={session} chat={new Chat({ id, messages })} />
 }
 
 const page = await loadPage().catch((error) => <p className="notice">{error.message}</p>)
