@@ -353,9 +353,9 @@ def _describe_opening(parts: Sequence[object]) -> str:
     It is empty unless that part can arrive before the ID of its message.
     """
     match parts:
-        case [{"type": "thinking", "content": str(text)}, *_] if text:
+        case [{"type": "thinking", "content": str(text)}, *_]:  # Encrypted reasoning has no text.
             return f"thinking {text}"
-        case [{"type": "structured-output", "raw": str(text)}, *_] if text:
+        case [{"type": "structured-output", "raw": str(text)}, *_]:
             return f"structured-output {text}"
         case [{"type": "tool-call", "id": str(call_id)}, *_]:
             return f"tool-call {call_id!r}"

@@ -485,6 +485,10 @@ def thinking(text: str) -> dict[str, Any]:
     ("event", "part"),
     [
         (thinking("Let me see"), {"type": "thinking", "content": "Let me"}),
+        (
+            {"type": "REASONING_ENCRYPTED_VALUE", "subtype": "message", "entityId": "r", "encryptedValue": "sealed"},
+            {"type": "thinking", "content": "", "signature": "sealed"},
+        ),
         ({"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look"}, {"type": "tool-call", "id": "c"}),
     ],
 )

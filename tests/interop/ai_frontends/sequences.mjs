@@ -47,13 +47,16 @@ function comparable(messages) {
   })
 }
 
-/** Replace the random ID that a page gives to an answer during its first reasoning. Each reasoning is unique. */
+/**
+ * Replace the random ID that a page gives to an answer during its first reasoning. Each reasoning is unique, except the
+ * empty one in which pydantic-ai records a denied approval.
+ */
 function withStoredId(message, prompt) {
   if (message.role !== "assistant" || !/^msg-\d+-/.test(message.id)) return message
   const reasoning = message.parts[0]?.content
   // With neither a stored ID nor stored content, the message is the page's own invention.
   if (reasoning === FORGED_TEXT) return { ...message, id: FORGED_TEXT }
-  const stored = prompt.find(({ parts }) => parts[0]?.type === "thinking" && parts[0].content === reasoning)
+  const stored = prompt.findLast(({ parts }) => parts[0]?.type === "thinking" && parts[0].content === reasoning)
   count("answer without a stored ID")
   return { ...message, id: stored?.id ?? message.id }
 }
