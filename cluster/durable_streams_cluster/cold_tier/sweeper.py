@@ -91,6 +91,8 @@ class Sweeper:
         loop = asyncio.get_running_loop()
         if loop.time() < self._retry_at_s:
             return
+        if self._view.group_state().is_recovering:
+            return  # The shard would reject the sweep's commands, which must not count as a failure of the bucket.
         is_writable = self._group.is_writable_leader
         try:
             if is_writable and (self.age_s >= self.interval_s or self._losses.needs_sweep or self.is_failing):

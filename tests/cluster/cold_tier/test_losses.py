@@ -1,9 +1,20 @@
 """The reports of lost objects and of outages, which appear without a client's read and end with their cause."""
 
 import pytest
+from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import DataLoss, Unavailable
-from durable_streams_cluster.streams.commands import Delete, MarkObject, Purge, SetWriteMode, Trim, WriteMode
+from durable_streams_cluster.storage import codecs, keys
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
+from durable_streams_cluster.streams.commands import (
+    Delete,
+    FinishRecovery,
+    MarkObject,
+    Purge,
+    SetWriteMode,
+    Trim,
+    WriteMode,
+)
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, ColdNode, start_cold_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -116,6 +127,20 @@ async def test_reports_failing_sweeps_until_one_succeeds(monkeypatch: pytest.Mon
     monkeypatch.undo()
     await node.run_tasks(DELAY_S // 2 + 1)
     assert not node.tier.status().sweep_failing
+
+
+async def test_unfinished_recovery_delays_sweep_without_reporting_a_failure() -> None:
+    node, _, _ = await start_with_object()
+    applied = replace(node.view.applied, group=replace(node.view.group_state(), is_recovering=True))
+    batch = WriteBatch()
+    batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
+    node.kv.write(batch)
+    recovered = await node.copy(cluster="c-2")
+    await recovered.tier.sweeper.sweep_if_due()
+    assert not recovered.tier.status().sweep_failing
+    await recovered.group.propose(FinishRecovery(0))
+    await recovered.run_tasks(DELAY_S)
+    assert recovered.state.inherited_objects == 0
 
 
 async def test_cut_block_counts_as_rewritten_only_once_it_is() -> None:
