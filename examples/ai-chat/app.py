@@ -137,7 +137,7 @@ async def resume(chat_id: str, user: User) -> Response:
 
 @app.get("/api/chat/{chat_id}/changes")
 async def wait_for_change(chat_id: str, after: str, user: User) -> Response:
-    return await chats.changes_response(chat_id, after, tenant=user)
+    return await chats.changes_response(chat_id, after, tenant=user, timeout_s=4)  # A shutdown waits for 5 seconds.
 
 
 @app.post("/api/chat/{chat_id}/stop")

@@ -426,6 +426,6 @@ async def test_single_node_calls_configured_model_server(example_dir: Path, tmp_
                 await expect(tab, f"[{ANSWERS}, {IS_IDLE}]", [["t0 t1 t2"], True])
                 await click(tab, ".regenerate")
                 await expect(tab, f"[{ANSWERS}, {RUN_STATUSES}]", [["t0 t1 t2"], ["finished", "finished"]])
-            process.terminate()
+                await asyncio.to_thread(process.terminate)  # The open tab holds a long poll.
             assert "Traceback" not in process.stderr, process.stderr
         assert model.request_count == 2

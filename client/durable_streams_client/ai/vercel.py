@@ -321,13 +321,15 @@ class UIMessageStreams(ChatBackend):
         return Response(None, 204, NO_STORE)
 
     @route
-    async def changes_response(self, chat_id: str, after: str, *, tenant: str) -> Response:
-        """Wait up to 15 seconds for a chat's next change. The JavaScript function ``syncChat`` polls this route.
+    async def changes_response(self, chat_id: str, after: str, *, tenant: str, timeout_s: float = 15.0) -> Response:
+        """Wait for a chat's next change. The JavaScript function ``syncChat`` polls this route.
 
         Args:
             chat_id: The chat ID.
             after: The ID of the newest response or update that the page has, or an empty string.
             tenant: The owner of the chat.
+            timeout_s: The longest wait, in seconds. A web server's graceful shutdown waits for open polls, so choose
+                less than its timeout. ``syncChat`` gives up after 60 seconds.
 
         Returns:
             The JSON object ``{"responseId": ID}`` with the ID of the newest response or update, or an empty string.
@@ -338,7 +340,7 @@ class UIMessageStreams(ChatBackend):
         chat = self._open_chat(chat_id, tenant)
         newest = after
         try:
-            async with asyncio.timeout(KEEP_ALIVE_INTERVAL_S), chat.stream.consume(tail=1) as consumer:
+            async with asyncio.timeout(timeout_s), chat.stream.consume(tail=1) as consumer:
                 async for record in consumer.iter_json():
                     if (newest := record["responseId"]) != after:
                         break

@@ -513,6 +513,14 @@ async def test_changes_route_reports_next_response(server: Server) -> None:
         assert json.loads(change.body) == {"responseId": await chat.newest("responseId")}
 
 
+async def test_changes_route_reports_same_response_after_timeout(server: Server) -> None:
+    async with open_chat(server) as chat:
+        await chat.complete([user("a")])
+        newest = await chat.newest("responseId")
+        change = await chat.helper.changes_response(chat.id, newest, tenant=chat.tenant, timeout_s=0.01)
+        assert json.loads(change.body) == {"responseId": newest}
+
+
 async def test_other_tenant_cannot_stop_response(server: Server) -> None:
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")], source := FakeResponse())
