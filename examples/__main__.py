@@ -39,7 +39,8 @@ GATEWAY_PORT_OFFSET = 5
 def build(example: Path) -> None:
     """Install the npm dependencies and bundle the pages, unless the bundle is newer than its sources."""
     built_at = max((path.stat().st_mtime for path in example.glob("built/*")), default=0)
-    if all(path.stat().st_mtime <= built_at for path in (example / "package.json", *example.glob("pages/*"))):
+    sources = [example / "package.json", *example.glob("pages/*"), *HERE.parent.glob("client/js/*.js")]
+    if all(path.stat().st_mtime <= built_at for path in sources):
         return
     npm = shutil.which("npm")
     if npm is None:

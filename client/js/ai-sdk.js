@@ -121,7 +121,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   }
 
   /**
-   * Wait for the chat's next change, unless the page is receiving a response, which a change would end. Each tab
+   * Wait for the chat's next change. Do not poll during a response, because any change ends that response. Each tab
    * therefore holds only one of the six connections that a browser opens to a host over HTTP/1.1.
    */
   async function watch() {
@@ -149,7 +149,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const newest = stored.at(-1);
     keepUnsentAnswers(newest, before.lastMessage);
     rememberMessages();
-    // Only a replay carries the error of a response that has failed before this page could follow it.
+    // If the response failed before this page followed it, only a replay delivers the error.
     const hasMissedError = hasFailed(newest) && chat.status !== "error" && (!loaded || !isKnown(newest));
     if (responseId === basisId && stored.every(isKnown)) {
       show(withStoredAnswers(chat.messages, stored));

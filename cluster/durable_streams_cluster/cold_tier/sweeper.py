@@ -92,7 +92,7 @@ class Sweeper:
         if loop.time() < self._retry_at_s:
             return
         if self._view.group_state().is_recovering:
-            return  # The shard would reject the sweep's commands, which must not count as a failure of the bucket.
+            return  # The shard would reject the sweep's commands. That rejection is not a bucket failure.
         is_writable = self._group.is_writable_leader
         try:
             if is_writable and (self.age_s >= self.interval_s or self._losses.needs_sweep or self.is_failing):
