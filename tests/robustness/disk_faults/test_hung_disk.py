@@ -7,13 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.power_loss.shim import CallKind, Rule, Shim
+from tests.robustness.power_loss.shim import HANG, CallKind, Rule, Shim
 from tests.support.server_process import LOOPBACK, ROOT, Server
 
 pytestmark = pytest.mark.nightly(part="disk-faults")
 
 PREFIX = "/v1/stream/"
-HANG_MS = 600_000.0
 FLUSH_BYTES = 1_000_000
 RETAINED_LOG_BYTES = 100_000
 
@@ -64,7 +63,7 @@ def test_hung_sst_write_does_not_block_shutdown(tmp_path: Path) -> None:
     server = ShimmedServer(tmp_path)
     process = server.start()
     assert request(server, "PUT", "a")[0] == 201
-    rule = server.shim.add_rule(Rule({CallKind.WRITE, CallKind.SYNC, CallKind.CREATE}, "*.sst", delay_ms=HANG_MS))
+    rule = server.shim.add_rule(Rule({CallKind.WRITE, CallKind.SYNC, CallKind.CREATE}, "*.sst", delay_ms=HANG))
     stored = b""
     for number in range(20):  # Once two memtables are waiting to be flushed, the disk thread blocks too.
         chunk = bytes([number]) + os.urandom(FLUSH_BYTES // 2)

@@ -4,8 +4,8 @@
  *   1. Journaling. It records every change to a file or directory entry, and every fsync, with enough data to undo and
  *      redo each change. Overwritten and truncated bytes are saved, and a file is hard-linked into a graveyard
  *      directory before it is unlinked. journal.py reads the journal.
- *   2. Fault injection. It injects an error, a delay or SIGKILL into selected calls on selected files. The rules are in
- *      a memory-mapped file, so shim.py can change them and read their counters while the process runs.
+ *   2. Fault injection. It injects an error, a delay, a hang or SIGKILL into selected calls on selected files. The rules
+ *      are in a memory-mapped file, so shim.py can change them and read their counters while the process runs.
  *
  * Environment variables (absolute paths, all on the same file system):
  *   SHIM_ROOT       The directory to watch. It must exist. Calls on other paths pass through unchanged.
@@ -52,7 +52,7 @@ _Static_assert(sizeof(long) == 8, "64-bit only: file offsets are passed to syste
 
 /* ------------------------------------------------------------------------------------- formats (also in *.py) --- */
 
-enum kind { CREATE = 1, WRITE, TRUNCATE, SYNC, RENAME, UNLINK, MKDIR, RMDIR, LINK, SYNC_ALL, START, UNKNOWN };
+enum kind { CREATE = 1, WRITE, TRUNCATE, SYNC, RENAME, UNLINK, MKDIR, RMDIR, LINK, SYNC_ALL, START, UNKNOWN, READ };
 enum state { PENDING, DONE, FAILED };
 
 struct record {
@@ -81,7 +81,7 @@ struct rule {
     uint32_t after;    /* 0, or 1 + the index of a rule that must fire first. */
     uint64_t skip;     /* Number of matching calls to let pass first. */
     uint64_t times;    /* Number of calls to fire for after that; 0 means all. */
-    uint64_t delay_us; /* Delay before each call for which the rule fires. */
+    uint64_t delay_us; /* Delay before each call for which the rule fires, or HANG. */
     uint64_t seen, hit; /* Numbers of matched calls and of firings, updated by the shim. */
     char pattern[200]; /* fnmatch(3) pattern for the path relative to the root; '*' also matches '/'. */
 };
@@ -90,6 +90,7 @@ struct rule {
 #define JOURNAL_MAGIC 0x4c4e524a4d494853ull
 #define CAPACITY (8ull << 30) /* The file is sparse. */
 #define RULES 32
+#define HANG UINT64_MAX /* A delay that lasts until the rule is deactivated. */
 
 /* ---------------------------------------------------------------------------------------------------- set-up --- */
 
@@ -278,6 +279,24 @@ static const char *path_to_relative(int directory, const char *path, char full[P
 
 /* ---------------------------------------------------------------------------------------------------- inject --- */
 
+static void sleep_us(uint64_t duration_us)
+{
+    struct timespec wait = {(time_t)(duration_us / 1000000), (long)(duration_us % 1000000) * 1000};
+    system_call(SYS_nanosleep, &wait, NULL);
+}
+
+static void delay_call(struct rule *rule)
+{
+    uint64_t delay_us = rule->delay_us;
+    if (delay_us == HANG) {
+        /* Check the delay again, because another rule may have taken the slot. */
+        while (__atomic_load_n(&rule->active, __ATOMIC_ACQUIRE) && rule->delay_us == HANG)
+            sleep_us(10000);
+    } else if (delay_us) {
+        sleep_us(delay_us);
+    }
+}
+
 /* Apply the rules to one call, which may sleep or kill the process. Return 0 to proceed, or -1 with errno set. */
 static int apply_rules(enum kind kind, const char *name)
 {
@@ -293,10 +312,7 @@ static int apply_rules(enum kind kind, const char *name)
         if (seen < rule->skip || (rule->times && seen >= rule->skip + rule->times))
             continue;
         __atomic_fetch_add(&rule->hit, 1, __ATOMIC_ACQ_REL);
-        if (rule->delay_us) {
-            struct timespec wait = {(time_t)(rule->delay_us / 1000000), (long)(rule->delay_us % 1000000) * 1000};
-            system_call(SYS_nanosleep, &wait, NULL);
-        }
+        delay_call(rule);
         if (rule->error < 0)
             system_call(SYS_kill, getpid(), SIGKILL);
         if (rule->error > 0)
@@ -331,6 +347,17 @@ static void save_old_bytes(struct record *rec, int fd, int64_t from, size_t size
         die("cannot open the data to be overwritten", name);
     read_fully(reader, old_bytes(rec), size, from, name);
     system_call(SYS_close, reader);
+}
+
+/* Handle pread, with which RocksDB reads its SST and blob files. Reads are not journaled. */
+static ssize_t read_call(int fd, void *data, size_t size, int64_t offset)
+{
+    struct stat info;
+    char full[PATH_MAX];
+    const char *name = fd_to_relative(fd, &info, full);
+    if (name != NULL && apply_rules(READ, name) != 0)
+        return -1;
+    return system_call(SYS_pread64, fd, data, size, offset);
 }
 
 enum { AT_POSITION = -1 };
@@ -664,6 +691,9 @@ EXPORT int __openat64_2(int at, const char *path, int flags) { INIT; return open
 #define CREAT_FLAGS (O_CREAT | O_WRONLY | O_TRUNC)
 EXPORT int creat(const char *path, mode_t mode) { INIT; return open_call(AT_FDCWD, path, CREAT_FLAGS, mode); }
 EXPORT int creat64(const char *path, mode_t mode) { INIT; return open_call(AT_FDCWD, path, CREAT_FLAGS, mode); }
+
+EXPORT ssize_t pread64(int fd, void *data, size_t size, off64_t at) { INIT; return read_call(fd, data, size, at); }
+EXPORT ssize_t pread(int fd, void *data, size_t size, off_t at) { return pread64(fd, data, size, at); }
 
 EXPORT ssize_t write(int fd, const void *data, size_t size)
 {

@@ -15,6 +15,7 @@ power cut requires one.
 import dataclasses
 import enum
 import hashlib
+import math
 import mmap
 import os
 import shutil
@@ -30,7 +31,10 @@ SOURCE: Final = Path(__file__).with_name("shim.c")
 MAX_RULES: Final = 32
 KILL: Final = -1
 """Value of ``Rule.error`` that kills the process instead of making the call."""
+HANG: Final = math.inf
+"""Value of ``Rule.delay_ms`` that blocks the call until ``Shim.clear``."""
 
+_HANG_US: Final = 2**64 - 1
 _RULE: Final = struct.Struct("=IIiIQQQQQ200s")
 
 
@@ -49,10 +53,12 @@ class CallKind(enum.IntEnum):
     SYNC_ALL = 10
     START = 11
     UNKNOWN = 12
+    READ = 13
+    """Only ``pread``, with which RocksDB reads its SST and blob files."""
 
 
-ALL_CALLS: Final = frozenset(CallKind) - {CallKind.SYNC_ALL, CallKind.START, CallKind.UNKNOWN}
-"""All call kinds that a rule can match."""
+ALL_CALLS: Final = frozenset(CallKind) - {CallKind.SYNC_ALL, CallKind.START, CallKind.UNKNOWN, CallKind.READ}
+"""All call kinds that a rule can match, except for reads."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -123,7 +129,8 @@ class Shim:
         after = 0 if rule.after is None else rule.after + 1
         pattern = rule.pattern.encode()
         assert len(pattern) < 200, "the pattern is too long"
-        counters = rule.skip, rule.times, int(rule.delay_ms * 1000), 0, 0
+        delay_us = _HANG_US if rule.delay_ms == HANG else int(rule.delay_ms * 1000)
+        counters = rule.skip, rule.times, delay_us, 0, 0
         packed = _RULE.pack(0, kinds, rule.error, after, *counters, pattern)
         start = index * _RULE.size
         self._rules[start : start + _RULE.size] = packed
@@ -136,6 +143,6 @@ class Shim:
         return unpacked[7], unpacked[8]
 
     def clear(self) -> None:
-        """Deactivate all rules."""
+        """Deactivate all rules, and let the calls that hang continue."""
         for index in range(MAX_RULES):
             self._rules[index * _RULE.size] = 0

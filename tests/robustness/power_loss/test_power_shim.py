@@ -4,12 +4,13 @@ import errno
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.robustness.power_loss.shim import KILL, CallKind, Rule, Shim
-from tests.support.server_process import ROOT
+from tests.robustness.power_loss.shim import HANG, KILL, CallKind, Rule, Shim
+from tests.support.server_process import ROOT, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -91,3 +92,18 @@ def test_delay_rule_matches_only_fsync(tmp_path: Path) -> None:
     result = run_program(shim, "a = os.open('a', os.O_RDWR | os.O_CREAT)\nos.write(a, b'1')\nos.fsync(a)")
     assert result.returncode == 0, result.stderr
     assert shim.counts(rule) == (1, 1)
+
+
+def test_read_hangs_until_rules_are_cleared(tmp_path: Path) -> None:
+    shim = make_shim(tmp_path)
+    file = shim.root / "a"
+    file.write_text("old")
+    rule = shim.add_rule(Rule({CallKind.READ}, "a", delay_ms=HANG))
+    with ThreadPoolExecutor() as threads:
+        result = threads.submit(run_program, shim, "print(os.pread(os.open('a', os.O_RDONLY), 3, 0).decode())")
+        try:
+            wait_until(lambda: shim.counts(rule) == (1, 1), "the read did not reach the shim")
+            file.write_text("new")
+        finally:
+            shim.clear()
+    assert result.result().stdout == "new\n"
