@@ -145,8 +145,8 @@ nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the
 nightly-interop: node ## Every read method of the official clients, compared with the reference server
 	$(NIGHTLY) -n 2
 
-nightly-failover: node ## The official clients through nodes, gateways and nginx while servers fail or restart
-	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(NETNS)
+nightly-failover: node ## The official clients through nodes, gateways and nginx while servers or disks fail
+	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(COMPILER) $(NETNS)
 	$(NIGHTLY)
 
 nightly-browser: node $(VENV)/.nightly ## Example applications, the Python tutorial, Yjs and Durable State with the JavaScript clients

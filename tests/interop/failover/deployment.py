@@ -14,6 +14,7 @@ from durable_streams_proto.slots import SlotMap
 from tests.robustness.chaos.cluster import Cluster, Node
 from tests.robustness.chaos.environments import Environment, NetworkEnvironment
 from tests.robustness.chaos.network import Network
+from tests.robustness.power_loss.shim import Shim
 from tests.support import nginx
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import READY_TIMEOUT_S, Server, clean_environment, wait_until
@@ -31,6 +32,8 @@ class Deployment:
         self.slots = SlotMap.even(self.cluster.shard_count)
         self.certificate: Path | None = None
         """The certificate of nginx, once it runs."""
+        self.disks: dict[Node, Shim] = {}
+        """The fault injector of each node's data directory, if the deployment runs with ``disk_faults``."""
         self._environment = environment
         self._stack = stack
 
@@ -88,7 +91,7 @@ def _grpc_address(node: Node) -> str:
 
 @contextlib.contextmanager
 def running_deployment(
-    folder: Path, *, shards: int = 1, namespaces: bool = False, auth_file: Path | None = None
+    folder: Path, *, shards: int = 1, namespaces: bool = False, disk_faults: bool = False, auth_file: Path | None = None
 ) -> Iterator[Deployment]:
     """Run the nodes, each in its own network namespace if ``namespaces`` is set, and leave no process running."""
     environment_class = NetworkEnvironment if namespaces else Environment
@@ -102,6 +105,10 @@ def running_deployment(
         stack.callback(environment.tear_down)
         environment.set_up()
         deployment = Deployment(folder, environment, stack)
+        if disk_faults:
+            for node in deployment.nodes:
+                deployment.disks[node] = Shim(node.data_dir, node.folder / "shim", journal=False)
+                node.extra_env |= deployment.disks[node].environment()
         stack.callback(deployment.cluster.kill_all)
         asyncio.run(deployment.cluster.start())
         yield deployment

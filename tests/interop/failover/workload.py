@@ -137,12 +137,12 @@ class Workload:
 
         self.wait_for_each("send a write", is_blocked, [cell for cell in self.active_cells if cell.shard == shard])
 
-    def wait_for_progress(self) -> None:
-        """Wait until each reader has received several messages that were sent after this call."""
+    def wait_for_progress(self, messages: int = PROGRESS_MESSAGES) -> None:
+        """Wait until each reader has received more than ``messages`` messages that were sent after this call."""
         before = self.poll()
 
         def has_progressed(cell: Cell, status: Status) -> bool:
-            return status.has_failed or before[cell].sent + PROGRESS_MESSAGES in status.received
+            return status.has_failed or before[cell].sent + messages in status.received
 
         self.wait_for_each("make progress", has_progressed)
 

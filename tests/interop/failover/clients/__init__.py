@@ -46,6 +46,8 @@ CLIENTS = (
 )
 PROTECTED_AI_SDK = replace(AI_SDK, name="protected-ai-sdk", program="protected_ai_sdk.mjs")
 """The backend and the page of docs/tutorials/node.md. ``test_node_tutorial.py`` kills their own gateway."""
+PACED_PRODUCER = Client("paced-producer", "paced_producer.mjs")
+"""A producer that writes one event of 4 kB per second, so that a small machine can run a hundred."""
 WORKAROUNDS = (
     Client("retrying-producer", "retrying_producer.mjs"),
     replace(YJS, name="resending-yjs", program="resending_yjs.mjs"),

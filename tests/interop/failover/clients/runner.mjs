@@ -45,16 +45,16 @@ class Session {
     const onWriterError = (error) => this.writerErrors.push(describe(error))
     const onReaderError = (error) => this.readerErrors.push(describe(error))
     client
-      .write(writeUrl, this.messages(), onWriterError)
+      .write(writeUrl, this.messages(client.intervalMs ?? MESSAGE_INTERVAL_MS), onWriterError)
       .catch(onWriterError)
       .finally(() => (this.isWriterDone = true))
     client.read(readUrl, (message) => this.received.push(message), onReaderError).catch(onReaderError)
   }
 
-  async *messages() {
+  async *messages(intervalMs) {
     while (!this.isFinishing) {
       if (this.sent < limit) yield this.sent++
-      await sleep(MESSAGE_INTERVAL_MS)
+      await sleep(intervalMs)
     }
   }
 
@@ -77,6 +77,7 @@ class Session {
  *
  * `client.write(url, messages, onError)` writes an async iterable of numbers, and resolves when all are stored.
  * `client.read(url, onMessage, onError)` follows the stream from its start. Both can also fail by rejecting.
+ * `client.intervalMs`, which is optional, is the time between two messages.
  */
 export async function run(client) {
   const sessions = new Map()
