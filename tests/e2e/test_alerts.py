@@ -72,6 +72,7 @@ def healthy_series() -> list[dict[str, str]]:
             series("raft_leader_changes_total", f"0+0x100 2+0x{SAMPLES_PER_HOUR - 101}", pod=pod),
             series("ready", f"1+0x100 0+0x4 1+0x{SAMPLES_PER_HOUR - 105}", pod=pod, check="leader"),
             series("ready", constant(1), pod=pod, check="disk"),
+            series("ready", f"1+0x100 0+0x1 1+0x{SAMPLES_PER_HOUR - 102}", pod=pod, check="storage"),
             series("shard_reachable", f"1+0x100 0+0x4 1+0x{SAMPLES_PER_HOUR - 105}", pod=pod, target_shard="1"),
             series("raft_state_hash_mismatches_total", constant(0), pod=pod),
             series("peer_rejected_total", constant(0), pod=pod, reason="cluster"),
@@ -136,6 +137,7 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
         series("peer_connected", constant(0), pod="s-1", peer="s-2", lane="raft")
     ),
     "DurableStreamsPeerRejected": faulty_series(series("peer_rejected_total", counter(1), pod="s-1", reason="cluster")),
+    "DurableStreamsStorageStalled": faulty_series(series("ready", constant(0), pod="s-1", check="storage")),
     "DurableStreamsSlowDisk": faulty_series(*histogram("wal_sync_seconds", "s-1", slow=5)),
     "DurableStreamsDiskSpaceLow": faulty_series(series("disk_free_bytes", constant(1e9), pod="s-1")),
     "DurableStreamsAppendsRejected": faulty_series(series("appends_rejected", constant(1), pod="s-0")),

@@ -360,7 +360,7 @@ class Observer:
 
 
 def _step_down_label(reason: str) -> str:
-    for keyword in ("disk", "quorum"):
+    for keyword in ("storage", "quorum"):
         if keyword in reason:
             return keyword
     return "higher term"

@@ -36,7 +36,7 @@ REQUIRED_COVERAGE = (
     *("graceful leadership transfers", "shutdown transfer", "graceful stop", "leader change"),
     *("slow disk", "stalled disk", "write stall", "write rejections", "disk error", "unsynced writes lost", "flush"),
     *("message lost", "message duplicated", "message reordered", "message late", "log truncation", "log compaction"),
-    *("snapshot sent", "snapshot installed", "snapshot interrupted", "stepped down: quorum", "stepped down: disk"),
+    *("snapshot sent", "snapshot installed", "snapshot interrupted", "stepped down: quorum", "stepped down: storage"),
     *("SDK reply lost", "leased writer died", "paused writer fenced"),
     *("node added", "node removed", "replace node", "node replaced", "new address"),
     *("wiped disk", "corrupt disk", "corruption detected", "store repaired", "cluster upgraded", "node downgraded"),

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
-from durable_streams_cluster.driver.ticker import TICK_S
+from durable_streams_cluster.driver.watchdog import TICK_S
 from durable_streams_cluster.raft import Remove, Role
 from durable_streams_cluster.service.expiry import NEW_LEADER_GRACE_MS
 from durable_streams_cluster.streams.commands import Append, Create, Expire

@@ -36,6 +36,7 @@ class FakeFollowers:
         self.transferees: list[NodeId] = []
         self.disconnected: set[NodeId] = set()
         self.disk_pressure: dict[NodeId, DiskPressure] = {}
+        self.storage_delay_ticks: dict[NodeId, int] = {}
         self.instance_ids: dict[NodeId, int] = {}
         """Instance IDs of the followers' data directories. The default is 0."""
         self.received: list[tuple[NodeId, PeerMessage]] = []
@@ -73,7 +74,8 @@ class FakeFollowers:
             case AppendEntries(term, previous, entries):
                 return AppendReply(term, Index(previous.index + len(entries)))
             case Heartbeat(term, _, number):
-                return HeartbeatReply(term, number, self.disk_pressure.get(to, DiskPressure.NORMAL))
+                pressure = self.disk_pressure.get(to, DiskPressure.NORMAL)
+                return HeartbeatReply(term, number, pressure, 0, self.storage_delay_ticks.get(to, 0))
             case TimeoutNow():
                 self.transferees.append(to)
         return None

@@ -41,8 +41,8 @@ _STATUS = """\
 Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
 space, and LAG, the number of committed entries that the member is not known to have stored. The contacted node waits
 up to two seconds for the others. The exit code is 1 if the cluster or one of its shards has no confirmed leader, if a
-member rejects appends, for example because the leader's disk is full or the deployment is read-only, or if the bucket
-is failing or has lost objects. Otherwise it is 0, even if members are down.
+member rejects appends, for example because the leader's disk is full or the deployment is read-only, if a member's
+storage is stalled, or if the bucket is failing or has lost objects. Otherwise it is 0, even if members are down.
 """
 _MEMBERS = "List the voters and learners. A learner receives the log but does not count towards a quorum."
 _ADD = """\

@@ -47,8 +47,13 @@ def status_text(response: StatusResponse) -> str:
 
 
 def status_failure(response: StatusResponse) -> str | None:
-    """Return the worst problem, or None if every Raft group has a leader, admits appends and can use its bucket."""
+    """Return the worst problem, or None if every Raft group has a leader, working storage, and admits appends."""
     describe = partial(_describe_failure, response)
+    for group in _groups(response):
+        for row in group.members:
+            if row.report.overdue_operation:
+                problem = f"storage is stalled on {row.member.node} ({printable(row.report.overdue_operation)})"
+                return describe(problem, [group], "check that node's disk, and do not restart other members meanwhile")
     if leaderless := [group for group in _groups(response) if not group.leader_confirmed]:
         return describe("no confirmed leader", leaderless, "start the unreachable members")
     if sealed := [group for group in _groups(response) if _write_mode(group) == "sealed"]:
@@ -309,6 +314,8 @@ def _state(row: MemberStatus) -> str:
         return "unreachable"
     if row.report.draining:
         return "draining"
+    if row.report.overdue_operation:
+        return "storage stalled"
     if row.report.write_mode in _READ_ONLY_MODES:
         return row.report.write_mode
     if row.report.append_rejection:
@@ -415,6 +422,7 @@ def _status_fields(row: MemberStatus) -> dict[str, object]:
         "not_ready": list(report.not_ready),
         "draining": report.draining,
         "append_rejection": report.append_rejection or None,
+        "overdue_operation": report.overdue_operation or None,
         "term": report.term,
         "first_index": report.first_index,
         "last_index": report.last_index,

@@ -118,6 +118,7 @@ class StatusReporter:
             disk_size_bytes=status.disk.size_bytes,
             not_ready=readiness.not_ready,
             draining=readiness.draining,
+            overdue_operation=str(status.overdue_operation or ""),
             append_rejection=self._driver.admission.probe(),
             traffic=self._traffic(),
             streams=state.streams,

@@ -9,6 +9,7 @@ Modules:
     ready_loop, scheduler, ticker: Stepping the replica and executing its effects.
     admission, disk_space: Backpressure and protection of a nearly full disk.
     disk_io: The disk thread, group commit of fsyncs, and storage maintenance.
+    watchdog: Detection of storage operations that do not finish.
     leader_transfer, removal: Leadership transfer, and removal from the cluster.
     wall_clock: Protection against jumps of the wall clock.
     metrics, event_logging, write_tracing: Telemetry.

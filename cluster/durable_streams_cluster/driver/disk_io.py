@@ -12,6 +12,7 @@ from functools import partial
 
 from durable_streams_cluster.driver.disk_space import DiskSpace
 from durable_streams_cluster.driver.wall_clock import NodeClock
+from durable_streams_cluster.driver.watchdog import Operation
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv, SpaceReport
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -141,6 +142,7 @@ class SyncScheduler:
         in_flight: Whether an fsync is running.
         blocks_writes: Whether that fsync is followed by a flush or by quiesced work. Nothing may be written until that
             is done.
+        finished_count: The number of fsyncs that have finished.
     """
 
     def __init__(
@@ -166,9 +168,18 @@ class SyncScheduler:
         self._on_error = on_error
         self.in_flight = False
         self.blocks_writes = False
+        self.finished_count = 0
+        self._runs_quiesced_work = False
         self._quiesced_work: Callable[[], None] | None = None
         self._requested_seq = self._durable_seq = 0
         """Sequence numbers of the newest Ready that must become durable, and of the newest Ready that is durable."""
+
+    @property
+    def operation(self) -> Operation:
+        """The kind of the operation in flight."""
+        if self._runs_quiesced_work:
+            return Operation.CHECKPOINT
+        return Operation.FLUSH if self.blocks_writes else Operation.SYNC
 
     def request(self, ready_seq: int) -> None:
         """Require the written batch of this Ready, and all earlier ones, to become durable."""
@@ -185,6 +196,7 @@ class SyncScheduler:
 
     def start(self, *, flush: bool) -> None:
         """Start a sync, and with ``flush`` also a flush of the memtables. No sync may be in flight."""
+        self._runs_quiesced_work = self._quiesced_work is not None
         work = self._quiesced_work
         self._quiesced_work = None
         self.in_flight = True
@@ -206,6 +218,7 @@ class SyncScheduler:
         blocked_writes = self.blocks_writes
         self.in_flight = False
         self.blocks_writes = False
+        self.finished_count += 1
         self._metrics.wal_syncs += 1
         self._metrics.wal_sync_seconds.observe((self._clock.monotonic_ns() - started_ns) / 1e9)
         has_advanced = ready_seq != self._durable_seq
@@ -216,25 +229,32 @@ class SyncScheduler:
 
 
 class StorageMaintenance:
-    """Runner of health checks and space reclamation, with at most one of each in flight."""
+    """Runner of health checks and space reclamation, with at most one of each in flight.
+
+    Attributes:
+        is_checking: Whether a health check is in flight.
+        finished_checks: The number of health checks that have finished.
+    """
 
     def __init__(self, *, kv: Kv, disk: Disk, space: DiskSpace, on_error: Callable[[BaseException], None]) -> None:
         self._kv = kv
         self._disk = disk
         self._space = space
         self._on_error = on_error
-        self._is_checking = False
+        self.is_checking = False
+        self.finished_checks = 0
         self._is_reclaiming = False
 
     def check_health(self) -> None:
         """Check for background errors that no call has reported, and measure free space."""
-        if not self._is_checking:
-            self._is_checking = True
+        if not self.is_checking:
+            self.is_checking = True
             self._space.begin_measurement()
             self._disk.check_health(self._on_checked)
 
     def _on_checked(self, space: SpaceReport | None, failure: BaseException | None) -> None:
-        self._is_checking = False
+        self.is_checking = False
+        self.finished_checks += 1
         if failure is not None:
             self._on_error(failure)
             return

@@ -19,6 +19,7 @@ from durable_streams_cluster.driver.removal import Removal
 from durable_streams_cluster.driver.status import DiskStatus, DriverStatus
 from durable_streams_cluster.driver.ticker import Ticker
 from durable_streams_cluster.driver.wall_clock import NodeClock
+from durable_streams_cluster.driver.watchdog import TICK_S
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.raft import StartupState
 from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult
@@ -148,6 +149,8 @@ class Driver:
             self._metrics.event_loop_lag_seconds.observe(max(0, self.clock.monotonic_ns() - due_ns) / 1e9)
             self.fail_overdue_requests()
             self.admission.shedder.expire(self.clock.monotonic_ms(), self.admission.inflight_bytes)
+            if self._ticker.is_paused:
+                self._ready_loop.sample_storage(elapsed_ticks=round(MAINTENANCE_INTERVAL_S / TICK_S))
             self._ready_loop.sync_if_idle()
             self._ready_loop.reclaim_space()
             self._ready_loop.check_disk()
@@ -270,6 +273,7 @@ class Driver:
                 summary=str(self.space),
             ),
             is_quorum_low_on_disk=core.is_quorum_low_on_disk,
+            overdue_operation=self._ready_loop.watchdog.overdue,
             removal_notice=self._removal.notice,
         )
 

@@ -10,6 +10,7 @@ from durable_streams_cluster.raft import (
     LogTruncated,
     Membership,
     MembershipChanged,
+    SlowLeaderTransfer,
     SnapshotNeeded,
     SteppedDown,
 )
@@ -34,6 +35,8 @@ def log_event(event: ReplicaEvent) -> None:
                 _log("leader changed", leader=event.leader, term=event.term)
         case SteppedDown():
             _log("stepped down as leader", term=event.term, reason=event.reason)
+        case SlowLeaderTransfer():
+            log.warning("slow disk; starting leadership transfer", extra={"fields": {"transferee": event.transferee}})
         case LogTruncated():
             _log("truncated conflicting log entries", from_index=event.index)
         case MembershipChanged():

@@ -167,8 +167,13 @@ class GroupHandle:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether this node was removed, or has had no leader for so long that clients should go elsewhere."""
-        return self._replica.leaderless_ticks >= ISOLATION_TICKS or self._removal.is_removed
+        """Whether clients should go elsewhere: this node was removed, has long had no leader, or cannot follow one."""
+        return self._replica.leaderless_ticks >= ISOLATION_TICKS or self._removal.is_removed or self.is_stuck_follower
+
+    @property
+    def is_stuck_follower(self) -> bool:
+        """Whether a storage operation is overdue on this follower. A leader in that state has no better successor."""
+        return self._ready_loop.watchdog.overdue is not None and not self._replica.is_leader
 
     @property
     def term(self) -> Term:

@@ -27,10 +27,10 @@ COOLDOWN_MS = 60_000
 def choose_transferee(core: RaftCore, max_pressure: DiskPressure = DiskPressure.FULL) -> NodeId | None:
     """Return the best voter to become the next leader, ignoring those above ``max_pressure``.
 
-    A voter is eligible if it is accepting entries, or if its disk is full but it already has the whole log. Voters that
-    would reject appends for lack of space rank last. Among the others, disk pressure only breaks ties, because a
-    draining leader must wait until the transferee has caught up. Returns None on a follower, or if no voter is known to
-    be reachable.
+    A voter is eligible if it is accepting entries, or if its disk is full but it already has the whole log. Voters with
+    slow storage rank last, after those that would reject appends for lack of space. Among the others, disk pressure
+    only breaks ties, because a draining leader must wait until the transferee has caught up. Returns None on a
+    follower, or if no voter is known to be reachable.
     """
     status = core.status()
 
@@ -42,9 +42,10 @@ def choose_transferee(core: RaftCore, max_pressure: DiskPressure = DiskPressure.
             progress.disk_pressure is DiskPressure.FULL and progress.match == status.last.index
         )
 
-    def rank(node: NodeId) -> tuple[bool, bool, int, int]:
+    def rank(node: NodeId) -> tuple[bool, bool, bool, int, int]:
         progress = status.followers[node]
-        return progress.active, progress.disk_pressure < DiskPressure.HIGH, progress.match, -progress.disk_pressure
+        has_space = progress.disk_pressure < DiskPressure.HIGH
+        return progress.active, not progress.has_slow_storage, has_space, progress.match, -progress.disk_pressure
 
     return max(filter(is_candidate, core.membership.voters), key=rank, default=None)
 
@@ -117,7 +118,7 @@ class DiskPressureMonitor:
         if self._low_checks < required or self._clock.monotonic_ms() < self._not_before_ms:
             return
         transferee = choose_transferee(self._replica.core, DiskPressure.NORMAL)
-        if transferee is None:
+        if transferee is None or self._replica.core.status().followers[transferee].has_slow_storage:
             return
         self._not_before_ms = self._clock.monotonic_ms() + COOLDOWN_MS
         log.warning("low disk space; starting leadership transfer", extra={"fields": {"transferee": transferee}})

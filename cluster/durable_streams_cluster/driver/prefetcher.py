@@ -40,6 +40,13 @@ class Prefetcher:
         self._loading: dict[_CommandKey, asyncio.Task[None]] = {}
         self._loaded: OrderedDict[_CommandKey, None] = OrderedDict()
         """The commands that were loaded last. They count as ready, so that a tiny cache cannot stop the replica."""
+        self._unfinished: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        """The loads that are queued or running, oldest first."""
+
+    @property
+    def oldest_load(self) -> asyncio.Future[None] | None:
+        """The oldest unfinished load, if any."""
+        return next(iter(self._unfinished), None)
 
     def is_cached(self, plan: Plan) -> bool:
         """Return whether the plan has nothing to load. Raises StorageError."""
@@ -110,5 +117,11 @@ class Prefetcher:
 
     def _load_keys(self, keys: Sequence[bytes]) -> asyncio.Future[None]:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._disk.load(keys, lambda _failure: resolve_if_pending(done))  # The caller's own read will report a failure.
+        self._unfinished[done] = None
+        self._disk.load(keys, partial(self._on_loaded, done))
         return done
+
+    def _on_loaded(self, done: asyncio.Future[None], _failure: BaseException | None) -> None:
+        """End a load. The caller's own read will report a failure."""
+        del self._unfinished[done]
+        resolve_if_pending(done)

@@ -8,7 +8,7 @@ idle node responds after a single fsync.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol
 
 from durable_streams_cluster.api.future import resolve_if_pending
@@ -21,6 +21,7 @@ from durable_streams_cluster.driver.event_logging import log_event
 from durable_streams_cluster.driver.prefetcher import Prefetcher
 from durable_streams_cluster.driver.scheduler import StepScheduler
 from durable_streams_cluster.driver.wall_clock import NodeClock
+from durable_streams_cluster.driver.watchdog import Operation, Watchdog
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.replica.effects import RemoteRead, ReplicaEvent
 from durable_streams_cluster.replica.messages import Envelope, PeerMessage
@@ -35,7 +36,7 @@ from durable_streams_cluster.transport.interface import Transport
 log = logging.getLogger(__name__)
 
 MAX_QUEUED_MESSAGES = 1000
-"""Maximum number of peer messages to queue while the store is stalled."""
+"""Maximum number of peer messages to queue while the store accepts no writes."""
 STALL_RETRY_S = 0.005
 STALL_LOG_INTERVAL_MS = 10_000
 """A disk that cannot keep up stalls many times per second, so the warning is rate-limited."""
@@ -64,6 +65,7 @@ class ReadyLoop:
         failure: The fatal error that stopped the loop, if any.
         is_draining: Whether new proposals must be rejected.
         is_stopped: Whether ``stop`` or ``fail`` was called. This is final.
+        watchdog: The health of the storage, as of the last ``sample_storage``.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class ReadyLoop:
         self.failure: BaseException | None = None
         self.is_draining = False
         self.is_stopped = False
+        self.watchdog = Watchdog()
         self._replica = replica
         self._kv = kv
         self._space = space
@@ -186,10 +189,13 @@ class ReadyLoop:
 
     def deliver(self, sender: NodeId, instance_id: int, messages: list[PeerMessage]) -> None:
         """Pass a peer's messages to the replica."""
-        if self._stalled is not None and self._replica.queued_messages > MAX_QUEUED_MESSAGES:
-            return  # Bound memory during a stall. To the sender, this is message loss.
         try:
-            self._replica.deliver(sender, self._replica.filter_stale_instance(sender, instance_id, messages))
+            messages = self._replica.filter_stale_instance(sender, instance_id, messages)
+            if self._stalled is not None or self._syncs.blocks_writes:
+                messages = self._replica.process_heartbeats(sender, messages, self._clock.now())
+                if self._replica.queued_messages > MAX_QUEUED_MESSAGES:
+                    messages = []  # Bound memory while no step runs. To the sender, this is message loss.
+            self._replica.deliver(sender, messages)
         except Exception as error:  # As in a step, this is a fault of the node and not of the connection.
             self.fail(error)
         if not self._try_skip_step():
@@ -240,6 +246,29 @@ class ReadyLoop:
         """Start a check for background storage errors and free space."""
         if self.is_running:
             self._maintenance.check_health()
+
+    def sample_storage(self, elapsed_ticks: int) -> None:
+        """Show the unfinished operations to the watchdog, ``elapsed_ticks`` after the previous call."""
+        syncs = self._syncs
+        raft_log = self._replica.core.log
+        pending: dict[Operation, Hashable] = {}
+        # An operation that only waits for another one is left out, so that the watchdog reports the cause.
+        if syncs.in_flight:
+            pending[syncs.operation] = syncs.finished_count
+        elif self._maintenance.is_checking:
+            pending[Operation.DISK_CHECK] = self._maintenance.finished_checks
+        if (load := self.prefetcher.oldest_load) is not None:
+            pending[Operation.READ] = load
+        if self._stalled is not None and not syncs.blocks_writes:
+            pending[Operation.WRITE] = self._stalled_since_ms
+        if raft_log.applied < raft_log.committed and load is None and not self._is_paused:
+            pending[Operation.APPLY] = raft_log.applied
+        self.watchdog.sample(
+            pending,
+            finished_syncs=syncs.finished_count,
+            elapsed_ticks=elapsed_ticks,
+            is_sole_voter=self._replica.is_sole_voter,
+        )
 
     def reclaim_space(self) -> None:
         """Start reclaiming disk space if that is due."""

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.driver.watchdog import PendingOperation
 from durable_streams_cluster.raft import DiskPressure, FollowerStatus, Membership, Role
 
 
@@ -39,6 +40,7 @@ class DriverStatus:
         followers: Replication progress by member; empty unless this node is the leader.
         feature_level: The highest feature level applied.
         is_quorum_low_on_disk: Whether this leader rejects appends because too many members are low on disk space.
+        overdue_operation: The storage operation that has missed its deadline, if any.
         removal_notice: Instructions for the operator if this node was removed from the cluster, otherwise empty.
     """
 
@@ -59,6 +61,7 @@ class DriverStatus:
     feature_level: int
     disk: DiskStatus
     is_quorum_low_on_disk: bool
+    overdue_operation: PendingOperation | None
     removal_notice: str
 
     @property

@@ -1,14 +1,12 @@
-"""The timer that drives Raft elections and heartbeats."""
+"""The timer that drives Raft elections, heartbeats and the storage watchdog."""
 
 import asyncio
 
 from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.ready_loop import ReadyLoop
+from durable_streams_cluster.driver.watchdog import TICK_S
 from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.transport.interface import Transport
-
-TICK_S = 0.05
-"""The unit of the timeouts in ``raft.RaftConfig``."""
 
 
 class Ticker:
@@ -29,6 +27,11 @@ class Ticker:
         self._ready_loop.subscribe(self._on_event)
         self._tick()
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether no tick is scheduled."""
+        return self._next is None
+
     def _on_event(self, _: ReplicaEvent) -> None:
         if self._next is None and self._needs_ticks:
             self._next = asyncio.get_running_loop().call_soon(self._tick)
@@ -44,7 +47,8 @@ class Ticker:
         self._next = None
         if not self._ready_loop.is_running:
             return
-        self._replica.tick(self._transport.transferring_peers())
+        self._ready_loop.sample_storage(elapsed_ticks=1)
+        self._replica.tick(self._transport.transferring_peers(), self._ready_loop.watchdog.delay)
         self._ready_loop.schedule_step()
         if self._needs_ticks:
             self._next = asyncio.get_running_loop().call_later(TICK_S, self._tick)

@@ -14,7 +14,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 POLL_INTERVAL_S = 2.0
-"""Polling interval for peers that connect or disconnect, because the transport does not report those events."""
+"""Polling interval for changes that cause no event: peers that connect or disconnect, and overdue storage."""
 TOPOLOGY_EVENTS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
 
 
@@ -67,11 +67,13 @@ class TopologyPublisher:
         status = self._driver.status()
         addresses = {**self._peer_client_addresses(), self._stored_identity.node: self._client_address}
         nodes = [pb.Node(name=node, target=addresses[node]) for node in status.membership.nodes if node in addresses]
+        # Clients leave a node that names no leader.
+        leader = None if self._driver.group.is_stuck_follower else status.leader
         topology = pb.TopologyResponse(
             cluster=self._stored_identity.cluster,
             node=self._stored_identity.node,
             nodes=nodes,
-            leader=status.leader or "",
+            leader=leader or "",
             term=status.term,
         )
         if self._deployment is not None:

@@ -8,6 +8,7 @@ Modules:
     progress, quorum, read_index: Replication progress, majority arithmetic and linearizable reads.
     membership: Single-server configuration changes.
     rollback_detection, clock_skew: Detection of stale data directories and of diverging wall clocks.
+    storage_health: The rules that keep leadership away from stalled or slow storage.
     status: Snapshots of the core's state.
 
 May depend only on ``common``. It must not read a clock, draw a random number or access a disk.
@@ -57,12 +58,14 @@ from durable_streams_cluster.raft.ready import (
     LogTruncated,
     MembershipChanged,
     Ready,
+    SlowLeaderTransfer,
     SnapshotNeeded,
     SteppedDown,
 )
 from durable_streams_cluster.raft.rollback_detection import RollbackDetector, StartupState
 from durable_streams_cluster.raft.state import RaftConfig, Role
 from durable_streams_cluster.raft.status import FollowerStatus, Status
+from durable_streams_cluster.raft.storage_health import StorageDelay
 
 __all__ = [
     "FEATURE_LEVEL",
@@ -102,11 +105,13 @@ __all__ = [
     "RequestVote",
     "Role",
     "RollbackDetector",
+    "SlowLeaderTransfer",
     "SnapshotMeta",
     "SnapshotNeeded",
     "StartupState",
     "Status",
     "SteppedDown",
+    "StorageDelay",
     "TimeoutNow",
     "UpdateAddress",
     "VoteReply",

@@ -39,6 +39,7 @@ from durable_streams_cluster.raft.ready import Ready
 from durable_streams_cluster.raft.rollback_detection import RollbackDetector
 from durable_streams_cluster.raft.state import LEADER, RaftConfig, RaftState, Role
 from durable_streams_cluster.raft.status import FollowerStatus, Status
+from durable_streams_cluster.raft.storage_health import NO_DELAY, STALLED_ELECTION_DELAY, StorageDelay, is_far_slower
 
 FEATURE_LEVEL = 1
 """The highest feature level that this build can apply; see ``replica.feature_level``."""
@@ -47,7 +48,6 @@ FEATURE_LEVEL = 1
 class _PendingWrite(msgspec.Struct, frozen=True):
     ready_seq: int
     hard_state: HardState
-    tick: int
 
 
 class RaftCore:
@@ -96,7 +96,6 @@ class RaftCore:
         self._ready_seq = 0
         self._pending_writes: deque[_PendingWrite] = deque()
         self._snapshot: SnapshotMeta | None = None
-        self._ticks = 0
 
     # -------------------------------------------------------------------------------------------------------- status
 
@@ -184,6 +183,7 @@ class RaftCore:
                     progress.recent_active or progress.previously_active,
                     progress.idle_ticks,
                     progress.disk_pressure,
+                    is_far_slower(progress.storage_delay_ticks, state.storage.delay.sync_ticks),
                 )
                 for peer, progress in state.progress.items()
             },
@@ -222,14 +222,16 @@ class RaftCore:
 
     # -------------------------------------------------------------------------------------------------------- events
 
-    def tick(self, transferring: Collection[NodeId] = ()) -> None:
-        """Advance the logical clock by one tick. Nothing is retransmitted to the peers in ``transferring``."""
-        self._ticks += 1
+    def tick(self, transferring: Collection[NodeId] = (), storage_delay: StorageDelay = NO_DELAY) -> None:
+        """Advance the logical clock by one tick.
+
+        Args:
+            transferring: The peers to which nothing is retransmitted.
+            storage_delay: The caller's current measurement of the local storage.
+        """
         state = self._state
+        state.storage.tick(storage_delay)
         if state.role is LEADER:
-            if not state.is_sole_voter and self._is_disk_stalled():
-                leader.step_down(state, "disk write stalled")
-                return
             leader.tick(state, transferring)
             return
         state.election_elapsed += 1
@@ -238,10 +240,13 @@ class RaftCore:
                 # A non-voter never campaigns, so only this clears its leader.
                 state.become_follower(state.term, None, "")
             return
+        timeout_ticks = state.election_timeout
+        if state.storage.is_stalled:
+            timeout_ticks += STALLED_ELECTION_DELAY * state.config.election_ticks
         # Do not campaign while the hard state is still being written. The pending vote does not count yet, and the next
         # one would not reach the disk any sooner.
         if (
-            state.is_sole_voter or state.election_elapsed >= state.election_timeout
+            state.is_sole_voter or state.election_elapsed >= timeout_ticks
         ) and state.hard_state == self._durable_hard_state:
             election.start_pre_vote(state)
 
@@ -410,7 +415,7 @@ class RaftCore:
         if hard_state is not None or entries or snapshot is not None:
             self._ready_seq += 1
             self._submitted_hard_state = state.hard_state
-            self._pending_writes.append(_PendingWrite(self._ready_seq, state.hard_state, self._ticks))
+            self._pending_writes.append(_PendingWrite(self._ready_seq, state.hard_state))
         committed = self.log.take_committed(state.config.max_apply_bytes)
         now = state.send_now
         later = state.send_once_durable
@@ -478,9 +483,3 @@ class RaftCore:
         if log.submitted < log.last or self._snapshot is not None or state.hard_state != self._submitted_hard_state:
             return True
         return state.role is LEADER and leader.may_send(state)
-
-    def _is_disk_stalled(self) -> bool:
-        """Return whether the oldest pending write has exceeded the stall timeout, so that a leader must step down."""
-        return (
-            bool(self._pending_writes) and self._ticks - self._pending_writes[0].tick >= self._state.config.stall_ticks
-        )

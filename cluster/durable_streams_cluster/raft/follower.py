@@ -32,7 +32,7 @@ def on_append(state: RaftState, sender: NodeId, message: AppendEntries) -> None:
         # Entries without commands are still accepted: if a majority dropped a new leader's first entry, reads and
         # membership changes would be blocked until disk space is freed. The reply is not a rejection, because the
         # leader would then probe for a matching entry and resend the following entries in a loop.
-        state.send(sender, HeartbeatReply(state.term, 0, DiskPressure.FULL, state.clock_skew.local_wall_ms))
+        _send_heartbeat_reply(state, sender, 0)
         return
     log = state.log
     if log.backlog_bytes > state.config.max_backlog_bytes and message.entries:
@@ -73,7 +73,14 @@ def on_heartbeat(state: RaftState, sender: NodeId, message: Heartbeat) -> None:
     state.log.commit_to(message.commit)
     state.leader_durable_index = message.durable
     state.cluster_ms = max(state.cluster_ms, message.cluster_ms)
-    state.send(sender, HeartbeatReply(state.term, message.round, state.disk_pressure, state.clock_skew.local_wall_ms))
+    _send_heartbeat_reply(state, sender, message.round)
+
+
+def _send_heartbeat_reply(state: RaftState, leader: NodeId, read_round: int) -> None:
+    wall_ms = state.clock_skew.local_wall_ms
+    state.send(
+        leader, HeartbeatReply(state.term, read_round, state.disk_pressure, wall_ms, state.storage.reported_ticks)
+    )
 
 
 def on_snapshot(state: RaftState, sender: NodeId, message: InstallSnapshot) -> SnapshotMeta | None:
@@ -95,5 +102,5 @@ def on_snapshot(state: RaftState, sender: NodeId, message: InstallSnapshot) -> S
 
 def on_timeout_now(state: RaftState, sender: NodeId) -> None:
     """Campaign immediately for a leadership transfer (thesis 3.10), if the sender is the current leader."""
-    if state.role is Role.FOLLOWER and state.leader == sender and state.may_campaign:
+    if state.role is Role.FOLLOWER and state.leader == sender and state.may_campaign and not state.storage.is_stalled:
         election.campaign(state, transfer=True)

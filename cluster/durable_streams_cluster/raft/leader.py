@@ -21,14 +21,16 @@ from durable_streams_cluster.raft.messages import (
     data_bytes,
 )
 from durable_streams_cluster.raft.progress import Progress, ProgressState
-from durable_streams_cluster.raft.ready import BecameLeader, SnapshotNeeded
+from durable_streams_cluster.raft.ready import BecameLeader, SlowLeaderTransfer, SnapshotNeeded
 from durable_streams_cluster.raft.state import LEADER, RaftState
+from durable_streams_cluster.raft.storage_health import SLOW_LEADER_TICKS, is_far_slower
 
 
 def become_leader(state: RaftState) -> None:
     """Become the leader. Every follower starts in the probe state, because its log is unknown."""
     state.role = LEADER
     state.election_elapsed = state.heartbeat_elapsed = 0
+    state.slow_elapsed = 0
     state.transferee = None
     state.term_start_index = Index(state.log.last + 1)
     sync_progress(state)
@@ -49,7 +51,13 @@ def sync_progress(state: RaftState) -> None:
 
 
 def tick(state: RaftState, transferring: Collection[NodeId]) -> None:
-    """Advance the leader's timers by one tick."""
+    """Advance the leader's timers by one tick, and hand over if this node's storage is stalled or slow."""
+    if state.storage.is_stalled:
+        successor = _find_faster_voter(state, state.storage.delay.pending_ticks, DiskPressure.HIGH)
+        if successor is not None:
+            # An ordinary transfer waits until the successor has the whole log, which the stall may prevent.
+            _step_down(state, successor, "storage stalled")
+            return
     state.election_elapsed += 1
     state.heartbeat_elapsed += 1
     state.transfer_elapsed += 1
@@ -65,6 +73,37 @@ def tick(state: RaftState, transferring: Collection[NodeId]) -> None:
             return
     if state.heartbeat_elapsed >= state.config.heartbeat_ticks:
         send_heartbeats(state)
+    _transfer_if_slow(state)
+
+
+def _transfer_if_slow(state: RaftState) -> None:
+    """Transfer leadership once this node's syncs have been far slower than a voter's for ``SLOW_LEADER_TICKS``.
+
+    Only syncs count, because every member does the same ones. Reads may be slow because this node is the leader.
+    """
+    successor = _find_faster_voter(state, state.storage.delay.sync_ticks, DiskPressure.NORMAL)
+    if successor is None:
+        state.slow_elapsed = 0
+        return
+    state.slow_elapsed += 1
+    if state.slow_elapsed >= SLOW_LEADER_TICKS and state.transferee is None:
+        state.slow_elapsed = 0
+        state.events.append(SlowLeaderTransfer(successor))
+        transfer_leadership(state, successor)
+
+
+def _find_faster_voter(state: RaftState, delay_ticks: int, max_pressure: DiskPressure) -> NodeId | None:
+    """Return the best successor among the responsive voters whose storage delay is far below ``delay_ticks``."""
+    candidates = [
+        peer
+        for peer, progress in state.progress.items()
+        if is_far_slower(delay_ticks, progress.storage_delay_ticks)
+        and peer in state.voters
+        and progress.idle_ticks < 2 * state.config.election_ticks
+        and progress.disk_pressure <= max_pressure
+        and progress.state is not ProgressState.SNAPSHOT
+    ]
+    return _choose_successor(state, candidates) if candidates else None
 
 
 def _check_quorum(state: RaftState) -> bool:
@@ -222,6 +261,7 @@ def on_heartbeat_reply(state: RaftState, sender: NodeId, message: HeartbeatReply
     if progress is None:
         return
     progress.on_heartbeat_reply(state.log.last_id, message.disk_pressure)
+    progress.storage_delay_ticks = message.storage_delay_ticks
     state.clock_skew.record_peer(sender, message.wall_ms)
     state.reads.record_ack(sender, message.round)
     if state.transferee == sender:
@@ -242,7 +282,7 @@ def advance_commit(state: RaftState) -> None:
         if state.node not in state.voters and index >= state.memberships.latest_index:
             # Step down only after the removal commits: until then, the old membership may still be needed for a
             # majority (thesis 4.2.2).
-            step_down(state, "this node was removed")
+            _step_down(state, _choose_successor(state, state.other_voters), "this node was removed")
 
 
 def transfer_leadership(state: RaftState, transferee: NodeId) -> None:
@@ -265,8 +305,12 @@ def _maybe_send_timeout_now(state: RaftState) -> None:
         state.send(transferee, TimeoutNow(state.term))
 
 
-def step_down(state: RaftState, reason: str) -> None:
-    """Step down immediately, and send ``TimeoutNow`` to the most up-to-date voter, preferring active ones."""
-    best = max(state.other_voters, key=lambda peer: (state.progress[peer].recent_active, state.progress[peer].match))
-    state.send(best, TimeoutNow(state.term))
+def _choose_successor(state: RaftState, voters: Collection[NodeId]) -> NodeId:
+    """Return the most up-to-date of ``voters``, preferring active ones."""
+    return max(voters, key=lambda peer: (state.progress[peer].recent_active, state.progress[peer].match))
+
+
+def _step_down(state: RaftState, successor: NodeId, reason: str) -> None:
+    """Step down immediately, and ask ``successor`` to campaign."""
+    state.send(successor, TimeoutNow(state.term))
     state.become_follower(state.term, None, reason)

@@ -184,6 +184,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """The follower's disk pressure."""
     wall_ms: int = 0
     """The follower's wall time, in Unix milliseconds (see ``clock_skew``)."""
+    storage_delay_ticks: int = 0
+    """The delay of the follower's storage (see ``storage_health``)."""
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=7):

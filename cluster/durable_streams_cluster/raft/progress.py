@@ -59,6 +59,8 @@ class Progress:
         """Ticks since the last response. Unlike the two flags above, it grants a new follower no grace period."""
         self.disk_pressure = DiskPressure.NORMAL
         """The disk pressure that the follower last reported."""
+        self.storage_delay_ticks = 0
+        """The storage delay that the follower last reported."""
         self.probe_sent = False
         self.needs_empty_append = False
         """Whether to send an empty append, even if the window is full, because a message may have been lost.

@@ -38,6 +38,12 @@ class LogTruncated(msgspec.Struct, frozen=True):
     index: Index
 
 
+class SlowLeaderTransfer(msgspec.Struct, frozen=True):
+    """This node started a leadership transfer because its disk is far slower than the transferee's."""
+
+    transferee: NodeId
+
+
 class SnapshotNeeded(msgspec.Struct, frozen=True):
     """``node`` needs compacted entries. The caller sends a snapshot, then calls ``RaftCore.report_snapshot_done``."""
 
@@ -50,7 +56,9 @@ class MembershipChanged(msgspec.Struct, frozen=True):
     membership: Membership
 
 
-Event = BecameLeader | LeaderChanged | SteppedDown | LogTruncated | SnapshotNeeded | MembershipChanged
+Event = (
+    BecameLeader | LeaderChanged | SteppedDown | LogTruncated | SlowLeaderTransfer | SnapshotNeeded | MembershipChanged
+)
 
 
 class Ready(msgspec.Struct, frozen=True):

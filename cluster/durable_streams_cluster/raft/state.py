@@ -15,6 +15,7 @@ from durable_streams_cluster.raft.messages import DiskPressure, Entry, EntryKind
 from durable_streams_cluster.raft.progress import Progress
 from durable_streams_cluster.raft.read_index import ReadContext, ReadIndexQueue
 from durable_streams_cluster.raft.ready import Event, LeaderChanged, MembershipChanged, SteppedDown
+from durable_streams_cluster.raft.storage_health import StorageHealth
 
 
 class Role(Enum):
@@ -37,7 +38,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     election_ticks: int = 30
     """Minimum election timeout. The actual timeout is randomized between this value and twice this value."""
     stall_ticks: int = 60
-    """A leader steps down if a disk write takes this long."""
+    """A member is stalled if a storage operation takes this long (see ``storage_health``)."""
     max_message_bytes: int = MAX_ENTRY_BYTES
     """Maximum size of the entries in one message. A larger entry is sent alone."""
     max_inflight_messages: int = 64
@@ -93,6 +94,7 @@ class RaftState:
         self.votes: dict[NodeId, bool] = {}
         self.disk_pressure = DiskPressure.NORMAL
         """This node's disk pressure, set by the caller."""
+        self.storage = StorageHealth(config.stall_ticks)
         self.is_leader_suspected = False
         """Whether the connection to the leader broke and the leader has sent nothing since."""
         # Leader state.
@@ -103,6 +105,8 @@ class RaftState:
         self.heartbeat_elapsed = 0
         self.transferee: NodeId | None = None
         self.transfer_elapsed = 0
+        self.slow_elapsed = 0
+        """Ticks for which this leader's syncs have been far slower than another voter's storage."""
         self.campaigned_for_transfer = False
         """Whether the previous leader requested this node's latest election."""
         self.leader_durable_index = Index(0)

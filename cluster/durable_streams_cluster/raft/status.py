@@ -20,6 +20,8 @@ class FollowerStatus(msgspec.Struct, frozen=True):
     """Ticks since the last response; very large if there was none in this term."""
     disk_pressure: DiskPressure = DiskPressure.NORMAL
     """The disk pressure that the member last reported."""
+    has_slow_storage: bool = False
+    """Whether the member's storage is stalled or far slower than the leader's, so that it should not lead."""
 
 
 class Status(msgspec.Struct, frozen=True):

@@ -10,6 +10,8 @@ from durable_streams_cluster.raft import (
     Entry,
     EntryId,
     EntryKind,
+    Heartbeat,
+    HeartbeatReply,
     InstallSnapshot,
     MembershipChanged,
     Outgoing,
@@ -21,9 +23,11 @@ from durable_streams_cluster.raft import (
     SnapshotMeta,
     StartupState,
     SteppedDown,
+    StorageDelay,
 )
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.raft.progress import ProgressState
+from durable_streams_cluster.raft.storage_health import NO_DELAY
 from durable_streams_cluster.replica.apply import Applier
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.conf_change import ConfChangeQueue, MembershipApplied
@@ -188,12 +192,13 @@ class Replica(Generic[W, R]):
 
     # Input
 
-    def tick(self, transferring: Collection[NodeId] = ()) -> None:
+    def tick(self, transferring: Collection[NodeId] = (), storage_delay: StorageDelay = NO_DELAY) -> None:
         """Advance the timers for elections, heartbeats and retransmission by one tick.
 
         Args:
             transferring: The peers to or from which a slow transfer is making progress. Their retransmission timers
                 stand still, because the first copy of a message may be in transit.
+            storage_delay: The caller's current measurement of the local storage.
         """
         self.leaderless_ticks = self.leaderless_ticks + 1 if self.core.leader is None else 0
         self._forwarder.tick(
@@ -203,7 +208,7 @@ class Replica(Generic[W, R]):
             is_transferring=self.core.leader in transferring,
         )
         self._snapshots.tick(transferring)
-        self.core.tick(transferring)
+        self.core.tick(transferring, storage_delay)
         self.conf_changes.tick()
         self.proposer.update_feature_level(self.core.cluster_ms)
 
@@ -226,6 +231,20 @@ class Replica(Generic[W, R]):
                 self.core.step(sender, message)  # Every second reply commits nothing and needs no step.
             else:
                 self._inbox.append((sender, message))
+
+    def process_heartbeats(self, sender: NodeId, messages: list[PeerMessage], now: Now) -> list[PeerMessage]:
+        """Process the current term's heartbeats and their replies without a step, and return the other messages.
+
+        The caller uses this while the store accepts no writes. Otherwise, a pause would look like a network partition.
+        """
+        self.core.clock_skew.record_local(now.monotonic_ms, now.wall_ms)
+        remaining: list[PeerMessage] = []
+        for message in messages:
+            if isinstance(message, Heartbeat | HeartbeatReply) and message.term == self.core.term:
+                self.core.step(sender, message)
+            else:
+                remaining.append(message)
+        return remaining
 
     def report_unreachable(self, peer: NodeId) -> bool:
         """Report that messages to ``peer`` may have been lost. Return whether it was the leadership transferee."""

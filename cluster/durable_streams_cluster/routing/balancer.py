@@ -98,6 +98,8 @@ class LeaderBalancer:
                 continue
             if follower.idle_ticks >= MAX_IDLE_TICKS or follower.disk_pressure is not DiskPressure.NORMAL:
                 impaired.append(node)
+            elif follower.has_slow_storage:
+                continue
             elif follower.state is ProgressState.REPLICATE and follower.match >= self._committed_index:
                 in_sync.append(node)
         return in_sync, impaired

@@ -23,6 +23,7 @@ QUORUM_LOSS_HINT = (
     "durable-streams admin recover --help"
 )
 UNREACHABLE_NODE_HINT = "Next step: if this persists, check that the other nodes can reach this node's peer address"
+OVERDUE_STORAGE_HINT = "Next step: check the volume and the kernel log; if the disk does not recover, replace the node"
 
 
 class Readiness:
@@ -98,6 +99,13 @@ def check_promoted(status: DriverStatus, node: NodeId) -> tuple[bool, str]:
     if member is not None and member.auto_promote and not member.is_voter:
         return False, "this learner becomes a voter once it has caught up"
     return True, "this node is a voter" if member is not None and member.is_voter else "this node is a learner"
+
+
+def check_storage(status: DriverStatus) -> tuple[bool, str]:
+    """Pass unless a storage operation is overdue (see ``driver.watchdog``)."""
+    if status.overdue_operation is None:
+        return True, "no operation is overdue"
+    return False, f"{status.overdue_operation}. {OVERDUE_STORAGE_HINT}"
 
 
 def check_disk(status: DriverStatus) -> tuple[bool, str]:

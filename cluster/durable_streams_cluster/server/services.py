@@ -50,7 +50,7 @@ from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.features import FeatureSet
-from durable_streams_cluster.server.readiness import check_disk, check_leader, check_promoted
+from durable_streams_cluster.server.readiness import check_disk, check_leader, check_promoted, check_storage
 from durable_streams_cluster.server.sharding import Peering, build_sharded_node
 from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
@@ -437,6 +437,7 @@ class NodeServices(Generic[F]):
         checks = self._core.readiness.checks
         if self.sharded is not None:
             checks["shard"] = self.sharded.check_assigned
+        checks["storage"] = lambda: check_storage(self.driver.status())
         checks["leader"] = self._check_leader
         checks["caught-up"] = self._check_caught_up
         checks["disk"] = lambda: check_disk(self.driver.status())

@@ -88,7 +88,7 @@ class BackgroundTasks:
         )
 
     async def _monitor_isolation(self) -> None:
-        """End live reads if this node was removed from the cluster or has had no leader for a long time."""
+        """End live reads if this node was removed, has had no leader for a long time, or has stuck storage."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             if self._group.is_isolated:

@@ -46,7 +46,7 @@ groups:
           summary: "A voter{{ with $labels.shard }} of shard {{ . }}{{ end }} is down or is not being scraped."
           description: Run `durable-streams admin status` to find the missing node.
       - alert: DurableStreamsNotReady
-        expr: durable_streams_ready == 0
+        expr: durable_streams_ready{check!="storage"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -95,6 +95,15 @@ groups:
           description: >-
             The caller may belong to another cluster, have been removed, or be running on a stale copy of its data
             directory. The log identifies it.
+      - alert: DurableStreamsStorageStalled
+        expr: durable_streams_ready{check="storage"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A storage operation on {{ or $labels.pod $labels.instance }} does not finish."
+          description: >-
+            Run `durable-streams admin status`, which names the operation, and check the node's volume. Do not restart
+            other nodes meanwhile, because this one may not count towards a quorum.
       - alert: DurableStreamsSlowDisk
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, shard, pod, instance, le)
@@ -103,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "p99 fsync latency on {{ or $labels.pod $labels.instance }} is {{ $value | humanizeDuration }}."
-          description: Every append waits for an fsync on a quorum of nodes. A leader whose disk hangs steps down.
+          description: Every append waits for an fsync on a quorum of nodes. A leader that is far slower than a follower hands over.
       - alert: DurableStreamsDiskSpaceLow
         expr: durable_streams_disk_free_bytes < 3 * durable_streams_disk_reserve_bytes
         for: 5m

@@ -340,6 +340,7 @@ class NodeStatusResponse(_message.Message):
     BUCKET_FIELD_NUMBER: _builtins.int
     WRITE_MODE_FIELD_NUMBER: _builtins.int
     SEAL_ID_FIELD_NUMBER: _builtins.int
+    OVERDUE_OPERATION_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -366,6 +367,8 @@ class NodeStatusResponse(_message.Message):
     """The shard's write mode on this replica: `writable`, `read-only` or `sealed`."""
     seal_id: _builtins.str
     """The random ID of the shard's seal, or empty if it is not sealed."""
+    overdue_operation: _builtins.str
+    """The storage operation that has missed its deadline on this node, and its age. Empty if there is none."""
     @_builtins.property
     def not_ready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The failing checks of /readyz, with their explanations. Empty if the node is ready."""
@@ -407,10 +410,11 @@ class NodeStatusResponse(_message.Message):
         bucket: Global___BucketStatus | None = ...,
         write_mode: _builtins.str = ...,
         seal_id: _builtins.str = ...,
+        overdue_operation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "erasure", b"erasure", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "bucket", b"bucket", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "seal_id", b"seal_id", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version", "write_mode", b"write_mode"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "bucket", b"bucket", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "overdue_operation", b"overdue_operation", "role", b"role", "seal_id", b"seal_id", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version", "write_mode", b"write_mode"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -93,7 +93,7 @@ class TopologyResponse(_message.Message):
     node: _builtins.str
     """The name of the responding node."""
     leader: _builtins.str
-    """Empty if no leader is known."""
+    """Empty if no leader is known, or if the responding node cannot follow it because its storage is stalled."""
     term: _builtins.int
     """The responding node's Raft term. Of two nodes that name different leaders, the one with the lower term is out of date."""
     deployment: _builtins.str

@@ -70,6 +70,16 @@ def test_status_fails_while_appends_are_rejected(is_sharded: bool, capsys: pytes
         assert json.loads(capsys.readouterr().out)["members"][0]["append_rejection"] == "the disk is full"
 
 
+def test_status_fails_while_storage_is_stalled(capsys: pytest.CaptureFixture[str]) -> None:
+    response = status()
+    response.members[0].report.overdue_operation = "fsync has not finished after 9 s"
+    with serve_nodes(FakeAdminNode(status_response=response)) as target:
+        assert run("status", "--target", target) == 1
+        out, err = capsys.readouterr()
+        assert "storage stalled" in out
+        assert "storage is stalled on n1 (fsync has not finished after 9 s). Next step" in err
+
+
 def test_status_fails_without_a_confirmed_leader(capsys: pytest.CaptureFixture[str]) -> None:
     with serve_nodes(FakeAdminNode(status_response=status(leader_confirmed=False))) as target:
         assert run("status", "--target", target) == 1

@@ -108,6 +108,7 @@ def test_status_json() -> None:
         "ready": True,
         "not_ready": [],
         "append_rejection": None,
+        "overdue_operation": None,
         "draining": False,
         "term": 7,
         "first_index": 100,

@@ -41,6 +41,7 @@ from durable_streams_cluster.raft import (
     StartupState,
     Status,
     SteppedDown,
+    StorageDelay,
     TimeoutNow,
     VoteReply,
     apply_change,
@@ -68,6 +69,7 @@ class Node:
         self.disk = Disk(membership)
         self.stalled = False
         """Whether the disk has stopped completing writes."""
+        self.stalled_ticks = 0
         self.running: RaftCore | None = None
         self.unsynced: deque[int] = deque()
         """The sequence numbers of the batches that are written but not synced."""
@@ -125,9 +127,12 @@ class Cluster:
         running = [node.running for node in self.nodes.values() if node.running is not None]
         self.checker.on_step(name, core, before, after, running)
 
-    def tick(self, name: NodeId) -> None:
+    def tick(self, name: NodeId, delay: StorageDelay | None = None) -> None:
+        """Advance a member's clock. By default, its storage delay is the time for which a write has been stalled."""
+        node = self.nodes[name]
+        node.stalled_ticks = node.stalled_ticks + 1 if node.stalled and node.unsynced else 0
         with self._step(name) as core:
-            core.tick()
+            core.tick(storage_delay=delay or StorageDelay(pending_ticks=node.stalled_ticks))
 
     def propose(self, name: NodeId, data: bytes, kind: EntryKind = EntryKind.COMMANDS) -> EntryId:
         with self._step(name) as core:

@@ -33,7 +33,7 @@ REQUIRED_COVERAGE = (
     "transfer",
     "snapshot installed",
     "quorum was not active for an election timeout",
-    "disk write stalled",
+    "storage stalled",
     "append rejected",
     "read failed",
     "read confirmed",
