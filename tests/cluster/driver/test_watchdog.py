@@ -7,10 +7,14 @@ from typing import cast
 
 import pytest
 
+from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.watchdog import DEADLINE_S, LONG_DEADLINE_S, TICK_S, Operation, Watchdog
+from durable_streams_cluster.membership.topology import TopologyPublisher
+from durable_streams_cluster.raft import Heartbeat
 from durable_streams_cluster.server.readiness import check_storage
-from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, start_leader
+from durable_streams_cluster.storage.identity import StoredIdentity
+from tests.support.fake_followers import FIRST_PEER, LOCAL_NODE, SECOND_PEER, start_leader
 from tests.support.virtual_time_node import DoneCallback, SimulatedDisk, StallingKv, create, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -102,6 +106,26 @@ async def test_stuck_leader_keeps_serving_if_followers_are_stuck_too() -> None:
     await asyncio.sleep(DEADLINE_S + 1)
     assert driver.status().overdue_operation is not None
     assert (driver.group.is_leader, driver.group.is_isolated) == (True, False)
+    driver.close()
+
+
+async def test_stuck_follower_names_no_leader_to_clients() -> None:
+    driver, followers = await start_leader()
+    topology = TopologyPublisher(
+        stored_identity=StoredIdentity(LOCAL_NODE, 0, "c-1", bootstrapped=True),
+        client_address="n1:1",
+        driver=driver,
+        peer_client_addresses=dict,
+    )
+    heartbeat = Heartbeat(Term(driver.group.term + 1), Index(0), 0)
+    hang_read(driver)
+    reported_leaders = []
+    for _ in range(round(DEADLINE_S) + 1):
+        followers.deliver(FIRST_PEER, heartbeat)
+        await asyncio.sleep(1)
+        reported_leaders.append(topology.current().leader)
+    assert driver.group.leader == FIRST_PEER
+    assert (reported_leaders[0], reported_leaders[-1]) == (FIRST_PEER, "")
     driver.close()
 
 

@@ -41,6 +41,14 @@ async def test_failed_transfer_withdraws_all_transferees() -> None:
         assert (await calls.call(0, REPORT, True, timeout_s=1)).transferees == {}
 
 
+async def test_voter_with_slow_storage_is_no_transferee() -> None:
+    async with observing_leader() as (_, followers, calls):
+        followers.storage_delay_ticks[FIRST_PEER] = 10
+        await asyncio.sleep(5)
+        report = await calls.call(0, REPORT, True, timeout_s=1)
+        assert list(report.transferees) == [SECOND_PEER]
+
+
 async def test_leader_that_was_chosen_by_a_transfer_refuses_to_be_moved() -> None:
     async with observing_leader() as (driver, followers, calls):
         term = Term(driver.group.term + 1)
