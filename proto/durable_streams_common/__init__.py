@@ -2,6 +2,7 @@
 
 - ``fsync``: a portable fsync, and atomic replacement of small files.
 - ``log_format``: the text and JSON log formatters.
+- ``output``: standard output and standard error that never block the writer.
 - ``parsing``: parsers for addresses, durations and sizes.
 - ``s3``: the settings of an S3-compatible store. It needs boto3; the other modules use only the standard library.
 - ``s3_advice``: the next step after a failed request to such a store.

@@ -359,6 +359,39 @@ def server_closes_async_generators(source: Source) -> Iterator[Finding]:
                     yield iterable.lineno, ast.unparse(iterable)[:100]
 
 
+SHARED_POOL = re.compile("to_thread|run_in_executor|ThreadPoolExecutor|getaddrinfo|getnameinfo|gethostby.*|getfqdn")
+BLOCKING_CALL = re.compile(
+    r"open|urlopen|shutil\.\w+|subprocess\.\w+|os\.(f?stat(vfs)?|f(data)?sync|listdir|replace)|write_file_atomic"
+    r"|.*\.((read|write)_(text|bytes)|r?glob|iterdir|mkdir|load_cert_chain)"
+)
+
+
+def server_isolates_blocking_calls(source: Source) -> Iterator[Finding]:
+    """Use ``BlockingRunner`` for I/O, ``compute`` for computation, and ``dns.resolve`` for host names.
+
+    A call that hangs must block neither the event loop nor a thread pool that other work shares.
+    """
+    if source.module in (f"{CLUSTER}.common.threads", f"{CLUSTER}.common.dns"):
+        return
+    for node in _server_nodes(source, SHARED_POOL.pattern):
+        if isinstance(node, ast.Name | ast.Attribute) and SHARED_POOL.fullmatch(last_name(node)):
+            yield node.lineno, ast.unparse(node)[:100]
+    for function in _server_nodes(source, "async def"):
+        if isinstance(function, ast.AsyncFunctionDef):
+            for call in _direct_calls(function):
+                if BLOCKING_CALL.fullmatch(ast.unparse(call.func)):
+                    yield call.lineno, ast.unparse(call)[:100]
+
+
+def _direct_calls(parent: ast.AST) -> Iterator[ast.Call]:
+    """Yield the calls below a node, except those in nested functions."""
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.Call):
+            yield node
+        if not isinstance(node, Function | ast.Lambda):
+            yield from _direct_calls(node)
+
+
 RULES: tuple[Rule, ...] = (
     pure_code_does_no_io,
     pure_code_has_no_global_state,
@@ -371,6 +404,7 @@ RULES: tuple[Rule, ...] = (
     coroutines_are_not_wrapped,
     server_has_no_finalizers,
     server_closes_async_generators,
+    server_isolates_blocking_calls,
 )
 
 

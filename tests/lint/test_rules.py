@@ -67,6 +67,9 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.server_has_no_finalizers, SERVER, "from weakref import ref\nref(page, release)"),
     (rules.server_closes_async_generators, SERVER, f"{GENERATOR}    async for _ in items(): pass"),
     (rules.server_closes_async_generators, SERVER, f"{GENERATOR}    a = items()\n    return [b async for b in a]"),
+    (rules.server_isolates_blocking_calls, SERVER, "run = partial(asyncio.to_thread, job)"),
+    (rules.server_isolates_blocking_calls, SERVER, "async def f(): await loop.getaddrinfo(host, port)"),
+    (rules.server_isolates_blocking_calls, SERVER, "async def f(): return parse(path.read_bytes())"),
 ]
 
 
@@ -81,6 +84,7 @@ def test_every_rule_has_a_violation_and_a_docstring() -> None:
 
 
 VALID = [
+    (SERVER, "async def f(): await reads.run(lambda: path.read_bytes())"),
     (SERVER, f"{GENERATOR}    async with aclosing(items()) as a:\n        async for _ in a: pass"),
     (TEST, f"async {NESTED}    await main()"),
     (TEST, f"{NESTED}    simulate(main)\n    simulate(main)"),

@@ -14,6 +14,7 @@ from durable_streams_client.cli.output import ProgressBar, printable
 from durable_streams_client.client import Client
 from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus
 from durable_streams_common.log_format import JsonFormatter, TextFormatter
+from durable_streams_common.output import queued_stdio
 
 _REDRAW_INTERVAL_S = 0.2
 _SNAPSHOT_LOG_INTERVAL_S = 5.0
@@ -31,7 +32,8 @@ def run(config: SyncConfig, options: argparse.Namespace) -> int:
     sdk_log.setLevel(options.log_level.upper())
     sdk_log.addHandler(reporter)
     try:
-        return common.run(partial(_sync, config, reporter), options)
+        with queued_stdio():
+            return common.run(partial(_sync, config, reporter), options)
     finally:
         sdk_log.removeHandler(reporter)
 

@@ -21,6 +21,7 @@ from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.common.named_limits import Limit, Usage
+from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, BlockingRunner, compute
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import FEATURE_LEVEL
@@ -74,6 +75,8 @@ class CheckpointService:
         self._stored_identity = stored_identity
         self._bucket = bucket
         self._losses = losses
+        self._file_reads = BlockingRunner("reading the checkpoint", DISK_TIMEOUT_S)
+        self._bulk_calls = BlockingRunner("listing or deleting the checkpoint", timeout_s=None)
         self._is_busy = False
         self._cleanup_task: asyncio.Future[None] | None = None
         driver.group.metrics.limit_registry.register(Limit.BACKUPS, lambda: Usage(self._is_busy, 1))
@@ -132,7 +135,7 @@ class CheckpointService:
             await asyncio.wait({create_task})
             if not create_task.cancelled():
                 create_task.exception()  # Mark the exception as retrieved; the caller may have been cancelled.
-        await asyncio.to_thread(shutil.rmtree, self._checkpoint_dir, ignore_errors=True)
+        await self._bulk_calls.run(shutil.rmtree, self._checkpoint_dir, ignore_errors=True)
         self._is_busy = False
 
     async def _create(self) -> CheckpointManifest:
@@ -157,8 +160,8 @@ class CheckpointService:
             seal_id=applied.group.seal_id,
             origin=applied.group.origin,
         )
-        await asyncio.to_thread(_add_objects, manifest, rows)
-        manifest.files.extend(await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))))
+        await self._bulk_calls.run(_add_objects, manifest, rows)
+        manifest.files.extend(await self._bulk_calls.run(lambda: list(_list_files(self._checkpoint_dir))))
         return manifest
 
     def _copy_store(self) -> tuple[AppliedState, Iterator[ObjectRow]]:
@@ -187,9 +190,13 @@ class CheckpointService:
         return await future
 
     async def _send_file(self, path: Path, send: SendFn) -> None:
-        with path.open("rb") as file:
-            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+        offset = 0
+        try:
+            while chunk := await self._file_reads.run(_read_chunk, path, offset):
+                offset += len(chunk)
                 await _with_idle_timeout(send(CheckpointResponse(chunk=chunk)))
+        except TimeoutError as error:
+            raise Unavailable(f"cannot send {path.name}: {error}") from None
 
     async def _send_object(self, prefix: str, file: CheckpointFile, send: SendFn) -> None:
         path = f"{prefix}/{file.path.removeprefix(OBJECTS_DIR)}"
@@ -199,7 +206,7 @@ class CheckpointService:
         for start in range(0, file.size, OBJECT_READ_BYTES):
             end = min(file.size, start + OBJECT_READ_BYTES)
             content = await self._bucket.get(path, start, end)
-            await asyncio.to_thread(digest.update, content)
+            await compute(digest.update, content)
             if len(content) != end - start or (end == file.size and digest.digest() != file.sha256):
                 await self._driver.group.propose(MarkObject(parse_object_number(path)))
                 raise DataLoss(f"the object {path} is missing from the bucket or damaged. {_REPAIR_ADVICE}")
@@ -213,6 +220,13 @@ async def _with_idle_timeout(operation: Awaitable[object]) -> object:
             return await operation
     except TimeoutError:
         raise Unavailable(f"checkpoint transfer timed out: the client was idle for {IDLE_TIMEOUT_S:g} s") from None
+
+
+def _read_chunk(path: Path, offset: int) -> bytes:
+    # Open the file for each chunk. Closing a shared file object would wait for a read that hangs.
+    with path.open("rb") as file:
+        file.seek(offset)
+        return file.read(CHUNK_BYTES)
 
 
 def _add_objects(manifest: CheckpointManifest, rows: Iterable[ObjectRow]) -> None:

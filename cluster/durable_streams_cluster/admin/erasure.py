@@ -16,6 +16,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
+from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, BlockingRunner
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
@@ -67,6 +68,7 @@ class Eraser:
 
     def __init__(self, *, directory: Path, kv: RocksKv, driver: Driver, clock: Clock, within_s: float) -> None:
         self._file = directory / ERASED_FILE
+        self._file_writes = BlockingRunner(f"writing {self._file}", DISK_TIMEOUT_S)
         self._kv = kv
         self._driver = driver
         self._group = driver.group
@@ -108,7 +110,7 @@ class Eraser:
                 is_disk_low = self._driver.space.pressure() is not DiskPressure.NORMAL
                 self._progress = erasure.progress + ("; needs more free disk space" if is_disk_low else "")
                 await asyncio.sleep(POLL_S)
-            await asyncio.to_thread(write_file_atomic, self._file, msgspec.json.encode(cycle))
+            await self._file_writes.run(write_file_atomic, self._file, msgspec.json.encode(cycle))
             self._last = cycle
             log.info("erasure cycle complete", extra={"fields": {"seconds": round(self._age_s(cycle.started_ms))}})
 

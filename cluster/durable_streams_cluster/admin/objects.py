@@ -19,6 +19,7 @@ from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.offline import is_object_intact
 from durable_streams_cluster.cold_tier.ownership import MARKER_NUMBER
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.common.threads import BlockingRunner
 from durable_streams_cluster.storage.bucket import Bucket, BucketRefused, decrypt_block
 from durable_streams_cluster.storage.split import scan_streams
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -249,7 +250,7 @@ async def _read_from_repository(repository: Repository, row: ObjectRow) -> bytes
         except FileNotFoundError:
             return b""
 
-    return await asyncio.to_thread(read_file)
+    return await BlockingRunner("reading the backup repository", timeout_s=None).run(read_file)
 
 
 async def _upload(bucket: Bucket, row: ObjectRow, content: bytes) -> None:

@@ -1,6 +1,5 @@
 """Offline inspection of data directories, and unsafe recovery of one of them as a new single-node cluster."""
 
-import asyncio
 import contextlib
 import hashlib
 from collections.abc import Callable, Sequence
@@ -13,6 +12,7 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import DiskPlan, Limits
+from durable_streams_cluster.common.threads import compute
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica import unsafe_recovery
 from durable_streams_cluster.replica.bootstrap import derive_cluster_id
@@ -110,7 +110,7 @@ def _exists(path: Path) -> bool:
 async def is_object_intact(bucket: Bucket, row: ObjectRow) -> bool:
     """Download an object, and return whether it exists and matches its checksum. Raises Unavailable."""
     content = await bucket.get(row.path, 0, row.size)
-    digest = await asyncio.to_thread(hashlib.sha256, content)
+    digest = await compute(hashlib.sha256, content)
     return digest.digest() == row.sha256
 
 

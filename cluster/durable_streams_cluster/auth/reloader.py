@@ -4,6 +4,7 @@ import asyncio
 import http.client
 import logging
 import urllib.request
+from functools import partial
 from pathlib import Path
 
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -11,12 +12,13 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import Issuer, Policy, is_url, parse
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 MAX_JWKS_BYTES = 1024 * 1024
 JWKS_FETCH_TIMEOUT_S = 5.0
-"""Timeout of a JWKS fetch."""
+"""The deadline of a JWKS fetch, from the DNS lookup to the last byte."""
 JWKS_WAIT_S = 1.0
 """Maximum time for which a reload waits for the JWKS refresh, which then continues in the background."""
 
@@ -34,6 +36,8 @@ class AuthFileReloader:
         """
         self._path = Path(path)
         self._clock = clock
+        self._file_reads = BlockingRunner("reading the auth file", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
+        self._jwks_loads = BlockingRunner("loading the JWKS", JWKS_FETCH_TIMEOUT_S, MAX_READ_THREADS)
         try:
             self._text = _read(self._path, MAX_FILE_BYTES)
             self.policy = _parse(self._text)
@@ -49,7 +53,7 @@ class AuthFileReloader:
     async def reload(self) -> None:
         """Apply changes to the file and to the issuers' keys. An invalid file is logged and ignored."""
         try:
-            text = await asyncio.to_thread(_read, self._path, MAX_FILE_BYTES)
+            text = await self._file_reads.run(_read, self._path, MAX_FILE_BYTES)
             if text != self._text:
                 policy = _parse(text)
                 self._text = text
@@ -84,8 +88,8 @@ class AuthFileReloader:
     async def _load_jwks(self, location: str) -> bytes:
         """Load a JWKS from a URL, or from a path relative to the auth file."""
         if is_url(location):
-            return await asyncio.to_thread(_fetch, location, self._clock)
-        return await asyncio.to_thread(_read, self._path.parent / location, MAX_JWKS_BYTES)
+            return await self._jwks_loads.run_for(location, partial(_fetch, location, self._clock))
+        return await self._jwks_loads.run_for(location, partial(_read, self._path.parent / location, MAX_JWKS_BYTES))
 
 
 def _parse(text: bytes) -> Policy:
@@ -114,7 +118,7 @@ def _fetch(url: str, clock: Clock) -> bytes:
             deadline_ms = clock.monotonic_ms() + JWKS_FETCH_TIMEOUT_S * 1000
             while len(body) < MAX_JWKS_BYTES and (chunk := response.read1(MAX_JWKS_BYTES - len(body))):
                 body += chunk
-                if clock.monotonic_ms() > deadline_ms:  # The socket timeout applies only to each read.
+                if clock.monotonic_ms() > deadline_ms:  # Free the thread; the socket timeout is for one read.
                     raise TimeoutError(f"{url} did not send its keys within {JWKS_FETCH_TIMEOUT_S:g} s")
             return body
     except http.client.HTTPException as error:

@@ -4,7 +4,8 @@
 - ``serve``, ``gateway``, ``check`` (``config check``), ``devcluster`` (``cluster up``), ``secure``, ``recover``,
   ``restore`` (with ``admin verify``), ``repair_bucket``: the commands.
 - ``settings``: the setting flags, and loading a configuration from all sources.
-- ``process``: signals, exit codes, the ready line and the open-file limit.
+- ``process``: the event loop, exit codes, the ready line and the open-file limit.
+- ``shutdown``: signals, and the deadline for the exit.
 - ``supervisor``: starts and stops child processes, for ``workers`` and ``devcluster``.
 - ``workers``: restarts the processes of ``gateway --workers`` and ``serve --shards``, which share ports.
 - ``child``: runs a command until standard input closes.

@@ -66,7 +66,14 @@ def _serve(config: GatewayConfig, worker: int | None, pinned_deployment: str) ->
         await run_gateway(config, stopping, announce, reuse_port=worker is not None, deployment=pinned_deployment)
 
     relays_grpc = config.grpc is not None and config.auth_file is not None
-    return serve(config, main, has_store=False, relays_grpc=relays_grpc, service_name="durable-streams-gateway")
+    return serve(
+        config,
+        main,
+        has_store=False,
+        relays_grpc=relays_grpc,
+        service_name="durable-streams-gateway",
+        is_worker=worker is not None,
+    )
 
 
 def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""Process-level concerns of a server: signals, exit codes, the ready line and the open-file limit.
+"""Process-level concerns of a server: the event loop, exit codes, the ready line and the open-file limit.
 
 Every long-running server command runs through :func:`serve`.
 """
@@ -10,19 +10,22 @@ import gc
 import logging
 import os
 import resource
-import signal
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from typing import NoReturn, TypeVar
+from functools import partial
+from typing import TypeVar
 
 from durable_streams_client.cli.parser import CommandParser, Handler
+from durable_streams_cluster.cli.shutdown import EXIT_GRACE_S, ShutdownWatchdog, exit_now
+from durable_streams_cluster.cli.supervisor import send_heartbeats
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskUnresponsive
 from durable_streams_cluster.common.limits import MIB, MIN_CONNECTIONS, FilePlan, Limits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.config.server import LogConfig, ServerConfig
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.tracing import exporting_spans
+from durable_streams_common.output import queued_stdio
 
 EXIT_OK = 0
 EXIT_FAULT = 1
@@ -80,6 +83,7 @@ def serve(
     relays_grpc: bool = False,
     service_name: str = "",
     log_fields: Mapping[str, object] | None = None,
+    is_worker: bool = False,
 ) -> int:
     """Run ``main`` on a new event loop until SIGTERM or SIGINT, and return the exit code.
 
@@ -90,25 +94,32 @@ def serve(
         relays_grpc: Whether the server has a gRPC listener with authentication, which needs further descriptors.
         service_name: The service name in traces. Empty disables tracing, whatever the configuration says.
         log_fields: Fields for every log line, which distinguish processes that share a log.
+        is_worker: Whether a ``WorkerPool`` supervises this process and expects its heartbeats.
     """
-    logs.configure(config.log.format, config.log.level, fields=log_fields)
-    for warning in config.warnings:
-        _log.warning("configuration warning", extra={"fields": {"detail": warning}})
-    _configure_malloc()
-    loop_factory = _loop_factory()
-    try:
-        limits = _fit_open_files(config.limits, has_store=has_store, relays_grpc=relays_grpc)
-        spans = exporting_spans(service_name if config.traces else "")
-        with spans, asyncio.Runner(loop_factory=loop_factory) as runner:
-            runner.run(_run(replace(config, limits=limits), main))
-    except (ConfigError, DataDirLocked) as error:
-        return _report_fatal(config.log, error, EXIT_USAGE)
-    except DiskUnresponsive as error:
-        _report_fatal(config.log, error, EXIT_FAULT)
-        _exit_now()
-    except Exception as error:  # the last chance to turn an exception into an exit code
-        return _report_fatal(config.log, error, EXIT_FAULT)
+    with queued_stdio(_log_stdout_error):
+        logs.configure(config.log.format, config.log.level, fields=log_fields)
+        for warning in config.warnings:
+            _log.warning("configuration warning", extra={"fields": {"detail": warning}})
+        _configure_malloc()
+        loop_factory = _loop_factory()
+        with ShutdownWatchdog(config.limits.drain_timeout_s + EXIT_GRACE_S) as watchdog:
+            try:
+                limits = _fit_open_files(config.limits, has_store=has_store, relays_grpc=relays_grpc)
+                spans = exporting_spans(service_name if config.traces else "")
+                with spans, asyncio.Runner(loop_factory=loop_factory) as runner:
+                    runner.run(_run(replace(config, limits=limits), main, watchdog, is_worker))
+            except (ConfigError, DataDirLocked) as error:
+                return _report_fatal(config.log, error, EXIT_USAGE)
+            except DiskUnresponsive as error:
+                _report_fatal(config.log, error, EXIT_FAULT)
+                exit_now()
+            except Exception as error:  # the last chance to turn an exception into an exit code
+                return _report_fatal(config.log, error, EXIT_FAULT)
     return EXIT_OK
+
+
+def _log_stdout_error(error: Exception) -> None:
+    _log.warning("cannot write to standard output", extra={"fields": {"error": str(error)}})
 
 
 def _configure_malloc() -> None:
@@ -118,30 +129,21 @@ def _configure_malloc() -> None:
         mallopt(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio that glibc keeps by default.
 
 
-async def _run(config: ConfigT, main: ServerMain[ConfigT]) -> None:
+async def _run(config: ConfigT, main: ServerMain[ConfigT], watchdog: ShutdownWatchdog, is_worker: bool) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     stopping = asyncio.Event()
-    loop = asyncio.get_running_loop()
-
-    def on_signal(signum: int) -> None:
-        if stopping.is_set():
-            _write_stderr(
-                f"durable-streams: received a second signal ({signal.Signals(signum).name}); exiting immediately\n"
-            )
-            _exit_now()
-        _log.info(
-            "draining; a second signal exits immediately", extra={"fields": {"signal": signal.Signals(signum).name}}
-        )
-        stopping.set()
-
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, on_signal, signum)
+    watchdog.subscribe(partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set))
 
     def on_ready(line: str) -> None:
         _tune_gc()
-        print_ready(line)
+        sys.stdout.write(line + "\n")
+        if is_worker:
+            send_heartbeats()
 
-    await main(config, stopping, on_ready)
+    try:
+        await main(config, stopping, on_ready)
+    finally:
+        watchdog.start_deadline()  # Closing the loop waits for its tasks and threads, also after a fatal error.
 
 
 def _tune_gc() -> None:
@@ -153,26 +155,6 @@ def _tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000, 20, 50)
-
-
-def _exit_now() -> NoReturn:
-    """Exit without draining or joining threads. A normal exit would wait for RocksDB's threads in C code.
-
-    This is safe at any time, like a power failure: acknowledged writes are already on disk.
-    """
-    _write_stderr("")
-    os._exit(EXIT_FAULT)
-
-
-def print_ready(line: str) -> None:
-    """Print the ready line, which scripts and supervisors wait for."""
-    try:
-        sys.stdout.write(line + "\n")
-        sys.stdout.flush()
-    except OSError as error:
-        _log.warning("cannot write the ready line", extra={"fields": {"error": str(error)}})
-        # Keep serving. Redirect the output, or the final flush would fail and turn a clean exit into code 120.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
 def console_fields(config: ServerConfig, http: Address) -> list[str]:
@@ -190,9 +172,6 @@ def silence_grpc_core() -> None:
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    # libuv has four threads by default and uses half of them for DNS lookups. Two names with unresponsive DNS servers
-    # would then keep the nodes from resolving each other.
-    os.environ.setdefault("UV_THREADPOOL_SIZE", "32")
     # Not at the top, because `config check` works in the base install, which lacks uvloop.
     from durable_streams_cluster.net.event_loop import ServerEventLoop
 

@@ -18,6 +18,7 @@ from durable_streams_cluster.admin.objects import repair_bucket
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
 from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.common.threads import BlockingRunner
 from durable_streams_cluster.server.environment import open_bucket
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
@@ -59,7 +60,8 @@ def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> 
 
 async def _repair(options: argparse.Namespace) -> int:
     repository = open_repository(options.repository, os.environ)
-    if not await asyncio.to_thread(repository.list_names, FILES):
+    listings = BlockingRunner("listing the backup repository", timeout_s=None)
+    if not await listings.run(repository.list_names, FILES):
         raise ConfigError(f"{options.repository} has no backups. Next step: correct REPOSITORY")
     admin = Admin(options.target, options.timeout, options.token, options.tls)
     bucket = open_bucket(await _fetch_bucket_url(admin), Metrics())

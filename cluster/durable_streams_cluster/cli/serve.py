@@ -101,6 +101,7 @@ def _serve_node(config: Config) -> int:
         relays_grpc=config.auth_file is not None,
         service_name="durable-streams",
         log_fields={"local_shard": config.shard} if config.shards > 1 else None,
+        is_worker=config.listen.shared_grpc is not None,
     )
 
 

@@ -8,6 +8,7 @@ only this process, which stops the children.
 import asyncio
 import contextlib
 import signal
+import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
@@ -17,6 +18,13 @@ T = TypeVar("T")
 
 MAX_LINE_BYTES = 64 * 1024
 """Lines of output longer than this many bytes are split."""
+HEARTBEAT_INTERVAL_S = 1.0
+
+
+def send_heartbeats() -> None:
+    """Tell the supervisor of this process periodically that the running event loop is responsive."""
+    sys.stdout.write("alive\n")
+    asyncio.get_running_loop().call_later(HEARTBEAT_INTERVAL_S, send_heartbeats)
 
 
 class ProcessSupervisor(Generic[K]):
@@ -45,6 +53,7 @@ class ProcessSupervisor(Generic[K]):
         self._runs: dict[K, asyncio.Task[int]] = {}
         """The task that owns each child's latest process. Cancelling one during the spawn would leak the process."""
         self._processes: dict[K, Process] = {}
+        self._missed_heartbeats: dict[K, int] = {}
         self._is_clean = True
         self.is_stopping = False
 
@@ -80,6 +89,21 @@ class ProcessSupervisor(Generic[K]):
         """Wait until a child has exited, and return its exit code."""
         return await asyncio.shield(self._runs[key])
 
+    async def wait_until_silent(self, key: K, max_missed: int) -> None:
+        """Wait until a child has exited, or has missed ``max_missed`` consecutive heartbeats.
+
+        This counts intervals instead of measuring time, so that a pause of the whole machine counts only once.
+        """
+        run = self._runs[key]
+        self._missed_heartbeats[key] = 0
+        while not run.done() and self._missed_heartbeats[key] < max_missed:
+            await asyncio.wait({run}, timeout=HEARTBEAT_INTERVAL_S)
+            self._missed_heartbeats[key] += 1
+
+    def kill(self, key: K) -> None:
+        """Kill a running child. This is safe because acknowledged writes are already on disk."""
+        _send_signal(self._processes[key], signal.SIGKILL)
+
     async def stop(self, timeout_s: float) -> bool:
         """Send SIGTERM to every child, wait up to ``timeout_s`` seconds, and kill those that are still running.
 
@@ -96,11 +120,11 @@ class ProcessSupervisor(Generic[K]):
         return self._is_clean
 
     def kill_all(self) -> None:
-        """Kill all running children. This is safe because acknowledged writes are already on disk."""
+        """Kill all running children."""
         self.is_stopping = True
         for key in self.pids():
             self._on_kill(key)
-            _send_signal(self._processes[key], signal.SIGKILL)
+            self.kill(key)
 
     async def _run(self, key: K, ready: asyncio.Future[str]) -> int:
         """Run a child, relay its output until it exits, and return its exit code."""
@@ -109,7 +133,7 @@ class ProcessSupervisor(Generic[K]):
         )
         if self.is_stopping:  # Shutdown began while this process was being spawned.
             _send_signal(process, signal.SIGTERM)
-        await asyncio.gather(_watch_ready_line(process, ready), self._relay_log(key, process))
+        await asyncio.gather(self._watch_stdout(key, process, ready), self._relay_log(key, process))
         code = await process.wait()
         if process.stdin is not None:
             process.stdin.close()
@@ -120,6 +144,13 @@ class ProcessSupervisor(Generic[K]):
         if self._on_exit is not None:
             self._on_exit(key, code)
         return code
+
+    async def _watch_stdout(self, key: K, process: Process, ready: asyncio.Future[str]) -> None:
+        assert process.stdout is not None
+        async for line in _read_lines(process.stdout):
+            self._missed_heartbeats[key] = 0
+            if line.startswith("ready ") and not ready.done():
+                ready.set_result(line)
 
     async def _relay_log(self, key: K, process: Process) -> None:
         if self._on_log is not None and process.stderr is not None:
@@ -150,13 +181,6 @@ async def gather_until(event: asyncio.Event, awaitables: Iterable[Awaitable[T]])
 def _send_signal(process: Process, signum: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         process.send_signal(signum)
-
-
-async def _watch_ready_line(process: Process, ready: asyncio.Future[str]) -> None:
-    assert process.stdout is not None
-    async for line in _read_lines(process.stdout):
-        if line.startswith("ready ") and not ready.done():
-            ready.set_result(line)
 
 
 async def _read_lines(stream: asyncio.StreamReader) -> AsyncIterator[str]:

@@ -19,6 +19,8 @@ RESTART_DELAY_S = 1.0
 """The delay before a worker that exited is restarted. It doubles with each consecutive failure."""
 MAX_RESTART_DELAY_S = 30.0
 """The longest delay. A worker that stays up for longer than this starts again with the shortest."""
+MAX_MISSED_HEARTBEATS = 20
+"""A ready worker that misses this many heartbeats, one per second, is frozen. Its share of new connections hangs."""
 
 
 class WorkerPool:
@@ -127,11 +129,15 @@ class WorkerPool:
         return line
 
     async def _keep_running(self, number: int) -> None:
-        """Restart a ready worker whenever it exits."""
+        """Restart a ready worker whenever it exits or freezes."""
         loop = asyncio.get_running_loop()
         delays_s = _restart_delays_s()
         while True:
             ready_at_s = loop.time()
+            await self._supervisor.wait_until_silent(number, MAX_MISSED_HEARTBEATS)
+            if number in self._supervisor.pids():
+                log.error("worker is not responding; killing it", extra={"fields": {self._log_field: number}})
+                self._supervisor.kill(number)
             code = await self._supervisor.wait(number)
             fields = {self._log_field: number, "status": _describe_exit(code)}
             log.error("worker exited; restarting", extra={"fields": fields})

@@ -8,6 +8,8 @@
 - ``fairness``: the current principal, and limits of which each principal gets a share.
 - ``work_queue``: a concurrency limit that is fair to principals and to small jobs.
 - ``single_flight``: work that concurrent callers share, and that stops when the last one leaves.
+- ``threads``: computation and blocking calls outside the event loop.
+- ``dns``: host name resolution with a deadline.
 - ``path_cache``: a bounded cache of values that are computed from a path.
 - ``asgi``: the types of the ASGI interface.
 - ``text``: truncation of client-supplied text for errors and logs.

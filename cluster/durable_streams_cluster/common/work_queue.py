@@ -13,6 +13,7 @@ from typing import TypeVar
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.common.single_flight import retrieve_exception
+from durable_streams_cluster.common.threads import compute
 
 SIZE_CLASS_LIMITS = (64 * KIB, 2 * MIB, 64 * MIB)
 """The largest job in each size class, in bytes. One more class holds all larger jobs."""
@@ -49,7 +50,7 @@ class WorkQueue:
 
     async def run_in_thread(self, size_bytes: int, job: Callable[[], T]) -> T:
         """Wait for a permit, and return the result of running ``job`` in a thread."""
-        return await self.run_uncancellable(size_bytes, partial(asyncio.to_thread, job))
+        return await self.run_uncancellable(size_bytes, partial(compute, job))
 
     async def run_uncancellable(self, size_bytes: int, start: Callable[[], Awaitable[T]]) -> T:
         """Wait for a permit, start a job that cannot be cancelled, such as work in a thread, and return its result.

@@ -8,15 +8,14 @@ import asyncio
 import errno
 import ipaddress
 import socket
-import threading
 from collections.abc import AsyncIterator
-from concurrent.futures import Future
-from typing import Any, Protocol
+from typing import Protocol
 
 import aiohttp
 import yarl
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.egress.allowlist import Target, is_public
 from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout, UpstreamUnreachable
@@ -186,7 +185,7 @@ class _FilteringResolver(AbstractResolver):
     ) -> list[ResolveResult]:
         """Return the allowed addresses of a host. Raises OSError if there are none."""
         async with self._lookups.permit(0):
-            addresses = await _resolve_in_thread(host, port, family)
+            addresses = await _resolve(host, port, family)
         if self._allow_private:
             return addresses
         public = [address for address in addresses if is_public(ipaddress.ip_address(address["host"]))]
@@ -199,24 +198,12 @@ class _FilteringResolver(AbstractResolver):
         """Do nothing: the resolver holds no resources."""
 
 
-async def _resolve_in_thread(host: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
-    """Resolve a host in a dedicated daemon thread. Raises OSError if it has no address.
-
-    The event loop's executor has few threads, and nodes need them to resolve their peers. A lookup against an
-    unresponsive DNS server takes 10 seconds, and must not delay other lookups or process exit.
-    """
-    future = Future[list[Any]]()
-    future.set_running_or_notify_cancel()  # A lookup cannot be cancelled.
-
-    def resolve() -> None:
-        try:
-            future.set_result(socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG))
-        except OSError as error:
-            future.set_exception(error)
-        except UnicodeError as error:  # For example, a label is empty or too long.
-            future.set_exception(OSError(f"invalid host name: {error}"))
-
-    threading.Thread(target=resolve, name="dns-lookup", daemon=True).start()
+async def _resolve(host: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
+    """Resolve a host. Raises OSError if it has no address."""
+    try:
+        address_infos = await dns.resolve(host, port, family, socket.AI_ADDRCONFIG)
+    except UnicodeError as error:  # For example, a label is empty or too long.
+        raise OSError(f"invalid host name: {error}") from None
     numeric_flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     return [
         ResolveResult(
@@ -227,7 +214,7 @@ async def _resolve_in_thread(host: str, port: int, family: socket.AddressFamily)
             proto=protocol,
             flags=numeric_flags,
         )
-        for address_family, _, protocol, _, sockaddr in await asyncio.wrap_future(future)
+        for address_family, _, protocol, _, sockaddr in address_infos
     ]
 
 

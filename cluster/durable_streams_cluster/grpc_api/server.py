@@ -14,6 +14,7 @@ import grpc
 from google.protobuf.descriptor import ServiceDescriptor
 
 from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
@@ -70,7 +71,7 @@ async def bind(
     """
     port = address.port
     try:
-        address_infos = await asyncio.get_running_loop().getaddrinfo(address.host, port, type=socket.SOCK_STREAM)
+        address_infos = await dns.resolve(address.host, port)
         bound_count = 0
         # Bind IPv4 first, so that port 0 is resolved there and then reused for the other addresses.
         for family, _, _, _, sockaddr in sorted(set(address_infos), key=lambda info: info[0]):

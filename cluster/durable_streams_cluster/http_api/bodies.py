@@ -1,10 +1,9 @@
 """Decompression of request bodies within their memory budget."""
 
-import asyncio
-
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.fairness import FairCapacity
+from durable_streams_cluster.common.threads import compute
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.codings import gunzip
@@ -60,4 +59,4 @@ class BodyDecompressor:
         async with self._queue.permit(max_bytes):
             self._auth.check_append_bytes(principal)  # Its earlier bodies in the queue may have used up the limit.
             with budget.hold(max_bytes, held=len(body)):
-                return await asyncio.to_thread(gunzip, body, max_bytes)
+                return await compute(gunzip, body, max_bytes)

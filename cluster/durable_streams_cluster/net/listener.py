@@ -21,6 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
+from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import ACCEPT_BATCH, MAX_APPEND_BYTES, transfer_time_s
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
@@ -278,7 +279,7 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
     sockets: list[socket.socket] = []
     display_address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
-        addresses = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = await dns.resolve(host, port)
         # Bind IPv4 first. If ``port`` is 0, the first bind picks a free port, and the other addresses reuse it.
         for family, _, _, _, address in sorted(set(addresses), key=lambda info: info[0]):
             try:

@@ -4,13 +4,13 @@ A connection keeps the context with which it started, so certificates can be rot
 failed requests.
 """
 
-import asyncio
 import logging
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.net.pki import certificate_expiry_s
 
@@ -38,6 +38,7 @@ class TlsReloader:
             ConfigError: A file is unreadable or invalid, or the certificate does not match the key.
         """
         self._files = files
+        self._reads = BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
         try:
             self.pems = _read(files)
             self.server_context, self._client_context = _build_contexts(files, self.pems)
@@ -63,9 +64,9 @@ class TlsReloader:
     async def reload(self) -> None:
         """Reload changed files for new connections. Invalid files are logged and ignored."""
         try:
-            pems = await asyncio.to_thread(_read, self._files)
+            pems = await self._reads.run(_read, self._files)
             if pems != self.pems:
-                self.server_context, self._client_context = _build_contexts(self._files, pems)
+                self.server_context, self._client_context = await self._reads.run(_build_contexts, self._files, pems)
                 self.pems = pems
                 log.info("reloaded TLS certificate", extra={"fields": {"path": self._files.certificate}})
             self._set_error("")

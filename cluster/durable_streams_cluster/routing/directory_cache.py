@@ -1,12 +1,12 @@
 """A node's durable copy of the directory, with which it routes after a restart while shard 0 is down."""
 
-import asyncio
 import logging
 from pathlib import Path
 from typing import Protocol
 
 import msgspec
 
+from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, BlockingRunner
 from durable_streams_cluster.routing.directory import Directory
 from durable_streams_cluster.storage.data_dir import write_file_atomic
 
@@ -30,6 +30,7 @@ class DirectoryFile:
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / "directory"
+        self._writes = BlockingRunner(f"writing {self._path}", DISK_TIMEOUT_S)
 
     def load(self) -> Directory | None:
         """Return the file's content, or None if the file is missing or unreadable."""
@@ -44,4 +45,4 @@ class DirectoryFile:
 
     async def store(self, directory: Directory) -> None:
         """Replace the file atomically and durably. Raises OSError."""
-        await asyncio.to_thread(write_file_atomic, self._path, msgspec.json.encode(directory) + b"\n")
+        await self._writes.run(write_file_atomic, self._path, msgspec.json.encode(directory) + b"\n")

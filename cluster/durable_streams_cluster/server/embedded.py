@@ -19,6 +19,7 @@ from durable_streams_client.transport.grpc.process import prepare_grpc
 from durable_streams_client.types import AsgiApp, Token
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
+from durable_streams_cluster.common.threads import run_store_call
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import Address, reject_unknown_key
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
@@ -210,7 +211,7 @@ class EmbeddedNode:
     async def _open(self) -> NodeStorage[Kv]:
         if self._config.in_memory:
             return open_store.open_in_memory(self._config)
-        opening = asyncio.ensure_future(asyncio.to_thread(open_store.open_single_node, self._config))
+        opening = asyncio.ensure_future(run_store_call(open_store.open_single_node, self._config))
         try:
             return await asyncio.shield(opening)
         except DataDirLocked as locked:
@@ -222,7 +223,7 @@ class EmbeddedNode:
             # The thread keeps running. Close the store that it opens, or the next start finds the directory locked.
             await asyncio.wait({opening})
             if opening.exception() is None:
-                await asyncio.to_thread(opening.result().kv.close)
+                await run_store_call(opening.result().kv.close)
             raise
 
     async def _stop(self, run: "_Run") -> None:

@@ -17,6 +17,7 @@ from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import GrpcLimits
+from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
@@ -114,13 +115,14 @@ async def run_gateway(
 
 def _build_tls_reloader(transport: GrpcTransport) -> Reloader:
     """Return a reloader for the transport's TLS files. It logs a persistent error only once."""
+    reads = BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
     last_error = ""
 
     async def reload() -> None:
         nonlocal last_error
         error_text = ""
         try:
-            await transport.reload_tls()
+            await transport.reload_tls(reads.run)
         except OSError as error:
             error_text = f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}"
         if error_text and error_text != last_error:

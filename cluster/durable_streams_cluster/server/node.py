@@ -10,6 +10,7 @@ from random import SystemRandom
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import PeerLimits
+from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, BlockingRunner, run_store_call
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import Address
@@ -79,7 +80,7 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
     except CorruptData as corruption:
         if config.in_memory:
             raise
-        if await asyncio.to_thread(open_store.mark_corrupt, config, corruption, has_peers=node.has_peers) is None:
+        if await run_store_call(open_store.mark_corrupt, config, corruption, has_peers=node.has_peers) is None:
             raise
         raise CorruptData(f"{corruption.diagnosis}. {RESTART_HINT}") from corruption
     finally:
@@ -92,13 +93,13 @@ async def open_node(config: Config, security: Security, metrics: Metrics) -> "No
         return Node(open_store.open_in_memory(config), security=security, metrics=metrics)
     storage: NodeStorage[Kv | CorruptStore]
     try:
-        storage = await asyncio.to_thread(open_store.open_directory, config)
+        storage = await run_store_call(open_store.open_directory, config)
     except CorruptData as corruption:
-        previous = await asyncio.to_thread(open_store.mark_corrupt, config, corruption)
+        previous = await run_store_call(open_store.mark_corrupt, config, corruption)
         if previous is None:
             raise
         log.critical("store is corrupt and needs repair", extra={"fields": {"error": corruption.diagnosis}})
-        await asyncio.to_thread(open_store.check_repairable, config, previous, corruption)
+        await run_store_call(open_store.check_repairable, config, previous, corruption)
         identity = StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1)
         store = CorruptStore(previous, corruption.diagnosis)
         storage = NodeStorage(config, identity, IdentityFile(Path(config.data_dir)), store)
@@ -244,10 +245,10 @@ class Node:
         if not isinstance(self._store, CorruptStore):
             return await self._core.join()
         directory = Path(self._config.data_dir)
-        lock = await asyncio.to_thread(DataDir.lock, directory)
+        lock = await run_store_call(DataDir.lock, directory)
         try:
             joined = await self._core.join(self._store.identity)
-            quarantined = await asyncio.to_thread(quarantine.move_aside, directory)
+            quarantined = await run_store_call(quarantine.move_aside, directory)
         finally:
             lock.close()
         log.warning(
@@ -258,13 +259,14 @@ class Node:
 
     async def _create_store(self) -> Kv:
         """Create an empty store in place of the quarantined one."""
-        self._config, kv = await asyncio.to_thread(open_store.open_store, self._config)
+        self._config, kv = await run_store_call(open_store.open_store, self._config)
         self._store = kv
-        await asyncio.to_thread(open_store.write_instance_id, kv, self._stored_identity)
+        await run_store_call(open_store.write_instance_id, kv, self._stored_identity)
         return kv
 
     def _create_peer_endpoint(self, file: IdentityFile, manager: WriteOnce[MembershipManager]) -> PeerEndpoint:
         certificates = self._security.peer_certificates
+        writes = BlockingRunner("writing the identity file", DISK_TIMEOUT_S)
 
         def create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> TcpTransport:
             listen = self._config.listen.peer
@@ -273,7 +275,7 @@ class Node:
         return PeerEndpoint(
             stored_identity=self._stored_identity,
             advertise_host=self._config.advertise,
-            persist=lambda stored_identity: asyncio.to_thread(file.write, stored_identity),
+            persist=lambda stored_identity: writes.run(file.write, stored_identity),
             rpc=PeerRpcClient(PeerLimits(), certificates),
             create_transport=create_transport,
             manager=manager,

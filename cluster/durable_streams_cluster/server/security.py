@@ -86,10 +86,17 @@ class Security:
         *,
         reloaders: Sequence[Reloader] = (),
     ) -> None:
-        """Reload changed files, and call ``reloaders``, once per second until cancelled."""
-        while True:
-            await sleep(POLL_INTERVAL_S)
-            files = (self._auth, self.client_certificates, self.ops_certificates, self.peer_certificates)
-            for reload in (*(file.reload for file in files if file is not None), *reloaders):
+        """Reload changed files, and call ``reloaders``, once per second until cancelled.
+
+        Each has its own task, so that a file that hangs does not delay the others.
+        """
+
+        async def poll(reload: Reloader) -> None:
+            while True:
+                await sleep(POLL_INTERVAL_S)
                 with supervisor.report_errors("file-reload"):
                     await reload()
+
+        files = (self._auth, self.client_certificates, self.ops_certificates, self.peer_certificates)
+        file_reloaders = [file.reload for file in files if file is not None]
+        await asyncio.gather(*map(poll, [*file_reloaders, *reloaders]))

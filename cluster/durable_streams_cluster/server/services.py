@@ -23,6 +23,7 @@ from durable_streams_cluster.cold_tier.ownership import Placement
 from durable_streams_cluster.cold_tier.tier import READ_ONLY_TASKS, ColdTier
 from durable_streams_cluster.common.errors import DiskUnresponsive
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.threads import run_store_call
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
@@ -606,9 +607,9 @@ async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None
             ends the process.
     """
     if services is not None:
-        if not await asyncio.to_thread(services.driver.close):
+        if not await run_store_call(services.driver.close):
             raise DiskUnresponsive(
                 "cannot close the store: the disk is not responding; all acknowledged writes are durable"
             )
     elif kv is not None:
-        await asyncio.to_thread(kv.close)
+        await run_store_call(kv.close)

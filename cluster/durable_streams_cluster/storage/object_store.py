@@ -22,6 +22,7 @@ from obstore.store import LocalStore, S3Store
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.storage.bucket import BucketRefused
 from durable_streams_cluster.telemetry.metrics import Metric, counter
 from durable_streams_common.fsync import fsync_directory, full_fsync
@@ -44,6 +45,7 @@ _LIST_PAGE_BYTES = 16 * MIB
 _CREDENTIALS_LIFETIME_S = 360
 """obstore asks for credentials again 5 minutes before this time. boto3 renews them 10 minutes before they expire."""
 _MAX_CAUSE_CHARS = 1_000
+_MAX_SYNC_THREADS = 8
 _EXIT_POLLS = 500
 _EXIT_POLL_S = 0.01
 
@@ -79,6 +81,8 @@ class ObjectStoreBucket:
         self._requests = Counter[tuple[str, str]]()
         self._environ = os.environ  # noqa: TID251  # Both libraries read the process's AWS_* variables themselves.
         self._region_lock = asyncio.Lock()
+        self._region_lookups = BlockingRunner("finding the bucket's region", REQUEST_TIMEOUT_S, MAX_READ_THREADS)
+        self._file_syncs = BlockingRunner("syncing the object", DISK_TIMEOUT_S, _MAX_SYNC_THREADS)
         self._store: LocalStore | S3Store
         if not url.startswith("s3://"):
             if not Path(url).is_dir():  # It is not created, because it may be a mount point or a mistyped path.
@@ -128,7 +132,7 @@ class ObjectStoreBucket:
     async def _put(self, path: str, content: bytes) -> None:
         await obstore.put_async(self._store, path, content, use_multipart=False)
         if isinstance(self._store, LocalStore):
-            await asyncio.to_thread(_sync_file, Path(self._url, path))
+            await self._file_syncs.run(_sync_file, Path(self._url, path))
 
     async def _get(self, path: str, start: int, end: int) -> bytes:
         try:
@@ -187,7 +191,9 @@ class ObjectStoreBucket:
                 raise
             async with self._region_lock:
                 if self._store is store:
-                    self._store = await asyncio.to_thread(_open_s3_in_region, self._url, self._environ, match["region"])
+                    self._store = await self._region_lookups.run(
+                        _open_s3_in_region, self._url, self._environ, match["region"]
+                    )
         return await send()
 
 

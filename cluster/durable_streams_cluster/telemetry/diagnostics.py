@@ -13,12 +13,16 @@ import traceback
 from collections.abc import Callable, Mapping
 from types import FrameType
 
+from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, BlockingRunner
+
 DISTRIBUTION = "durable-streams-cluster"
 MAX_REPORT_BYTES = 160 * 1024
 """Maximum size of one report. A longer report is truncated from the start."""
 MAX_TASKS = 500
 STACK_DEPTH = 6
 """Number of stack frames listed per task and thread."""
+
+_blocking_reports = BlockingRunner("generating the report", FILE_READ_TIMEOUT_S)
 
 
 async def collect_reports(
@@ -32,7 +36,10 @@ async def collect_reports(
     """
     texts = {name: _run_report(generate) for name, generate in reports.items()}
     for name, generate in blocking_reports.items():
-        texts[name] = await asyncio.to_thread(_run_report, generate)
+        try:
+            texts[name] = await _blocking_reports.run(_run_report, generate)
+        except TimeoutError as error:
+            texts[name] = _describe_failure(error)
     return {name: _truncate(text) for name, text in texts.items()}
 
 
@@ -40,7 +47,11 @@ def _run_report(generate: Callable[[], str]) -> str:
     try:
         return generate()
     except Exception as error:  # Diagnostics are requested when something is already broken.
-        return f"failed to generate report: {type(error).__name__}: {error}\n"
+        return _describe_failure(error)
+
+
+def _describe_failure(error: Exception) -> str:
+    return f"failed to generate report: {type(error).__name__}: {error}\n"
 
 
 def _truncate(text: str) -> str:

@@ -25,6 +25,7 @@ from prometheus_client.metrics_core import Metric as Metric  # noqa: PLC0414
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.version import __version__
+from durable_streams_common.output import dropped_stderr_lines
 
 PREFIX = "durable_streams_"
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -284,6 +285,8 @@ class Metrics:
         yield gauge("live_readers", "Open live reads.", self.live_readers, "mode")
         yield self.event_loop_lag_seconds.family("event_loop_lag_seconds", "Timer delay of the event loop.")
         yield self.gc_pause_seconds.family("gc_pause_seconds", "Pauses caused by Python's garbage collector.")
+        dropped_help = "Log lines that were lost because standard error was blocked or failed."
+        yield counter("log_lines_dropped", dropped_help, dropped_stderr_lines())
         yield from self._limit_families()
         for collector in self._collectors:
             yield from collector()

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 
+from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.limits import KIB, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.listener import limit_unsent_bytes
@@ -324,15 +325,12 @@ async def connect(address: Address, timeout_s: float) -> socket.socket:
     """Return a socket that is connected to ``address``.
 
     Raises:
-        OSError: The lookup or the connection failed, or the connection timed out.
+        OSError: The lookup or the connection failed or timed out.
         UnicodeError: The host name is invalid.
     """
     loop = asyncio.get_running_loop()
     failure = OSError("host name resolves to no address")
-    # The lookup has no timeout: it cannot be cancelled, and abandoned lookups would exhaust the resolver's threads.
-    for family, kind, protocol, _, sockaddr in await loop.getaddrinfo(
-        address.host, address.port, type=socket.SOCK_STREAM
-    ):
+    for family, kind, protocol, _, sockaddr in await dns.resolve(address.host, address.port):
         sock = socket.socket(family, kind, protocol)
         sock.setblocking(False)
         try:

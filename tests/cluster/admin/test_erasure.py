@@ -9,6 +9,7 @@ import pytest
 
 from durable_streams_cluster.admin.erasure import AWAIT_UNPINS, Eraser, PurgeRequester
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
+from durable_streams_cluster.common.threads import BlockingRunner
 from durable_streams_cluster.streams.commands import ConfirmUnpin, Delete, Fork, Trim
 from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_proto.v1.admin_pb2 import PurgeRequest, PurgeResponse
@@ -88,7 +89,7 @@ async def test_erasure_age_covers_trim_that_waits_for_bucket(tmp_path: Path, mon
     await node.streams.submit(Trim("chat", None, len(BODY), node.meta("chat").generation))
     (tmp_path / "erased").touch()
     kv = mock.Mock(**{"start_erasure.return_value.progress": ""})
-    monkeypatch.setattr(asyncio, "to_thread", mock.AsyncMock())
+    monkeypatch.setattr(BlockingRunner, "run", mock.AsyncMock())
     eraser = Eraser(directory=tmp_path, kv=kv, driver=node.driver, clock=SimulatedClock(), within_s=within_s)
     task = asyncio.create_task(eraser.run())
     await asyncio.sleep(1.1 * within_s)

@@ -214,13 +214,8 @@ def test_keeps_serving_when_stdout_is_closed(
             raise BrokenPipeError(32, "Broken pipe")
 
     monkeypatch.setattr(sys, "stdout", Closed())
-    saved_stdout = os.dup(1)
-    try:
-        assert run("serve", node=FakeNode(signals=(signal.SIGTERM,))) == 0
-    finally:
-        os.dup2(saved_stdout, 1)
-        os.close(saved_stdout)
-    assert "cannot write the ready line" in capfd.readouterr().err
+    assert run("serve", node=FakeNode(signals=(signal.SIGTERM,))) == 0
+    assert "cannot write to standard output" in capfd.readouterr().err
 
 
 HUNG_NODE_SCRIPT = """

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from durable_streams_cluster.cli import supervisor
 from durable_streams_cluster.cli import workers as module
 from durable_streams_cluster.cli.workers import WorkerPool
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
@@ -27,7 +28,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.loop("uvloop", timeout_s=TIME
 ANY_PORT = Address(LOOPBACK, 0)
 
 SCRIPT = """
-import pathlib, signal, sys
+import pathlib, signal, sys, time
 folder, http, number = pathlib.Path(sys.argv[1]), sys.argv[3], sys.argv[5]
 assert sys.argv[2:5:2] == ["--http", "--worker"]
 starts = folder / number
@@ -39,6 +40,9 @@ if kind.isdigit():
     sys.exit(int(kind))
 if kind != "slow":
     print(f"ready http={http} ops=127.0.0.1:{5000 + int(number)}", flush=True)
+while kind == "heartbeat":
+    print("alive", flush=True)
+    time.sleep(0.01)
 if kind != "crash":
     sys.stdin.read()
 """
@@ -58,7 +62,7 @@ class World:
         self.stopping = asyncio.Event()
 
     def set_behavior(self, number: int, kind: str) -> None:
-        """Set a worker's behavior: good, ignore-sigterm, slow (never ready), crash (once ready) or an exit code."""
+        """Set a worker's behavior: good, heartbeat, ignore-sigterm, slow (never ready), crash or an exit code."""
         (self.folder / f"kind-{number}").write_text(kind)
 
     def start_count(self, number: int) -> int:
@@ -282,3 +286,14 @@ async def test_stop_during_restart_leaves_no_process(
             await world.until(lambda: world.start_count(0) == 2)
         else:
             await world.until(lambda: len(world.workers.pids()) == 1)
+
+
+async def test_restarts_only_the_frozen_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(supervisor, "HEARTBEAT_INTERVAL_S", 0.05)
+    async with open_world(tmp_path, "heartbeat", "heartbeat") as world, supervised(world):
+        os.kill(world.workers.pids()[1], signal.SIGSTOP)
+        await world.until(lambda: world.start_count(1) == 2)
+        assert world.start_count(0) == 1
+        assert logged_fields(caplog, "worker is not responding; killing it") == [{"worker": 1}]

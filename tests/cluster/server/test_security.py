@@ -11,6 +11,7 @@ from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY
+from tests.cluster.http_server.harness import wait_until
 from tests.support.certificates import CertificateAuthority
 
 
@@ -25,12 +26,11 @@ async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog:
     assert security.authenticator is not None
     assert security.client_certificates is not None
     assert security.peer_certificates is not None
-    sleeps: list[float] = []
+    sleeps: set[float] = set()
 
     async def sleep(seconds: float) -> None:
-        sleeps.append(seconds)
-        if len(sleeps) == 3:
-            raise asyncio.CancelledError
+        sleeps.add(seconds)
+        await asyncio.sleep(0.001)
 
     async def failing_reload() -> None:
         raise RuntimeError("injected failure")
@@ -39,12 +39,14 @@ async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog:
     (tmp_path / "auth.toml").write_text(POLICY)
     authority.write("peer", authority.issue("new"))
     old_pems = security.peer_certificates.pems
-    with pytest.raises(asyncio.CancelledError):
-        await security.watch(Supervisor(Metrics()), sleep)
-    assert sleeps == [1.0] * 3
-    assert "background task failed" in caplog.text
-    assert security.peer_certificates.pems != old_pems
-    assert security.authenticator._policy.tokens
+    authenticator = security.authenticator
+    peer_certificates = security.peer_certificates
+    watching = asyncio.create_task(security.watch(Supervisor(Metrics()), sleep, reloaders=[asyncio.Event().wait]))
+    await wait_until(lambda: caplog.text.count("background task failed") > 1)
+    await wait_until(lambda: peer_certificates.pems != old_pems)
+    await wait_until(lambda: bool(authenticator._policy.tokens))
+    watching.cancel()
+    assert sleeps == {1.0}
 
 
 def test_security_is_disabled_without_files_and_rejects_missing_file(tmp_path: Path) -> None:

@@ -376,15 +376,21 @@ class GrpcTransport:
             return
         raise failures[-1]
 
-    async def reload_tls(self) -> bool:
+    async def reload_tls(
+        self, run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = asyncio.to_thread
+    ) -> bool:
         """Reload the TLS files, and return whether they changed. New calls use the new credentials.
+
+        Args:
+            run_in_thread: Runs the file reads outside the event loop.
 
         Raises:
             OSError: A file cannot be read, or the key does not match the certificate. The old credentials stay in use.
         """
-        if self._tls is None or (files := self._tls.read()) == self._tls_files:
+        if self._tls is None or (files := await run_in_thread(self._tls.read)) == self._tls_files:
             return False
-        self._tls.for_http()  # Validate the pair: during a rotation, the key and the certificate may not match yet.
+        # Validate the pair: during a rotation, the key and the certificate may not match yet.
+        await run_in_thread(self._tls.for_http)
         self._tls_files = files
         self._retired_channels += self._channels.values()  # Closing a channel would cancel its calls.
         self._channels = {}

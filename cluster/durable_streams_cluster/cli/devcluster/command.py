@@ -23,6 +23,7 @@ from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
 from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_data_dir, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile
+from durable_streams_common.output import queued_stdio
 
 _DESCRIPTION = """\
 Run a cluster in this terminal, with one process per node and shard. Each log line is prefixed with its node's name.
@@ -63,14 +64,9 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
     plan = _detect_tls(plan, environ)
     _check_data_dirs(plan)
     _check_ports(plan)
-    console = ClusterConsole([node.name for node in plan.nodes], sys.stdout, sys.stderr)
-    code = asyncio.run(_run(plan, console))
-    for stream in (sys.stdout, sys.stderr):
-        try:
-            stream.flush()
-        except OSError:  # The reader has closed the pipe. Python's final flush would fail and change the exit code.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
-    return code
+    with queued_stdio():
+        console = ClusterConsole([node.name for node in plan.nodes], sys.stdout, sys.stderr)
+        return asyncio.run(_run(plan, console))
 
 
 def _detect_tls(plan: ClusterPlan, environ: Mapping[str, str]) -> ClusterPlan:

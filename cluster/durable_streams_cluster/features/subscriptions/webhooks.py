@@ -1,10 +1,10 @@
 """The webhook sender. It imports the HTTP client on first use, because most nodes never send a webhook."""
 
-import asyncio
 import importlib
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+from durable_streams_cluster.common.threads import compute
 from durable_streams_cluster.egress.errors import UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions.dispatcher import MAX_IN_FLIGHT, MAX_RESPONSE_BYTES, WebhookResponse
 
@@ -51,7 +51,7 @@ class WebhookClient:
         if self._client is None:
             # Importing aiohttp takes about 0.4 s of CPU. On the event loop, that delays heartbeats long enough to
             # cost a busy leader its leadership.
-            await asyncio.to_thread(importlib.import_module, "durable_streams_cluster.egress.client")
+            await compute(importlib.import_module, "durable_streams_cluster.egress.client")
         from durable_streams_cluster.egress.client import HttpUpstreamClient
 
         if self._client is None:

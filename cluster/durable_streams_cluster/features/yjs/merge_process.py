@@ -17,6 +17,9 @@ from durable_streams_proto import lib0
 IDLE_TIMEOUT_S = 10.0
 """Idle time after which the subprocess exits. Starting it again takes about 0.2 seconds."""
 REQUEST_TIMEOUT_S = 120.0
+"""The deadline of a request. A subprocess that misses it is killed, and the next request starts a new one."""
+KILL_TIMEOUT_S = 1.0
+"""The wait for a killed subprocess. One that is blocked on a hung disk does not exit."""
 
 
 class MergePool:
@@ -72,7 +75,8 @@ class _MergeProcess:
         if process is not None and process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
-            await process.wait()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), KILL_TIMEOUT_S)
 
     async def call(self, request: bytes) -> bytes:
         try:
