@@ -38,8 +38,9 @@ class AuthFileReloader:
         self._clock = clock
         self._file_reads = BlockingRunner("reading the auth file", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
         self._jwks_loads = BlockingRunner("loading the JWKS", JWKS_FETCH_TIMEOUT_S, MAX_READ_THREADS)
+        self._read_file = partial(_read, self._path, MAX_FILE_BYTES)
         try:
-            self._text = _read(self._path, MAX_FILE_BYTES)
+            self._text = self._file_reads.run_at_startup(self._read_file)
             self.policy = _parse(self._text)
         except (OSError, ValueError) as error:
             raise ConfigError(f"auth-file {path}: {_describe_error(error)}") from None
@@ -53,7 +54,7 @@ class AuthFileReloader:
     async def reload(self) -> None:
         """Apply changes to the file and to the issuers' keys. An invalid file is logged and ignored."""
         try:
-            text = await self._file_reads.run(_read, self._path, MAX_FILE_BYTES)
+            text = await self._file_reads.read_files([self._path], self._read_file)
             if text != self._text:
                 policy = _parse(text)
                 self._text = text
@@ -89,7 +90,8 @@ class AuthFileReloader:
         """Load a JWKS from a URL, or from a path relative to the auth file."""
         if is_url(location):
             return await self._jwks_loads.run_for(location, partial(_fetch, location, self._clock))
-        return await self._jwks_loads.run_for(location, partial(_read, self._path.parent / location, MAX_JWKS_BYTES))
+        path = self._path.parent / location
+        return await self._jwks_loads.read_files([path], partial(_read, path, MAX_JWKS_BYTES))
 
 
 def _parse(text: bytes) -> Policy:

@@ -7,9 +7,10 @@ file, a name server or a socket may never end: use a :class:`BlockingRunner`.
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Callable, Hashable
-from concurrent.futures import Future
+from collections.abc import Callable, Hashable, Iterable
+from concurrent.futures import Future, wait
 from functools import partial
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -67,11 +68,31 @@ class BlockingRunner:
                 return await asyncio.wrap_future(future)
         except TimeoutError:
             if deadline.expired():
-                raise TimeoutError(f"{self._operation} did not finish within {self._timeout_s:g} s") from None
+                raise self._timeout_error() from None
             raise
         finally:
             with self._lock:
                 self._waiting.pop(future, None)
+
+    async def read_files(self, paths: Iterable[str | Path | None], function: Callable[[], T]) -> T:
+        """Do the same as :meth:`run`, on the threads of the files that are now at ``paths``. None is ignored.
+
+        Reads that hang forever would otherwise keep every thread, also after the operator has replaced the file.
+        """
+        files = tuple(Path(path) for path in paths if path is not None)
+        inodes = await self.run_for(files, partial(_find_inodes, files))
+        return await self.run_for(inodes, function)
+
+    def run_at_startup(self, function: Callable[[], T]) -> T:
+        """Do the same as :meth:`run`, but block the calling thread. Use this only before the process serves."""
+        future = Future[T]()
+        self._submit(future, future, function)
+        if not wait([future], self._timeout_s).done:
+            raise self._timeout_error()
+        return future.result()
+
+    def _timeout_error(self) -> TimeoutError:
+        return TimeoutError(f"{self._operation} did not finish within {self._timeout_s:g} s")
 
     def _submit(self, future: Future[Any], key: Hashable, function: Callable[[], object]) -> None:
         with self._lock:
@@ -100,6 +121,10 @@ class BlockingRunner:
             if not self._thread_counts[key]:
                 del self._thread_counts[key]
             return None
+
+
+def _find_inodes(paths: Iterable[Path]) -> tuple[tuple[int, int], ...]:
+    return tuple((status.st_dev, status.st_ino) for status in map(Path.stat, paths))
 
 
 async def run_store_call(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -7,6 +7,7 @@ failed requests.
 import logging
 import ssl
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from durable_streams_cluster.common.errors import ConfigError
@@ -40,8 +41,9 @@ class TlsReloader:
         self._files = files
         self._reads = BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
         try:
-            self.pems = _read(files)
-            self.server_context, self._client_context = _build_contexts(files, self.pems)
+            self.pems = self._reads.run_at_startup(partial(_read, files))
+            build = partial(_build_contexts, files, self.pems)
+            self.server_context, self._client_context = self._reads.run_at_startup(build)
         except (OSError, ValueError) as error:
             raise ConfigError(f"{files.certificate}: {_describe_error(error)}") from None
         self.last_error = ""
@@ -63,10 +65,12 @@ class TlsReloader:
 
     async def reload(self) -> None:
         """Reload changed files for new connections. Invalid files are logged and ignored."""
+        paths = (self._files.certificate, self._files.key, self._files.ca)
         try:
-            pems = await self._reads.run(_read, self._files)
+            pems = await self._reads.read_files(paths, partial(_read, self._files))
             if pems != self.pems:
-                self.server_context, self._client_context = await self._reads.run(_build_contexts, self._files, pems)
+                build = partial(_build_contexts, self._files, pems)
+                self.server_context, self._client_context = await self._reads.read_files(paths, build)
                 self.pems = pems
                 log.info("reloaded TLS certificate", extra={"fields": {"path": self._files.certificate}})
             self._set_error("")

@@ -113,16 +113,19 @@ async def run_gateway(
         await gateway.stop()
 
 
-def _build_tls_reloader(transport: GrpcTransport) -> Reloader:
+def _build_tls_reloader(transport: GrpcTransport, config: GatewayConfig) -> Reloader:
     """Return a reloader for the transport's TLS files. It logs a persistent error only once."""
     reads = BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
+    paths = [config.target_ca]
+    if config.tls is not None:
+        paths += [config.tls.certificate, config.tls.key]
     last_error = ""
 
     async def reload() -> None:
         nonlocal last_error
         error_text = ""
         try:
-            await transport.reload_tls(reads.run)
+            await transport.reload_tls(partial(reads.read_files, paths))
         except OSError as error:
             error_text = f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}"
         if error_text and error_text != last_error:
@@ -295,7 +298,7 @@ class Gateway:
             "topology": self._topology.run,
             "shard-links": self._shards.run,
             "file-reload": partial(
-                self._security.watch, self._supervisor, reloaders=[_build_tls_reloader(self._transport)]
+                self._security.watch, self._supervisor, reloaders=[_build_tls_reloader(self._transport, self._config)]
             ),
             "broadcast": self._exchange_broadcasts,
             **self._features.tasks,

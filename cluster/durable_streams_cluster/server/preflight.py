@@ -9,6 +9,7 @@ from pathlib import Path
 from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, Unavailable
+from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, BlockingRunner
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.host import shard_config
 from durable_streams_cluster.config.node import Config
@@ -176,7 +177,8 @@ def load_target_tls(config: GatewayConfig) -> Tls | None:
         return None
     tls = Tls(config.target_ca, *((config.tls.certificate, config.tls.key) if config.tls is not None else ()))
     try:
-        tls.for_http()  # gRPC accepts any content, and then fails every connection.
+        # gRPC accepts any content, and then fails every connection.
+        BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S).run_at_startup(tls.for_http)
     except OSError as error:
         raise ConfigError(f"target-ca: {error}") from None
     return tls

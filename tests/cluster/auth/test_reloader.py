@@ -2,15 +2,19 @@
 
 import asyncio
 import http.server
+import os
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from durable_streams_cluster.auth import reloader
 from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.auth.reloader import AuthFileReloader
 from durable_streams_cluster.common.errors import ConfigError, Unauthenticated
+from durable_streams_cluster.common.threads import MAX_READ_THREADS
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import EC, POLICY, RSA, STATIC_TOKEN, external_token, jwks
@@ -23,6 +27,34 @@ def path(tmp_path: Path) -> Path:
     path = tmp_path / "auth.toml"
     path.write_text(POLICY)
     return path
+
+
+@pytest.fixture
+def hung_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A file whose reads hang until the end of the test."""
+    monkeypatch.setattr(reloader, "FILE_READ_TIMEOUT_S", 0.5)
+    path = tmp_path / "fifo"
+    os.mkfifo(path)
+    writer = os.open(path, os.O_RDWR)
+    yield path
+    os.close(writer)
+
+
+def test_hung_file_fails_the_start(hung_file: Path) -> None:
+    with pytest.raises(ConfigError, match="reading the auth file did not finish"):
+        AuthFileReloader(str(hung_file), FakeClock(), Supervisor(Metrics()))
+
+
+async def test_loads_the_replacement_of_a_file_whose_reads_still_hang(path: Path, hung_file: Path) -> None:
+    auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
+    hung_file.replace(path)
+    await asyncio.gather(*(auth.reload() for _ in range(MAX_READ_THREADS)))
+    assert "did not finish" in auth.last_error
+    path.unlink()
+    path.write_text("[anonymous]\nallow = []")
+    await auth.reload()
+    with pytest.raises(Unauthenticated):
+        await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
 
 
 async def test_applies_valid_changes_and_ignores_invalid_files(path: Path, caplog: pytest.LogCaptureFixture) -> None:
