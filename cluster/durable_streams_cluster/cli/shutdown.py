@@ -1,13 +1,16 @@
 """The handling of SIGTERM and SIGINT, and the deadline for the exit of a server process.
 
-A thread receives the signals, so that they also end a process whose event loop is blocked.
+A thread receives the signals, so that they also end a process whose event loop is blocked. That thread needs the
+GIL, which RocksDB holds during a write or a read on the event loop. ``_FreezeAlarm`` covers such a call that hangs.
 """
 
 import contextlib
+import ctypes
+import fcntl
 import logging
 import os
+import selectors
 import signal
-import socket
 import sys
 import threading
 from collections.abc import Callable
@@ -17,6 +20,7 @@ from durable_streams_common.output import drain_stdio
 
 EXIT_GRACE_S = 15.0
 """The time that a process gets to exit beyond its drain timeout. Closing the store may take 10 seconds of it."""
+_RENEW_INTERVAL_S = 1.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _log = logging.getLogger(__name__)
@@ -31,6 +35,37 @@ def exit_now() -> NoReturn:
     os._exit(1)
 
 
+class _FreezeAlarm:
+    """A context that ends the process if no Python code runs for about 30 seconds after a signal.
+
+    No step needs the GIL. Python's C handler writes each signal to the wakeup pipe, for which the kernel raises SIGIO.
+    The handler of SIGIO is ``alarm(3)``, and that of SIGALRM is ``_exit(2)``. A handler's argument is the number of its
+    signal, so the delay is 29 seconds and the exit code is 14. The default action of SIGALRM
+    would not end a container's first process.
+    """
+
+    def __init__(self, wakeup_reader: int) -> None:
+        self._reader = wakeup_reader
+        self._cleanup = contextlib.ExitStack()
+
+    def __enter__(self) -> None:
+        libc = ctypes.CDLL(None)
+        for signum, handler in ((signal.SIGALRM, libc._exit), (signal.SIGIO, libc.alarm)):
+            self._cleanup.callback(signal.signal, signum, signal.getsignal(signum))
+            libc.signal(signum, handler)
+        self._cleanup.callback(signal.alarm, 0)
+        if sys.platform == "linux":  # Elsewhere, the owner of a pipe may be a whole process group.
+            fcntl.fcntl(self._reader, fcntl.F_SETOWN, os.getpid())
+            fcntl.fcntl(self._reader, fcntl.F_SETFL, os.O_ASYNC)
+
+    def __exit__(self, *_: object) -> None:
+        self._cleanup.close()
+
+    def renew(self, *, is_stopping: bool) -> None:
+        """Restart the delay, or cancel it if the process is not stopping. Call this periodically."""
+        signal.alarm(signal.SIGIO if is_stopping else 0)
+
+
 class ShutdownWatchdog:
     """A context that ends the process at a second signal, or if the context lasts too long after the first one.
 
@@ -39,8 +74,9 @@ class ShutdownWatchdog:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._receiver, self._sender = socket.socketpair()
-        self._sender.setblocking(False)
+        self._receiver, self._sender = os.pipe()
+        os.set_blocking(self._sender, False)
+        self._alarm = _FreezeAlarm(self._receiver)
         self._thread = threading.Thread(target=self._receive_signals, name="signals", daemon=True)
         self._timer = threading.Timer(timeout_s, self._expire)
         self._timer.daemon = True
@@ -50,23 +86,24 @@ class ShutdownWatchdog:
         self._cleanup = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        self._cleanup.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(self._sender.fileno()))
+        self._cleanup.callback(os.close, self._receiver)
+        self._cleanup.enter_context(self._alarm)
+        self._thread.start()
+        self._cleanup.callback(self._thread.join)
+        self._cleanup.callback(os.close, self._sender)  # This ends the thread.
+        self._cleanup.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(self._sender))
         for signum in _SIGNALS:
             # Python writes a signal's number to the wakeup descriptor only if the signal has a handler.
             self._cleanup.callback(signal.signal, signum, signal.signal(signum, lambda *_: None))
-        self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
-        self._sender.close()
-        self._thread.join()
-        self._receiver.close()
         self._timer.cancel()
 
     def subscribe(self, on_signal: Callable[[], object]) -> None:
         """Call ``on_signal``, from any thread, at the first signal. Call this method on the running event loop."""
-        signal.set_wakeup_fd(self._sender.fileno())  # uvloop installs its own descriptor when it starts.
+        signal.set_wakeup_fd(self._sender)  # uvloop installs its own descriptor when it starts.
         with self._lock:
             self._on_signal = on_signal
             if self._has_signal:
@@ -79,9 +116,17 @@ class ShutdownWatchdog:
                 self._timer.start()
 
     def _receive_signals(self) -> None:
-        while received := self._receiver.recv(1):
-            if received[0] in _SIGNALS:
-                self._handle(signal.Signals(received[0]).name)
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._receiver, selectors.EVENT_READ)
+            while True:
+                self._alarm.renew(is_stopping=self._timer.ident is not None)
+                if not selector.select(_RENEW_INTERVAL_S):
+                    continue
+                received = os.read(self._receiver, 1)
+                if not received:
+                    return
+                if received[0] in _SIGNALS:
+                    self._handle(signal.Signals(received[0]).name)
 
     def _handle(self, name: str) -> None:
         if self._has_signal:

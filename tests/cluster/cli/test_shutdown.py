@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.integration
 
 SCRIPT = """
-import asyncio, logging, sys, threading
+import asyncio, ctypes, logging, sys, threading
 from durable_streams_cluster.cli import process
 from durable_streams_cluster.common.threads import BlockingRunner, compute
 from durable_streams_cluster.config.node import Config
@@ -21,6 +21,13 @@ async def main(config, stopping, on_ready):
     match sys.argv[1]:
         case "loop":
             hang()
+        case "gil":
+            libc = ctypes.PyDLL(None)  # Its calls hold the GIL, like a write to RocksDB.
+            sys.stdout.drain()
+            sys.setswitchinterval(1000)
+            libc.write(1, b"frozen\\n", 7)
+            while True:
+                libc.pause()
         case "drain":
             await asyncio.Event().wait()
         case "pool":
@@ -46,8 +53,10 @@ def terminate(hang: str, grace_s: float) -> tuple[int, str]:
         assert server.stderr is not None
         try:
             assert server.stdout.readline() == "ready\n"
+            if hang == "gil":
+                assert server.stdout.readline() == "frozen\n"
             server.send_signal(signal.SIGTERM)
-            return server.wait(30), server.stderr.read()
+            return server.wait(60), server.stderr.read()
         finally:
             server.kill()
 
@@ -63,3 +72,10 @@ def test_exits_at_the_deadline_and_logs_why(hang: str) -> None:
 def test_hung_call_or_full_log_pipe_does_not_prevent_a_clean_exit(hang: str) -> None:
     code, _ = terminate(hang, grace_s=60)
     assert code == 0
+
+
+@pytest.mark.nightly(part="failover")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs SIGIO for a pipe")
+def test_exits_although_a_hung_call_holds_the_gil() -> None:
+    code, _ = terminate("gil", grace_s=0)
+    assert code == signal.SIGALRM
