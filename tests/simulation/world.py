@@ -53,6 +53,12 @@ from tests.support.history.records import Recorder
 SETUP_ATTEMPTS = 3
 SETUP_TIMEOUT_S = 15.0
 MIN_FAULTS = 5
+LEADER_STALL_EVERY = 5
+"""One in this many single-shard seeds begins by stalling the leader's disk.
+
+A stalled leader hands over only to a responsive voter, and the random faults rarely leave it one for long enough.
+"""
+LEADER_STALL_TIMEOUT_S = 5.0
 PHASE_TIMEOUT_S = 60.0
 SLOW_PHASE_TIMEOUT_S = 360.0
 """Replaces ``PHASE_TIMEOUT_S`` as the time to reach ``min_acked`` when entries are replicated one at a time.
@@ -380,3 +386,16 @@ class SingleShardWorld(World):
     async def _prepare_faults(self) -> None:
         if self.initial_member_count == 1:
             await self.cluster.wait_for_joiners()
+        if (self.seed + 1) % LEADER_STALL_EVERY == 0:
+            await self._stall_leader()
+
+    async def _stall_leader(self) -> None:
+        """Stall the leader's fsyncs until it hands over. The stall then continues into the random faults."""
+        leader = self.cluster.leader
+        if leader is None:
+            return
+        disk = leader.disk
+        disk.stalled += 1
+        self.log_event("fault", f"stalled disk of {leader.name}")
+        await self.wait_until(lambda: self.cluster.leader is not leader, 0.0, LEADER_STALL_TIMEOUT_S)
+        self.cluster.faults.schedule_undo(1.0, lambda: setattr(disk, "stalled", disk.stalled - 1))
