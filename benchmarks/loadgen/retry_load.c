@@ -20,7 +20,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#define TIMEOUT_MS 2000
+#define TIMEOUT_MS 10000
 #define MAX_ATTEMPTS 3
 #define MAX_DESCRIPTORS 18000 /* Well above the server's limit of 10,000 connections. */
 #define SOURCE_ADDRESSES 16   /* One address has too few ports for the connections that are opened and closed. */

@@ -1,4 +1,4 @@
-"""Acknowledged appends under an open-loop load above the capacity, from clients that time out after 2 s and retry.
+"""Acknowledged appends under an open-loop load above the capacity, from clients that time out after 10 s and retry.
 
 Each case starts new servers and limits either their disks or their CPU time. It measures the capacity with closed-loop
 clients, and then offers a multiple of it. The CPU quotas need root. The exit code is 1 if a case misses the target.

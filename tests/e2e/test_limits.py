@@ -54,8 +54,7 @@ def test_node_exports_the_use_and_the_capacity_of_every_limit(deployment: Deploy
     capacities = scrape_limits(deployment.node, "limit_capacity")
     # The attempts of a read are no resource, so that limit has only rejections.
     assert [limit for limit in Limit if limit.label not in capacities] == [Limit.READ_ATTEMPTS]
-    # The write queue is limited only while the node sheds load.
-    assert [label for label, capacity in capacities.items() if not capacity] == [Limit.WRITE_QUEUE.label]
+    assert all(capacities.values())
     assert scrape_limits(deployment.node, "limit_used").keys() == capacities.keys()
 
 

@@ -25,7 +25,6 @@ OUTLASTING_LIMITS = frozenset(
         Limit.LINKED_STREAMS,
         Limit.LINKED_PATH_BYTES,
         Limit.REVOKED_SUBJECTS,
-        Limit.WRITE_STALL,
     }
 )
 """The limits on state that is meant to outlast the requests that have caused it."""

@@ -9,7 +9,7 @@ Modules:
     shards: Calls between shards.
     future: The pending outcome of a write.
     incarnation: Binding of destructive writes to the incarnation of their stream.
-    load_shedding: The limit on the writes in flight under overload.
+    backlog, load_shedding: The writes that wait under load, and their rejection under overload.
     write_shares: The share of each principal in the writes in flight.
     watch: Change notifications for live readers.
     live_cursor: The position of a live read, which every protocol uses.

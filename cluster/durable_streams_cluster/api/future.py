@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Generator
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -13,6 +13,16 @@ _log = logging.getLogger(__name__)
 
 WriteResult = Outcome | Exception
 """The outcome of a write, or the exception that prevented one (usually a ``ClusterError``)."""
+ABANDONED = "the client disconnected before the write was proposed; nothing was stored"
+
+
+class Client(Protocol):
+    """The sender of a write."""
+
+    @property
+    def disconnected(self) -> bool:
+        """Whether the sender can no longer receive the result."""
+        ...
 
 
 class WriteFuture(msgspec.Struct, eq=False):
@@ -21,8 +31,12 @@ class WriteFuture(msgspec.Struct, eq=False):
     Unlike ``asyncio.Future``, it runs its callbacks synchronously. A small HTTP append has no waiting task: the
     callback sends the response. Scheduling that callback on the event loop would account for a fifth of the append's
     cost. Callbacks must be fast, because all writes that are applied in one batch are resolved consecutively.
+
+    Attributes:
+        client: The sender, which the caller of ``submit`` may set.
     """
 
+    client: Client | None = None
     _result: WriteResult | None = None
     _callbacks: tuple[Callable[[WriteResult], None], ...] = ()
 
@@ -44,6 +58,16 @@ class WriteFuture(msgspec.Struct, eq=False):
                     _log.exception("write result callback failed")
             self._callbacks = ()  # A callback may refer to this future, and a subclass holds the command.
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the client has disconnected. A queue then drops the write instead of proposing it."""
+        return self.client is not None and self.client.disconnected
+
+    def follow(self, next_stage: "WriteFuture") -> None:
+        """Pass the client on to the next stage of the write path, and take the result from it."""
+        next_stage.client = self.client
+        next_stage.add_done_callback(self.set_result)
+
     def __await__(self) -> Generator[Any, None, Outcome]:
         if self._result is None:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -54,6 +78,21 @@ class WriteFuture(msgspec.Struct, eq=False):
             return unwrap_result(self._result)
         finally:
             del self  # See ``unwrap_result``.
+
+
+class _Caller:
+    disconnected = False
+
+
+async def wait_as_client(future: WriteFuture) -> Outcome:
+    """Return the outcome of a write. If the calling task is cancelled first, the write is abandoned."""
+    caller = _Caller()
+    future.client = caller
+    try:
+        return await future
+    finally:
+        caller.disconnected = True
+        del future  # See ``unwrap_result``.
 
 
 def unwrap_result(result: WriteResult) -> Outcome:

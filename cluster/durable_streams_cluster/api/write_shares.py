@@ -7,32 +7,19 @@ from durable_streams_cluster.api.validation import validate_write_command
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
-from durable_streams_cluster.streams.commands import Append, WriteCommand, estimate_size, is_sheddable
-
-_OVERLOAD_QUEUE_PARTS = 1_000_000
-"""The unit of shares under overload is a fraction of the limit, because the limit changes while writes hold them."""
+from durable_streams_cluster.streams.commands import Append, WriteCommand, estimate_size
 
 
 class WriteShares:
     """A filter in front of admission control, which keeps one principal from using up its limits."""
 
-    def __init__(
-        self,
-        limits: Limits,
-        registry: LimitRegistry,
-        submit: Callable[[WriteCommand], WriteFuture],
-        overload_limit_bytes: Callable[[], int | None],
-    ) -> None:
-        """Create the filter. ``overload_limit_bytes`` returns the limit of a ``LoadShedder``."""
-        self._overload_limit_bytes = overload_limit_bytes
+    def __init__(self, limits: Limits, registry: LimitRegistry, submit: Callable[[WriteCommand], WriteFuture]) -> None:
         # With this minimum cost, a share of the bytes is also a share of the number of writes.
         self._min_cost = limits.max_inflight_bytes // limits.max_pending_proposals
         self._submit = submit
         self._bytes = FairCapacity(Limit.WRITE_BYTES, limits.max_inflight_bytes, registry)
         max_heartbeats = (URGENT_HEADROOM - 1) * limits.max_pending_proposals
         self._heartbeats = FairCapacity(Limit.HEARTBEATS, max_heartbeats, registry)
-        # Admission control reports the use of this limit in bytes, so the parts stay out of the process's registry.
-        self._overload_queue = FairCapacity(Limit.WRITE_QUEUE, _OVERLOAD_QUEUE_PARTS, LimitRegistry())
 
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Submit a write, and charge it to the current principal until it has a result. Raises Overloaded."""
@@ -45,27 +32,11 @@ class WriteShares:
         else:
             capacity = self._bytes
             cost = max(estimate_size(command), self._min_cost)
-        limit_bytes = self._overload_limit_bytes()
         capacity.reserve(principal, cost)
         try:
-            if limit_bytes is not None and is_sheddable(command):
-                future = self._submit_under_overload(command, principal, limit_bytes)
-            else:
-                future = self._submit(command)
+            future = self._submit(command)
         except BaseException:
             capacity.release(principal, cost)
             raise
         future.add_done_callback(lambda _: capacity.release(principal, cost))
-        return future
-
-    def _submit_under_overload(self, command: WriteCommand, principal: str, limit_bytes: int) -> WriteFuture:
-        # The cost has a maximum, or a write that is larger than the limit would never be admitted.
-        cost = min(1 + _OVERLOAD_QUEUE_PARTS * estimate_size(command) // limit_bytes, _OVERLOAD_QUEUE_PARTS // 4)
-        self._overload_queue.reserve(principal, cost)
-        try:
-            future = self._submit(command)
-        except BaseException:
-            self._overload_queue.release(principal, cost)
-            raise
-        future.add_done_callback(lambda _: self._overload_queue.release(principal, cost))
         return future

@@ -7,6 +7,7 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     ├── OverQuota                          the write would exceed the owner's quota
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
+    │   ├── Overtaken                      a router cannot resend the write without reordering it
     │   └── WrongShard                     the stream belongs to another shard
     ├── DataLoss                           data is missing from the bucket, or damaged
     ├── ShuttingDown      retryable        this node is draining
@@ -83,6 +84,10 @@ class Unavailable(ClusterError):
     """The cluster cannot serve the request right now. Nothing was stored."""
 
     retryable = True
+
+
+class Overtaken(Unavailable):
+    """A router cannot resend a write, because a later write to its stream has an outcome. Nothing was stored."""
 
 
 class WrongShard(Unavailable):

@@ -109,6 +109,8 @@ class MemoryShares:
     """The requests that open gRPC calls hold."""
     unread_body_bytes: int
     """The HTTP request bodies that no handler is reading: those of pipelined requests, and of GET and HEAD requests."""
+    held_request_bytes: int
+    """The HTTP write requests that wait for space in another limit."""
     followed_stream_bytes: int
     """The streams that multiplexed reads track, and separately those of ``WatchPrefix`` calls."""
     awareness_bytes: int
@@ -137,6 +139,7 @@ class MemoryShares:
             unfinished_grpc_bytes=budget // 8,
             open_call_bytes=budget // 16,
             unread_body_bytes=budget // 16,
+            held_request_bytes=budget // 8,
             followed_stream_bytes=budget // 16,
             awareness_bytes=budget // 16,
             yjs_merge_bytes=budget // 2,

@@ -139,6 +139,7 @@ def _plan_requests(limits: Limits, connection_bytes: int) -> dict[str, int]:
     shares = limits.shares
     return {
         "Writes in flight": 3 * limits.max_inflight_bytes,
+        "Held requests, and uploads over their limits": shares.held_request_bytes + 2 * limits.max_append_bytes,
         # Three size classes each have half of the limit.
         "Yjs updates and awareness": 3 * limits.max_inflight_bytes // 2 + shares.awareness_bytes,
         "Yjs validation": 3 * YJS_PROCESS_BYTES + YJS_PAYLOAD_COPIES * limits.max_append_bytes,

@@ -1,6 +1,9 @@
 """Admission control: apply backpressure to writes and protect a nearly full disk.
 
 A write counts against the limits from ``admit`` until it is resolved. A rejected write was certainly not stored.
+
+A proposed write cannot be taken back, so the node proposes only as many bytes at a time as it has completed in the last
+second. This is the *proposal window*. Further writes of clients wait in the backlog.
 """
 
 import asyncio
@@ -9,8 +12,8 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import WriteFuture, WriteResult
-from durable_streams_cluster.api.load_shedding import LoadShedder
+from durable_streams_cluster.api.backlog import WaitingWrite, WriteBacklog
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult
 from durable_streams_cluster.common.errors import (
     ClusterError,
     OutcomeUnknown,
@@ -20,14 +23,24 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
     WrongShard,
 )
-from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.fairness import current_principal
+from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, MIB, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
+from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.streams.commands import Append, Command, Create, consumes_disk_space, is_urgent
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Create,
+    can_wait,
+    consumes_disk_space,
+    estimate_size,
+    is_urgent,
+)
 from durable_streams_cluster.streams.outcomes import (
     DeferredByHold,
     ForkPending,
@@ -47,6 +60,8 @@ PendingRead: TypeAlias = asyncio.Future[None]
 """The driver's read token."""
 NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
 NodeEffects: TypeAlias = Effects[PendingWrite]
+
+MIN_WINDOW_BYTES = 2 * MIB
 
 TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was stored"
 SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"
@@ -84,10 +99,13 @@ class Admission:
         pending_writes: Number of admitted, unresolved writes.
         inflight_bytes: Their total size.
         is_stalled: Whether the store currently rejects writes.
-        shedder: The lower limit on the bytes in flight under overload.
+        backlog: The admitted writes that wait for space in the proposal window.
     """
 
-    def __init__(self, limits: Limits, space: DiskSpace, replica: NodeReplica, registry: LimitRegistry) -> None:
+    def __init__(
+        self, limits: Limits, space: DiskSpace, replica: NodeReplica, clock: NodeClock, registry: LimitRegistry
+    ) -> None:
+        self._clock = clock
         self._limits = limits
         self._space = space
         self._replica = replica
@@ -95,18 +113,22 @@ class Admission:
         self.pending_writes = 0
         self.inflight_bytes = 0
         self.is_stalled = False
-        self.shedder = LoadShedder()
-        registry.register(Limit.WRITE_QUEUE, lambda: self.shedder.measure(self.inflight_bytes))
+        self.backlog = WriteBacklog(has_space=self._has_space, release=self._propose_waiting, fail=self._fail_waiting)
+        self._window_bytes = MIN_WINDOW_BYTES
+        self._proposed_bytes = 0
+        """The size of the writes that are proposed and unresolved."""
+        self._completed_bytes = 0
+        """The size of the proposed writes that were resolved since the last call of ``maintain``."""
+        registry.register(Limit.WRITE_QUEUE, lambda: self.backlog.measure(clock.monotonic_ms()))
         registry.register(Limit.WRITES, lambda: Usage(self.pending_writes, limits.max_pending_proposals))
         registry.register(Limit.WRITE_BYTES, lambda: Usage(self.inflight_bytes, limits.max_inflight_bytes))
         registry.register(Limit.LEADER_WRITE_BYTES, lambda: Usage(replica.proposer.unapplied_bytes, MAX_INFLIGHT_BYTES))
-        registry.register(Limit.WRITE_STALL, lambda: Usage(self.is_stalled, 1))
 
     def admit(self, command: Command, size: int) -> Command:
         """Count a local write against the limits, and return the command to propose.
 
         Raises:
-            Overloaded: Too much is in flight, or the store is stalled.
+            Overloaded: Too much is in flight.
             StorageFull: The disk is almost full and the command would consume space.
             StorageError: The store cannot be read.
             Unavailable: The shard is read-only, or has not finished its unsafe recovery.
@@ -116,8 +138,6 @@ class Admission:
             raise refusal_to_error(rejection)
         if state.is_recovering and not is_allowed_while_recovering(command):
             raise Unavailable(_RECOVERING)
-        if self.is_stalled and not is_urgent(command):
-            raise Overloaded(Limit.WRITE_STALL, "the store is in a write stall; nothing was stored")
         if (
             self.inflight_bytes
             and self.inflight_bytes + size > self._limits.max_inflight_bytes
@@ -129,8 +149,6 @@ class Admission:
             is_urgent(command) and self.pending_writes < URGENT_HEADROOM * max_pending
         ):
             raise Overloaded(Limit.WRITES)
-        if self.shedder.limit_bytes is not None:
-            self.shedder.check(command, self._replica.queued_writes, self.inflight_bytes)
         admitted = self._admit_to_disk(command, size)
         if admitted is None:
             raise StorageFull(DISK_FULL_MESSAGE)
@@ -139,13 +157,21 @@ class Admission:
         self.admitted_writes += 1
         return admitted
 
-    def record_completions(self, effects: NodeEffects, now_ms: int) -> None:
-        """Tell the shedder about the writes that a step has completed. Call this before ``complete``."""
-        size = 0
-        for write, _ in effects.completions:
-            size += write[1]
-        queued_writes = self._replica.queued_writes
-        self.shedder.on_completed(now_ms, len(effects.completions), size, queued_writes, self.inflight_bytes - size)
+    def propose(self, command: Command, write: PendingWrite, encoded_bytes: int, now_ms: int) -> None:
+        """Pass an admitted write to the replica, or add it to the backlog."""
+        future, size = write
+        if (self._proposed_bytes >= self._window_bytes or self.backlog.writes) and can_wait(command):
+            self.backlog.add(WaitingWrite(command, future, size, current_principal.get(), now_ms))
+            return
+        self._proposed_bytes += size
+        self._replica.propose(command, write, encoded_bytes, now_ms)
+
+    def maintain(self) -> None:
+        """Resize the proposal window, and drop the abandoned writes that are in no log. Call this once per second."""
+        self._window_bytes = max(MIN_WINDOW_BYTES, self._completed_bytes)
+        for write in self._replica.withdraw(lambda write: write[0].is_abandoned):
+            self.complete(write, Unavailable(ABANDONED))
+        self._completed_bytes = 0
 
     def probe(self) -> str:
         """Return why ``admit`` would reject the smallest append now, or an empty string if it would admit it."""
@@ -160,8 +186,6 @@ class Admission:
 
     def admit_forwarded(self, command: Command, size: int) -> Command | RejectReason:
         """Return the command to log for a follower's command, or why it is rejected. Raises ``StorageError``."""
-        if self.is_stalled and not is_urgent(command):
-            return RejectReason.OVERLOADED
         return self._admit_to_disk(command, size) or RejectReason.FULL
 
     def disk_pressure(self, incoming_bytes: int) -> DiskPressure:
@@ -178,10 +202,12 @@ class Admission:
         self.pending_writes -= 1
 
     def complete(self, write: PendingWrite, result: WriteResult | RetryableRejection) -> None:
-        """Release a write and deliver its outcome or error."""
+        """Release a proposed write and deliver its outcome or error."""
         future, size = write
         self.inflight_bytes -= size  # Every append comes here, so this saves the call of ``release``.
         self.pending_writes -= 1
+        self._proposed_bytes -= size
+        self._completed_bytes += size
         future.set_result(refusal_to_error(result) if isinstance(result, RetryableRejection) else result)
 
     def reject(self, write: PendingWrite, reason: RejectReason) -> None:
@@ -201,6 +227,18 @@ class Admission:
                 read.set_exception(Unavailable(reason))
         for write in requests.unknown:
             self.complete(write, OutcomeUnknown(_MAYBE_STORED))
+
+    def _has_space(self, _write: WaitingWrite) -> bool:
+        return self._proposed_bytes < self._window_bytes
+
+    def _propose_waiting(self, write: WaitingWrite) -> None:
+        self._proposed_bytes += write.size
+        token = write.future, write.size
+        self._replica.propose(write.command, token, estimate_size(write.command), self._clock.monotonic_ms())
+
+    def _fail_waiting(self, write: WaitingWrite, error: Exception) -> None:
+        self.release(write.size)
+        write.future.set_result(error)
 
     def _admit_to_disk(self, command: Command, size: int) -> Command | None:
         """Return the command to log, or None if the disk has no space for it."""

@@ -75,7 +75,7 @@ class Driver:
         self.startup_state = replica.startup_state
         self.clock = NodeClock(clock)
         self.space = DiskSpace()
-        self.admission = Admission(limits, self.space, replica, metrics.limit_registry)
+        self.admission = Admission(limits, self.space, replica, self.clock, metrics.limit_registry)
         self._limits = limits
         self._metrics = metrics
         self._transport = transport
@@ -147,8 +147,8 @@ class Driver:
             due_ns = self.clock.monotonic_ns() + int(MAINTENANCE_INTERVAL_S * 1e9)
             await asyncio.sleep(MAINTENANCE_INTERVAL_S)
             self._metrics.event_loop_lag_seconds.observe(max(0, self.clock.monotonic_ns() - due_ns) / 1e9)
+            self.admission.maintain()
             self.fail_overdue_requests()
-            self.admission.shedder.expire(self.clock.monotonic_ms(), self.admission.inflight_bytes)
             if self._ticker.is_paused:
                 self._ready_loop.sample_storage(elapsed_ticks=round(MAINTENANCE_INTERVAL_S / TICK_S))
             self._ready_loop.sync_if_idle()

@@ -78,7 +78,7 @@ class GroupHandle:
 
         Raises:
             BadRequest: The command is too large for the log and the transport.
-            Overloaded: Too much is in flight, or the store is stalled.
+            Overloaded: Too much is in flight.
             StorageFull: The disk is almost full and the command would consume space.
             ShuttingDown: The node is draining.
             Unavailable: The node has failed, was removed from the cluster, or awaits its slots.
@@ -103,7 +103,7 @@ class GroupHandle:
             sampler.skip -= 1
         else:
             future.add_done_callback(sampler.start())
-        self._replica.propose(command, (future, size), encoded_bytes, self._clock.monotonic_ms())
+        self._admission.propose(command, (future, size), encoded_bytes, self._clock.monotonic_ms())
         if self._tracer is not None:
             self._tracer.trace(command, future)
         ready_loop.schedule_proposals()
@@ -140,10 +140,6 @@ class GroupHandle:
         self._admission.release(size)
         if self._ready_loop.is_draining:  # Only a step notices that the last write has ended.
             self._ready_loop.schedule_step()
-
-    def overload_limit_bytes(self) -> int | None:
-        """Return the lower limit on the bytes in flight under overload, or None without overload."""
-        return self._admission.shedder.limit_bytes
 
     @property
     def is_leader(self) -> bool:

@@ -220,6 +220,8 @@ class ReadyLoop:
             abandoned.unknown.extend(write for write, _ in self._stalled.completions)
             self._stalled.completions.clear()
         self._admission.abandon(abandoned, reason)
+        self._admission.backlog.expire(writes_before_ms, reason)
+        self._advance_backlog()
         self._notify_if_idle()
 
     # Storage maintenance
@@ -338,9 +340,6 @@ class ReadyLoop:
             self._syncs.request(effects.ready_seq)
         self._sync_if_due()
         self._dispatch(effects, hooks)
-        if effects.completions and (self._replica.queued_writes or not self._admission.shedder.is_idle):
-            now_ms = self._metrics.step_started_ns // 1_000_000
-            self._admission.record_completions(effects, now_ms)
         if effects.completions and effects.must_sync:
             # Let the event loop poll first. That releases the GIL, so the disk thread can start the fsync.
             self._loop.call_soon(self._complete, effects.completions)
@@ -374,6 +373,8 @@ class ReadyLoop:
             self._admission.reject(write, reason)
         for write in effects.unknown:
             self._admission.fail_with_unknown_outcome(write)
+        if effects.rejections or effects.unknown:
+            self._advance_backlog()
         for request in effects.remote_reads:
             task = self._loop.create_task(self._serve_remote_read(request, hooks))
             self._remote_reads.add(task)
@@ -395,7 +396,13 @@ class ReadyLoop:
     def _complete(self, completions: list[tuple[PendingWrite, Outcome | RetryableRejection]]) -> None:
         for write, outcome in completions:
             self._admission.complete(write, outcome)
+        self._advance_backlog()
         self._notify_if_idle()
+
+    def _advance_backlog(self) -> None:
+        if self._admission.backlog.writes:
+            self._admission.backlog.advance(self._clock.monotonic_ms())
+            self.schedule_proposals()
 
     def _on_synced(self, durable_seq: int | None, blocked_writes: bool) -> None:
         if durable_seq is not None:
@@ -423,7 +430,7 @@ class ReadyLoop:
             resolve_if_pending(self._idle)
 
     def _wait_for_ballast(self, effects: NodeEffects) -> None:
-        """Retry the same effects after a sync has grown the ballast. This is brief, so no appends are rejected."""
+        """Retry the same effects after a sync has grown the ballast."""
         if self._stalled is None:
             self._stalled_since_ms = self._clock.monotonic_ms()
         self._stalled = effects
@@ -438,7 +445,7 @@ class ReadyLoop:
             self._stalled_since_ms = now_ms
             if now_ms - self._stall_logged_ms >= STALL_LOG_INTERVAL_MS:
                 self._stall_logged_ms = now_ms
-                log.warning("write stall; rejecting new appends with 429 until the store recovers")
+                log.warning("write stall; writes wait until the store recovers")
         self._stalled = effects
         self._admission.is_stalled = True
         if not self._syncs.in_flight and self._kv.flush_due():

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
 from msgspec.structs import asdict
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.future import WriteFuture, wait_as_client
 from durable_streams_cluster.api.interface import (
     Page,
     StreamInfo,
@@ -215,7 +215,9 @@ class StreamsHandlers:
         """Execute a write. A rejection is raised as ``RpcFailure``, never returned."""
         decoded = await self.decode(principal, request)
         resolved = await decoded() if callable(decoded) else decoded
-        outcome = resolved if isinstance(resolved, Created) else await self.submit(resolved, traceparent)
+        outcome = (
+            resolved if isinstance(resolved, Created) else await wait_as_client(self.submit(resolved, traceparent))
+        )
         response = codec.encode_outcome(outcome)
         if isinstance(response, pb.Error):
             raise RpcFailure(response)

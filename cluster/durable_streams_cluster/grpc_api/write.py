@@ -89,6 +89,8 @@ class WriteCall:
         limit_registry: LimitRegistry,
     ) -> None:
         """Initialize the call. ``send`` blocks while flow control applies backpressure."""
+        self.disconnected = False
+        """Whether the call has ended. Its writes that are still queued are then dropped."""
         self._handler = handler
         self._caller = caller
         self._send = send
@@ -156,6 +158,7 @@ class WriteCall:
                     invalid_batch = read_task.result()  # Raises CancelledError if the client has disconnected.
                 read_task.cancel()
         finally:
+            self.disconnected = True
             self._sender.budget.charge(self._principal_name, -self._charged_bytes)
         if invalid_batch is not None:
             raise invalid_batch
@@ -204,6 +207,7 @@ class WriteCall:
                 self._enqueue_response(request.request_id, self._encode_rejection(error))
             else:
                 self._in_flight += 1
+                future.client = self
                 future.add_done_callback(partial(self._on_result, request.request_id))
                 if sampler.skip:
                     sampler.skip -= 1
@@ -251,7 +255,7 @@ class WriteCall:
                     if isinstance(decoded, Created):
                         future.set_result(decoded)
                     else:
-                        self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
+                        future.follow(self._handler.submit(decoded, traceparent))
                 else:  # Otherwise each write to the path would wait for the shard in turn.
                     future.set_result(outage)
             except (BadRequest, ClusterError, RpcFailure) as error:

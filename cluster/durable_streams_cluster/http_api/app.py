@@ -10,6 +10,7 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.deployment import check_deployment
+from durable_streams_cluster.api.future import ABANDONED
 from durable_streams_cluster.api.interface import (
     StreamInfo,
     StreamService,
@@ -24,8 +25,8 @@ from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded
-from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded, Unavailable
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.path_cache import PathCache
@@ -36,7 +37,7 @@ from durable_streams_cluster.http_api import caching, cors, event_source, js_mod
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import prefixes as prefix_routes
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
-from durable_streams_cluster.http_api.bodies import BodyDecompressor
+from durable_streams_cluster.http_api.bodies import BodyBudget, BodyDecompressor, BodyReservation
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.conditions import TAIL_CONDITIONS, Conditions
@@ -50,6 +51,7 @@ from durable_streams_cluster.http_api.extensions import (
 )
 from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
 from durable_streams_cluster.http_api.headers import COMMON, Headers
+from durable_streams_cluster.http_api.holding import RequestHolder
 from durable_streams_cluster.http_api.live import LiveReads
 from durable_streams_cluster.http_api.metering import RequestMeter, mark_live_read
 from durable_streams_cluster.http_api.multiplex import request as multiplex_request
@@ -58,7 +60,7 @@ from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import user_metadata
-from durable_streams_cluster.streams.commands import Delete, Fork
+from durable_streams_cluster.streams.commands import Delete, Fork, WriteCommand, estimate_size
 from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -75,6 +77,9 @@ _STREAM_ROUTES: Mapping[str, str] = {
 """Route names by method."""
 _DELEGATED_ROUTES = ("stream.read", "stream.head", "stream.multiplex")
 """The routes that accept ``Stream-User``. None of them creates a stream, so the header cannot evade a quota."""
+
+CLIENT_KEY = "durable-streams.client"
+"""The key of the request's ``api.future.Client`` in the ASGI scope, if the server provides one."""
 
 T = TypeVar("T")
 
@@ -134,9 +139,10 @@ class HttpApp:
         self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
-        self._bodies = FairCapacity(Limit.REQUEST_BODY_BYTES, limits.max_inflight_bytes, registry)
-        """The bytes of the request bodies that are being received or decoded."""
-        self._unauthenticated_bodies = FairCapacity(Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, registry)
+        self._bodies = BodyBudget(Limit.REQUEST_BODY_BYTES, limits.max_inflight_bytes, registry)
+        """The bytes of the request bodies that are being received, decoded or written."""
+        self._unauthenticated_bodies = BodyBudget(Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, registry)
+        self.holder = RequestHolder(limits, registry)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
         self._trusted_origins = origins or frozenset()
@@ -156,6 +162,7 @@ class HttpApp:
             paths=self._path_cache,
             auth=auth,
             catch_up=self._catch_up,
+            asgi_app=self,
             deployment=deployment,
         )
         self.begin = self._fast_path.begin
@@ -294,13 +301,14 @@ class HttpApp:
             principal = self.auth.delegate(principal, request.headers)
         mark_authenticated(request.scope, principal)
         is_heartbeat = name == "stream.renew_lease" and requests.is_heartbeat(request.headers)
+        current_principal.set(principal.owner())
         if charge:
-            self.auth.charge(principal, requests=charge, is_heartbeat=is_heartbeat)
+            charge_request = partial(self.auth.charge, principal, requests=charge, is_heartbeat=is_heartbeat)
+            await self.holder.reserve(charge_request, request.headers)
         route = route.select(request, target, principal)
         authorize = partial(route.authorize, request, target)
         if route.conditions is not None:
             route.conditions.check(request.method, request.query, request.headers)
-        current_principal.set(principal.owner())
         try:
             handling = route.handle(request, target, principal)
             response = await self.auth.cancel_on_revocation(principal, authorize, handling)
@@ -397,20 +405,36 @@ class HttpApp:
         info = await self._streams.head(path)
         return responses.stream_exists() if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
 
+    async def _submit(self, request: Request, command: WriteCommand) -> Outcome:
+        """Submit a write, and hold it while a limit on the writes in flight rejects it."""
+        client = request.scope.get(CLIENT_KEY)
+
+        async def submit() -> Outcome:
+            if client is not None and client.disconnected:
+                raise Unavailable(ABANDONED)
+            future = self._streams.submit(command)
+            future.client = client
+            return await future
+
+        unreserved_bytes = min(estimate_size(command), INLINE_DECODE_BYTES)  # ``_decode`` reserves a larger body.
+        return await self.holder.retry(submit, request.headers, body_bytes=unreserved_bytes)
+
     async def _append(self, request: Request, path: str, principal: Principal) -> Response:
         headers = request.headers
-        body = await self.read_body(request, principal)
-        try:
-            command = await self._decode(requests.decode_append, principal, body, path, headers, body, self._limits)
-        except BadRequest as error:
-            rejection = await check_json_append(self._streams, path) if error.code == INVALID_JSON else None
-            if rejection is None:
-                raise
-            return responses.from_rejection(rejection, h.producer(headers, self._limits))
-        try:
-            outcome = await self._streams.submit(command)
-        except ClusterError as error:
-            return responses.from_append_error(error, command)
+        with self._reserve_body(principal) as reservation:
+            body = await self._read_body(request, principal, reservation)
+            args = path, headers, body, self._limits
+            try:
+                command = await self._decode(requests.decode_append, reservation, body, *args)
+            except BadRequest as error:
+                rejection = await check_json_append(self._streams, path) if error.code == INVALID_JSON else None
+                if rejection is None:
+                    raise
+                return responses.from_rejection(rejection, h.producer(headers, self._limits))
+            try:
+                outcome = await self._submit(request, command)
+            except ClusterError as error:
+                return responses.from_append_error(error, command)
         return self._fast_path.complete_append(outcome, command, headers, len(body))
 
     def _create_route(self) -> Route[str]:
@@ -440,16 +464,17 @@ class HttpApp:
 
     async def _create(self, request: Request, path: str, principal: Principal) -> Response:
         headers = request.headers
-        body = await self.read_body(request, principal)
-        fork = self._decode_fork(request)
-        source_type = None
-        if fork is not None and requests.has_data(headers, body):
-            source_type = await resolve_fork_content_type(self._streams, path, fork.source)
-        args = path, headers, body, fork, source_type, principal.owner(), self._limits
-        command = await self._decode(requests.decode_create, principal, body, *args)
-        final_message = command.lease.final_message if command.lease is not None else b""
-        self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
-        return _respond_to_create(request, await self._streams.submit(command))
+        with self._reserve_body(principal) as reservation:
+            body = await self._read_body(request, principal, reservation)
+            fork = self._decode_fork(request)
+            source_type = None
+            if fork is not None and requests.has_data(headers, body):
+                source_type = await resolve_fork_content_type(self._streams, path, fork.source)
+            args = path, headers, body, fork, source_type, principal.owner(), self._limits
+            command = await self._decode(requests.decode_create, reservation, body, *args)
+            final_message = command.lease.final_message if command.lease is not None else b""
+            self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
+            return _respond_to_create(request, await self._submit(request, command))
 
     async def _confirm_existing(self, request: Request, path: str, principal: Principal) -> Response:
         """Serve the PUT of a principal that may not create the stream. An existing stream ignores the body."""
@@ -465,56 +490,62 @@ class HttpApp:
         if user_metadata.parse_compaction_request(command.user_metadata) is not None:
             principal.check("delete", path)  # Compaction discards history, as a trim does.
         self.auth.charge(principal, append_bytes=len(command.user_metadata))
-        return responses.from_outcome(await self._streams.submit(command))
+        return responses.from_outcome(await self._submit(request, command))
 
     async def _renew_lease(self, request: Request, path: str, principal: Principal) -> Response:
         body = await self.read_body(request, principal)
         command = requests.decode_renew_lease(path, request.headers, body, self._limits)
         if command.final_message and not body:
             self.auth.charge(principal, append_bytes=len(command.final_message))
-        return responses.from_outcome(await self._streams.submit(command))
+        return responses.from_outcome(await self._submit(request, command))
 
     async def _trim(self, request: Request, path: str, _principal: Principal) -> Response:
-        return responses.from_outcome(await self._streams.submit(requests.decode_trim(path, request.headers)))
+        return responses.from_outcome(await self._submit(request, requests.decode_trim(path, request.headers)))
 
-    async def _delete(self, _request: Request, path: str, _principal: Principal) -> Response:
-        return responses.from_outcome(await self._streams.submit(Delete(path)))
+    async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
+        return responses.from_outcome(await self._submit(request, Delete(path)))
 
-    async def _decode(self, decode: Callable[..., T], principal: Principal, body: bytes, *args: object) -> T:
+    async def _decode(self, decode: Callable[..., T], reservation: BodyReservation, body: bytes, *args: object) -> T:
         """Decode a small body inline and a large one in a thread, so that it does not block other requests."""
         if len(body) <= INLINE_DECODE_BYTES:
             return decode(*args)
-        # Bodies can queue up for a thread, so they count against the in-flight limit until they are decoded.
-        with self._body_budget(principal).hold(len(body)):
-            return await self._decode_queue.run_in_thread(len(body), partial(decode, *args))
+        reservation.grow_to(len(body))  # Bodies can queue up for a thread.
+        return await self._decode_queue.run_in_thread(len(body), partial(decode, *args))
 
-    def _body_budget(self, principal: Principal) -> FairCapacity:
-        return self._unauthenticated_bodies if principal.is_anonymous and self.auth.is_enabled else self._bodies
+    def _reserve_body(self, principal: Principal) -> BodyReservation:
+        is_unauthenticated = principal.is_anonymous and self.auth.is_enabled
+        return BodyReservation(self._unauthenticated_bodies if is_unauthenticated else self._bodies)
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
         """Read and decompress the whole body, within the size limit, the timeout and the limit on buffered bodies."""
+        with self._reserve_body(principal) as reservation:
+            return await self._read_body(request, principal, reservation, is_forwarded=is_forwarded)
+
+    async def _read_body(
+        self, request: Request, principal: Principal, reservation: BodyReservation, *, is_forwarded: bool = False
+    ) -> bytes:
         headers = request.headers
         is_gzipped = h.is_body_gzipped(headers, is_forwarded=is_forwarded)
         if requests.has_body(headers):
-            self.auth.check_append_bytes(principal)
-        budget = self._body_budget(principal)
-        body = await self._receive_body(headers, request.receive, budget)
+            await self.holder.reserve(partial(self.auth.check_append_bytes, principal), headers)
+        body = await self._receive_body(request, reservation)
         self.auth.check_not_expired(principal)  # The client decides how long the upload takes.
         if is_gzipped and body:
-            return await self._decompressor.decompress(body, principal, budget)
-        self.auth.charge(principal, append_bytes=len(body))
+            reservation.release()  # The decompressor reserves the body again, together with its content.
+            return await self._decompressor.decompress(body, principal, reservation.budget)
+        await self.holder.reserve(partial(self.auth.charge, principal, append_bytes=len(body)), headers)
         return body
 
-    async def _receive_body(self, headers: Headers, receive: Receive, budget: FairCapacity) -> bytes:
-        content_length = headers.get(b"content-length")
+    async def _receive_body(self, request: Request, reservation: BodyReservation) -> bytes:
+        """Receive a body. While its budget has no space, the connection is not read."""
+        content_length = request.headers.get(b"content-length")
         if content_length is not None:
             validation.check_body_size(int(content_length), self._limits)
         chunks = []
-        principal = current_principal.get()
-        reserved_bytes = 0
+        size = 0
         try:
             async with asyncio.timeout(self._limits.body_timeout_s) as timeout:
-                message = await receive()
+                message = await request.receive()
                 if message["type"] == "http.request" and not message.get("more_body", False):
                     # A body in one piece needs no buffer, so slow uploads that fill the budget do not block it.
                     body: bytes = message.get("body", b"")
@@ -522,18 +553,16 @@ class HttpApp:
                     return body
                 while True:
                     chunk: bytes = message.get("body", b"")
-                    validation.check_body_size(reserved_bytes + len(chunk), self._limits)
-                    budget.reserve(principal, len(chunk), held=reserved_bytes)
-                    reserved_bytes += len(chunk)
+                    size += len(chunk)
+                    validation.check_body_size(size, self._limits)
+                    await self.holder.reserve(partial(reservation.grow_to, size), request.headers)
                     chunks.append(chunk)
                     if message["type"] != "http.request" or not message.get("more_body", False):
                         break
                     _extend_timeout(timeout, len(chunk), self._limits.body_timeout_s)
-                    message = await receive()
+                    message = await request.receive()
         except TimeoutError:
             raise BadRequest("body", "was not received within the timeout", "body_timeout") from None
-        finally:
-            budget.release(principal, reserved_bytes)
         if message["type"] != "http.request":
             raise BadRequest("body", "is incomplete: the client disconnected")
         return b"".join(chunks)
@@ -554,8 +583,9 @@ class HttpApp:
 
     async def _multiplex(self, request: Request, _path: str, principal: Principal) -> None:
         mark_live_read(request.scope)
-        body = await self._receive_body(request.headers, request.receive, self._body_budget(principal))
-        decoded = await self._decode(multiplex_request.decode, principal, body, body, self._limits)
+        with self._reserve_body(principal) as reservation:
+            body = await self._receive_body(request, reservation)
+            decoded = await self._decode(multiplex_request.decode, reservation, body, body, self._limits)
         del body
         if decoded.prefixes:
             self._reject_foreign_page(request)

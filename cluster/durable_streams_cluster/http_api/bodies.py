@@ -1,8 +1,11 @@
-"""Decompression of request bodies within their memory budget."""
+"""The memory budget of request bodies, and their decompression within it."""
+
+from typing import Self
 
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.fairness import FairCapacity
+from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.threads import compute
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
@@ -10,6 +13,56 @@ from durable_streams_cluster.http_api.codings import gunzip
 
 INLINE_GUNZIP_BYTES = SIZE_CLASS_LIMITS[0]
 """Content up to this size is decompressed on the event loop."""
+
+
+class BodyBudget(FairCapacity):
+    """The limit on the bytes of the request bodies that a process holds.
+
+    Uploads wait for space, so incomplete ones could fill the budget and then wait for each other. One upload at a time
+    may therefore exceed the budget.
+
+    Attributes:
+        over_limit: The reservation of that upload.
+    """
+
+    over_limit: "BodyReservation | None" = None
+
+
+class BodyReservation:
+    """The space of one request in a ``BodyBudget``. As a context manager, it releases the space at the end."""
+
+    def __init__(self, budget: BodyBudget) -> None:
+        self.budget = budget
+        self._principal = current_principal.get()
+        self._size_bytes = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def grow_to(self, size_bytes: int) -> None:
+        """Reserve at least ``size_bytes`` in total. Raises Overloaded."""
+        budget = self.budget
+        amount = size_bytes - self._size_bytes
+        if amount <= 0:
+            return
+        try:
+            budget.reserve(self._principal, amount, held=self._size_bytes)
+        except Overloaded:
+            if budget.over_limit not in (None, self):
+                raise
+            budget.over_limit = self
+            budget.charge(self._principal, amount)
+        self._size_bytes = size_bytes
+
+    def release(self) -> None:
+        """Return all of the space."""
+        self.budget.release(self._principal, self._size_bytes)
+        self._size_bytes = 0
+        if self.budget.over_limit is self:
+            self.budget.over_limit = None
 
 
 class BodyDecompressor:

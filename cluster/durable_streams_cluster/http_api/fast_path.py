@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.future import WriteResult, unwrap_result
+from durable_streams_cluster.api.future import Client, WriteResult, unwrap_result
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
@@ -31,6 +31,7 @@ from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_cre
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.conditions import NO_CONDITIONS, TAIL_CONDITIONS
 from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.http_api.holding import should_hold
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
@@ -44,7 +45,7 @@ INLINE_DECODE_BYTES = 256 * 1024
 T = TypeVar("T")
 
 
-class FastRequest(Protocol):
+class FastRequest(Client, Protocol):
     """A completely received request in which no header is repeated, with the methods to respond to it."""
 
     connection_scope: Mapping[str, Any]
@@ -68,7 +69,7 @@ class FastRequest(Protocol):
         ...
 
     async def run_asgi(self, app: Callable[[Scope, Receive, Send], Awaitable[None]]) -> None:
-        """Let an ASGI application stream a 200 response. Close the connection if it does not complete it."""
+        """Let an ASGI application respond. Close the connection if it does not complete it."""
         ...
 
     def cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
@@ -93,6 +94,7 @@ class FastPath:
         paths: PathCache[bytes, str],
         auth: HttpAuthenticator,
         catch_up: CatchUpReads,
+        asgi_app: Callable[[Scope, Receive, Send], Awaitable[None]],
         deployment: Callable[[], str],
     ) -> None:
         self._streams = streams
@@ -105,9 +107,10 @@ class FastPath:
         self._paths = paths
         self._auth = auth
         self._catch_up = catch_up
+        self._asgi_app = asgi_app
         self._max_body_bytes = min(INLINE_DECODE_BYTES, limits.max_append_bytes)
-        self._read_tasks: set[asyncio.Task[None]] = set()
-        """Strong references to the reads that could not be answered immediately."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        """Strong references to the requests that could not be answered immediately."""
 
     def begin(self, request: FastRequest) -> bool:
         """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
@@ -121,6 +124,12 @@ class FastPath:
         finally:
             if self._auth.is_enabled:
                 current_principal.set(None)  # The context belongs to the connection, not to the request.
+
+    def _start_task(self, serving: Awaitable[None]) -> asyncio.Task[None]:
+        task = asyncio.ensure_future(serving)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def _authorize(self, request: FastRequest, operation: Operation, path: str) -> Principal | None:
         """Return the authorized principal, or None if it is not cached, because authentication may have to wait."""
@@ -160,6 +169,7 @@ class FastPath:
         except Exception as error:
             on_result(error)
             return True
+        future.client = request
         future.add_done_callback(on_result)
         if self._append_sampler.skip:
             self._append_sampler.skip -= 1
@@ -172,6 +182,9 @@ class FastPath:
             status, header_lines = responses.serialize_stored(result)
             self._metrics.count_http_append(status, size)
             request.respond_serialized(status, header_lines)
+            return
+        if isinstance(result, Exception) and should_hold(result, request.headers) and not request.disconnected:
+            self._start_task(request.run_asgi(self._asgi_app))
             return
         try:
             response = self.complete_append(unwrap_result(result), command, request.headers, size)
@@ -229,10 +242,7 @@ class FastPath:
             request.respond_serialized(200, *response)
             self._record_read_latency(started_ns)
             return True
-        task = asyncio.ensure_future(self._read_and_respond(request, path, read, result, started_ns))
-        request.cancel_on_disconnect(task)
-        self._read_tasks.add(task)
-        task.add_done_callback(self._read_tasks.discard)
+        request.cancel_on_disconnect(self._start_task(self._read_and_respond(request, path, read, result, started_ns)))
         return True
 
     async def _read_and_respond(

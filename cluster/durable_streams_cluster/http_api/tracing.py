@@ -41,15 +41,9 @@ class TracedApp:
             return
         raw_path = scope.get("raw_path") or scope["path"].encode()
         span = self._start_span(scope["method"], scope["scheme"], raw_path, scope["headers"])
-
-        async def traced_send(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                _record_status(span, message["status"])
-            await send(message)
-
         with self._span_factory.use_parent(span):
             try:
-                await self._app(scope, receive, traced_send)
+                await self._app(scope, receive, _traced(send, span))
             except Exception as error:
                 span.record_exception(error)
                 _record_status(span, 500)
@@ -78,6 +72,10 @@ class _TracedRequest:
         self.headers = request.headers
         self.body = request.body
 
+    @property
+    def disconnected(self) -> bool:
+        return self._request.disconnected
+
     def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         self._request.respond(status, headers, body)
         _record_status(self._span, status)
@@ -93,9 +91,8 @@ class _TracedRequest:
         self._span.end()
 
     async def run_asgi(self, app: Callable[[Scope, Receive, Send], Awaitable[None]]) -> None:
-        _record_status(self._span, 200)
         try:
-            await self._request.run_asgi(app)
+            await self._request.run_asgi(lambda scope, receive, send: app(scope, receive, _traced(send, self._span)))
         finally:
             self._span.end()
 
@@ -104,6 +101,17 @@ class _TracedRequest:
         self._span.record_exception(error)
         _record_status(self._span, 500)
         self._span.end()
+
+
+def _traced(send: Send, span: "Span") -> Send:
+    """Return a ``send`` that records the response's status in the span."""
+
+    async def traced_send(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            _record_status(span, message["status"])
+        await send(message)
+
+    return traced_send
 
 
 def _record_status(span: "Span", status: int) -> None:

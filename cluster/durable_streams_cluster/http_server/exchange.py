@@ -20,6 +20,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from durable_streams_cluster.common.single_flight import retrieve_exception
+from durable_streams_cluster.http_api.app import CLIENT_KEY
 from durable_streams_cluster.http_api.caching import add_vary
 from durable_streams_cluster.http_api.cors import restrict_origin
 from durable_streams_cluster.http_api.extensions import ResponseAborted
@@ -163,7 +164,7 @@ class Exchange(msgspec.Struct, eq=False):
             self.task.add_done_callback(retrieve_exception)
 
     def cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
-        """Cancel the request's task if the client disconnects, unless the request is a write, which must finish."""
+        """Cancel the request's task if the client disconnects, unless the request is a write, which may be in a log."""
         if self.method in READ_METHODS:
             self.task = task
 
@@ -184,6 +185,8 @@ class Exchange(msgspec.Struct, eq=False):
             return {"type": "http.disconnect"}
         body = bytes(self.body)
         self.body = b""
+        if not self.more_body:
+            self.flow.resume_reading()  # A paused transport notices no disconnect.
         return {"type": "http.request", "body": body, "more_body": self.more_body}
 
     async def run_asgi(self, app: App) -> None:
@@ -197,6 +200,7 @@ class Exchange(msgspec.Struct, eq=False):
             "query_string": self.query,
             "headers": [*self.headers.items(), *self.repeated_headers],
             PUSH_KEY: self.push,
+            CLIENT_KEY: self,
         }
         if not (self.more_body or self.body):  # Otherwise the application must call ``receive`` to drain the body.
             scope[WATCH_DISCONNECT_KEY] = self.flow.resume_reading  # A paused transport notices no disconnect.

@@ -125,8 +125,9 @@ class ProposalForwarder(Generic[W, R]):
             if rejection.resend_from:
                 self._proposals.requeue_from(rejection.resend_from)
                 if is_final:  # Later writes would be rejected too, so spare them the round trip.
+                    is_overloaded = rejection.reason is RejectReason.OVERLOADED
                     failed += self._proposals.reject_unsent(
-                        consumes_disk_space if rejection.reason is RejectReason.FULL else lambda _: True
+                        lambda pending: is_overloaded or consumes_disk_space(pending.proposal.command)
                     )
             self._is_paused |= self._proposals.has_unsent or not is_final  # Do not resend at once.
         return [(pending.token, rejection.reason) for pending in failed]

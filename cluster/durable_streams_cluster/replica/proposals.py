@@ -157,14 +157,15 @@ class ProposalQueue(Generic[W]):
             if is_final and not pending.sent_attempts
         ]
 
-    def reject_unsent(self, predicate: Callable[[Command], bool]) -> list[PendingProposal[W]]:
+    def reject_unsent(self, predicate: Callable[[PendingProposal[W]], bool]) -> list[PendingProposal[W]]:
         """Remove and return the writes that match ``predicate`` and are certainly in no log."""
         rejected = [
-            sequence
-            for sequence, pending in self._open.items()
-            if not pending.sent_attempts and predicate(pending.proposal.command)
+            sequence for sequence, pending in self._open.items() if not pending.sent_attempts and predicate(pending)
         ]
-        return [self._remove(sequence) for sequence in rejected]
+        removed = [self._remove(sequence) for sequence in rejected]
+        if removed:  # Without a leader nothing drains this queue, so the writes would stay in memory.
+            self._unsent = deque(pending for pending in self._unsent if pending.proposal.origin.sequence in self._open)
+        return removed
 
     def abandon(self, before_ms: int, *, include_sent: bool = True) -> tuple[list[W], list[W]]:
         """Remove the writes that have waited since before ``before_ms``.

@@ -155,11 +155,6 @@ class Replica(Generic[W, R]):
         return len(self._proposals) + len(self._barriers)
 
     @property
-    def queued_writes(self) -> int:
-        """The number of unresolved local writes."""
-        return len(self._proposals)
-
-    @property
     def has_unsent_writes(self) -> bool:
         """Whether some local writes have been neither appended nor forwarded."""
         return self._proposals.has_unsent
@@ -260,6 +255,11 @@ class Replica(Generic[W, R]):
         ``token`` comes back in ``Effects.completions``, ``rejections`` or ``unknown``.
         """
         self._proposals.add(command, token, encoded_bytes, monotonic_ms)
+
+    def withdraw(self, predicate: Callable[[W], bool]) -> list[W]:
+        """Remove the writes that are certainly in no log and whose tokens match ``predicate``. Return the tokens."""
+        withdrawn = self._proposals.reject_unsent(lambda pending: predicate(pending.token))
+        return [pending.token for pending in withdrawn]
 
     def read(self, barrier: ReadBarrier[R]) -> None:
         """Queue a read barrier. ``on_written`` returns its token when the read may proceed."""

@@ -63,6 +63,10 @@ class LinkObserver(Protocol):
         """Handle the result of a write."""
         ...
 
+    def on_link_flushed(self) -> None:
+        """Use the space that a link has gained by sending queued messages."""
+        ...
+
 
 class _OpenRequest(msgspec.Struct):
     """A request that has no reply yet."""
@@ -231,10 +235,11 @@ class ClientLink(Endpoint[ServerMessage]):
                 self._observer.on_link_changed(self)
 
     def on_flushed(self, backlog_bytes: int) -> None:
-        """Note that a batch of appends was sent."""
+        """Note that a batch of appends was sent, and let the waiting writes follow."""
         if self._has_queued_appends:
             self._has_queued_appends = False
             self._awaits_write_result = True
+        self._observer.on_link_flushed()
 
     def on_tick(self) -> None:
         """Send the appends that wait for a slow result, and report a member that has become silent."""

@@ -121,11 +121,9 @@ class ShardClient:
         )
         self._request_timeout_s = limits.proposal_timeout_s
         self._writes.traceparent = traceparent
-        shedder = self._writes.shedder
-        self._write_shares = WriteShares(
-            limits, metrics.limit_registry, self._writes.submit, lambda: shedder.limit_bytes
-        )
+        self._write_shares = WriteShares(limits, metrics.limit_registry, self._writes.submit)
         self.on_write_result = self._writes.on_result
+        self.on_link_flushed = self._writes.advance_backlog
         self._connector = Connector(shard, self._name, members, dial, self)
         self._reads = ReadCoalescer(self._read_upstream)
         cache_bytes = limits.shares.tail_cache_bytes if cache_bytes is None else cache_bytes
@@ -134,7 +132,7 @@ class ShardClient:
         metrics.limit_registry.register(Limit.PAGE_BYTES, self._page_budget.measure)
         metrics.limit_registry.register(Limit.WRITES, self._writes.measure_count)
         metrics.limit_registry.register(Limit.WRITE_BYTES, self._writes.measure_bytes)
-        metrics.limit_registry.register(Limit.WRITE_QUEUE, lambda: shedder.measure(self._writes.inflight_bytes))
+        metrics.limit_registry.register(Limit.WRITE_QUEUE, self._writes.measure_backlog)
         self._links: dict[ClientLink, None] = {}
         """The connector's link, and its predecessors that still have writes or calls in flight."""
         self._link: ClientLink | None = None

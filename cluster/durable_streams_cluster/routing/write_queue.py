@@ -11,6 +11,9 @@ may never arrive, for example because the client has moved to another link, the 
 Lease heartbeats are idempotent and need no order. They belong to no session, and are resent on every new link.
 
 A destructive write stays in the queue until it is bound (``api.incarnation``). If it fails there, it is never sent.
+
+While the link is saturated, new writes wait in a backlog (``api.backlog``), because the shard cannot shed a write that
+it has not received.
 """
 
 import asyncio
@@ -18,14 +21,22 @@ import logging
 from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from random import Random
+from typing import cast
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import WriteFuture, WriteResult
+from durable_streams_cluster.api.backlog import WaitingWrite, WriteBacklog
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult
 from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
-from durable_streams_cluster.api.load_shedding import LoadShedder
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
-from durable_streams_cluster.common.errors import ClusterError, CorruptData, OutcomeUnknown, Overloaded, Unavailable
+from durable_streams_cluster.common.errors import (
+    ClusterError,
+    CorruptData,
+    OutcomeUnknown,
+    Overloaded,
+    Overtaken,
+    Unavailable,
+)
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, Usage
@@ -39,6 +50,7 @@ from durable_streams_cluster.streams.commands import (
     Create,
     SessionTag,
     WriteCommand,
+    can_wait,
     estimate_size,
 )
 from durable_streams_cluster.streams.outcomes import Appended, ForkStarted, SessionEnded
@@ -90,7 +102,6 @@ class WriteQueue:
     Attributes:
         submitted: The number of writes that were submitted so far, including the rejected ones.
         inflight_bytes: The estimated size of the pending writes.
-        shedder: The lower limit on that size under overload. The shard cannot shed the writes that wait for a link.
         traceparent: Returns the W3C ``traceparent`` of the caller's span. None if tracing is disabled.
     """
 
@@ -123,6 +134,8 @@ class WriteQueue:
         self._rng = rng
         self._close_session = close_session
         self._on_queued = on_queued
+        self._backlog = WriteBacklog(has_space=self._has_space, release=self._release_waiting, fail=self._fail_waiting)
+        """The writes that wait for space on the link. They follow the queued ones."""
         self._queued: dict[_PendingWrite, None] = {}
         """The writes that wait to be sent, in order. None of them has taken effect."""
         self._queued_paths: set[str] = set()
@@ -143,17 +156,12 @@ class WriteQueue:
         """During a resolution, the highest ID for each path of a write that has or may have taken effect."""
         self._now: Callable[[], float] = lambda: asyncio.get_running_loop().time()
         self._is_dispatch_scheduled = False
-        self._unreported_writes = 0
-        """The number of results that the shedder does not know of yet."""
-        self._unreported_bytes = 0
-        """The size of those writes, without the failed ones, which are no throughput."""
-        self.shedder = LoadShedder()
         self.submitted = 0
         self.inflight_bytes = 0
         self.traceparent: Callable[[], str] | None = None
 
     def __len__(self) -> int:
-        return len(self._queued) + len(self._sent)
+        return len(self._backlog.writes) + len(self._queued) + len(self._sent)
 
     def measure_count(self) -> Usage:
         """Return the number of pending writes and its limit."""
@@ -162,6 +170,10 @@ class WriteQueue:
     def measure_bytes(self) -> Usage:
         """Return the size of the pending writes and its limit."""
         return Usage(self.inflight_bytes, self._limits.max_inflight_bytes)
+
+    def measure_backlog(self) -> Usage:
+        """Return the wait in the backlog and its limit."""
+        return self._backlog.measure(int(self._now() * 1000) if self._backlog.writes else 0)
 
     # --------------------------------------------------------------------------------------------------------- sending
 
@@ -172,13 +184,11 @@ class WriteQueue:
         is_heartbeat = type(command) is not Append and validate_write_command(command).is_urgent(command)
         size = estimate_size(command)
         limits = self._limits
-        pending_count = len(self._queued) + len(self._sent)
+        pending_count = len(self._backlog.writes) + len(self._queued) + len(self._sent)
         if self.inflight_bytes + size > limits.max_inflight_bytes or pending_count >= limits.max_pending_proposals:
             self._check_overload(is_heartbeat=is_heartbeat)
         if size > MAX_COMMAND_BYTES:
             raise BadRequest("body", f"needs {size} bytes, but the limit is {MAX_COMMAND_BYTES} bytes", TOO_LARGE)
-        if self.shedder.limit_bytes is not None:
-            self.shedder.check(command, pending_count, self.inflight_bytes)
         self.inflight_bytes += size
         write = _PendingWrite(
             command=command,
@@ -189,24 +199,44 @@ class WriteQueue:
             submitted_s=self._now(),
             transfer_bytes=self.inflight_bytes - (pending_count + 1) * FIXED_FIELD_BYTES,
         )
-        link = self._link
         if type(command) is not Append or command.close or command.release_lease:
             if type(command) is Create:
                 self._binder.track_create(command.path, write)
             elif needs_binding(command):
                 write.binding = asyncio.create_task(self._bind(write, self._binder.prepare(command)))
-                link = None
-        if link is not None and (is_heartbeat or (self._resolution is None and command.path not in self._queued_paths)):
-            self._send(write, link)
+        link = self._link
+        is_saturated = self._backlog.writes or (link is not None and not link.has_capacity(size, command.path))
+        if is_saturated and can_wait(command):
+            self._backlog.add(WaitingWrite(command, write, size, write.principal, int(write.submitted_s * 1000)))
         else:
-            self._queued[write] = None
-            self._queued_paths.add(command.path)
-            self._on_queued()
+            self._send_or_queue(write)
         if self._sampler.skip:
             self._sampler.skip -= 1
         else:
             write.add_done_callback(self._sampler.start())
         return write
+
+    def advance_backlog(self) -> None:
+        """Pass on the waiting writes for which the link has space now."""
+        if self._backlog.writes:
+            self._backlog.advance(int(self._now() * 1000))
+
+    def _has_space(self, waiting: WaitingWrite) -> bool:
+        return self._link is not None and self._link.has_capacity(waiting.size, waiting.command.path)
+
+    def _release_waiting(self, waiting: WaitingWrite) -> None:
+        self._send_or_queue(cast("_PendingWrite", waiting.future))
+
+    def _send_or_queue(self, write: _PendingWrite) -> None:
+        link = self._link
+        path = write.command.path
+        must_wait = self._resolution is not None or write.binding is not None or path in self._queued_paths
+        if link is not None and (write.is_heartbeat or not must_wait):
+            self._send(write, link)
+        else:
+            self._queued[write] = None
+            self._queued_paths.add(path)
+            self._on_queued()
 
     def _check_overload(self, *, is_heartbeat: bool) -> None:
         """Raise Overloaded for a write that exceeds the limits, unless it is the only one or a heartbeat."""
@@ -217,12 +247,12 @@ class WriteQueue:
         raise Overloaded(limit, f"too many writes are in flight to {self._name}; nothing was stored")
 
     async def _bind(self, write: _PendingWrite, bind: Callable[[], Awaitable[WriteCommand]]) -> None:
-        """Replace the command of a queued write with the bound one. ``_fail_queued`` cancels this."""
+        """Replace the command of a queued write with the bound one. ``_discard`` cancels this."""
         try:
             write.command = await bind()
         except Exception as error:
             write.binding = None
-            self._fail_queued(write, error)
+            self._fail_unsent(write, error)
         else:
             write.binding = None
         self._schedule_dispatch()
@@ -272,12 +302,15 @@ class WriteQueue:
         for write in tuple(self._queued):
             path = write.command.path
             must_wait = self._resolution is not None or write.binding is not None or path in blocked_paths
-            if link is None or (must_wait and not write.is_heartbeat):
+            if write.is_abandoned:
+                self._fail_queued(write, Unavailable(ABANDONED))
+            elif link is None or (must_wait and not write.is_heartbeat):
                 blocked_paths.add(path)
             else:
                 del self._queued[write]
                 self._send(write, link)
         self._queued_paths = blocked_paths
+        self.advance_backlog()
 
     # --------------------------------------------------------------------------------------------------------- results
 
@@ -310,23 +343,10 @@ class WriteQueue:
         if self._resolution is not None and not write.is_heartbeat and _may_have_taken_effect(result):
             path = write.command.path
             self._last_applied_ids[path] = max(write_id, self._last_applied_ids.get(path, 0))
-        if not self._unreported_writes:
-            asyncio.get_running_loop().call_soon(self._report_completions)
-        self._unreported_writes += 1
         if isinstance(result, Exception):
             write.fail(result)
         else:
-            self._unreported_bytes += write.size
             write.set_result(result)
-
-    def _report_completions(self) -> None:
-        """Pass the results of one event loop iteration to the shedder, as one batch."""
-        now_ms = int(self._now() * 1000)
-        self.shedder.on_completed(
-            now_ms, self._unreported_writes, self._unreported_bytes, len(self), self.inflight_bytes
-        )
-        self._unreported_writes = 0
-        self._unreported_bytes = 0
 
     def _fail_sent(self, write_id: int, problem: str) -> None:
         if self._sent[write_id].is_rejected:
@@ -334,8 +354,20 @@ class WriteQueue:
         else:
             self._complete(write_id, OutcomeUnknown(f"{problem}; the write may or may not have been stored"))
 
+    def _fail_unsent(self, write: _PendingWrite, error: Exception) -> None:
+        if write in self._queued:
+            self._fail_queued(write, error)
+        else:
+            self._backlog.fail_if(lambda waiting: waiting.future is write, lambda: error)
+
+    def _fail_waiting(self, waiting: WaitingWrite, error: Exception) -> None:
+        self._discard(cast("_PendingWrite", waiting.future), error)
+
     def _fail_queued(self, write: _PendingWrite, error: Exception) -> None:
         del self._queued[write]
+        self._discard(write, error)
+
+    def _discard(self, write: _PendingWrite, error: Exception) -> None:
         self.inflight_bytes -= write.size
         if write.binding is not None:
             write.binding.cancel()
@@ -349,15 +381,17 @@ class WriteQueue:
             self._fail_sent(next(iter(self._sent)), problem)
         while self._queued:
             self._fail_queued(next(iter(self._queued)), Unavailable(f"{problem}; nothing was stored"))
+        self._backlog.fail_if(lambda _: True, lambda: Unavailable(f"{problem}; nothing was stored"))
 
     def expire(self, now_s: float, problem: str) -> None:
         """Fail the writes that have timed out by ``now_s``. ``problem`` says why there is no usable link."""
         limits = self._limits
-        self.shedder.expire(int(now_s * 1000), self.inflight_bytes)
         # A write waits as long as it would on a node. The official ``IdempotentProducer`` does not retry after a 503.
         for write in [write for write in self._queued if now_s - write.submitted_s >= limits.proposal_timeout_s]:
             cause = problem if self._link is None else self._explain_wait(write)
             self._fail_queued(write, Unavailable(f"{cause}; nothing was stored"))
+        cause = problem if self._link is None else f"the link to {self._name} is saturated"
+        self._backlog.expire(int((now_s - limits.proposal_timeout_s) * 1000), f"{cause}; nothing was stored")
         timeout_s = limits.proposal_timeout_s + TIMEOUT_MARGIN_S
         overdue = [
             (write_id, write) for write_id, write in self._sent.items() if now_s - write.submitted_s >= timeout_s
@@ -430,7 +464,7 @@ class WriteQueue:
                 self._deliver_recorded(write_id, session.outcomes[write_id])
         for write_id in write_ids:
             if self._is_overtaken(write_id):
-                self._complete(write_id, Unavailable(f"{self._name} did not accept the write; nothing was stored"))
+                self._complete(write_id, Overtaken(f"{self._name} did not accept the write; nothing was stored"))
         unapplied_ids = [write_id for write_id in write_ids if write_id in self._sent]
         fields = {"shard": self._name, "writes": len(write_ids), "resent": len(unapplied_ids)}
         log.info("resolved the writes in flight", extra={"fields": fields})

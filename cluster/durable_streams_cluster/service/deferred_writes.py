@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture
 from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.streams.commands import Create, WriteCommand
+from durable_streams_cluster.streams.commands import WriteCommand, ordered_paths
 
 
 class DeferredWrites:
@@ -23,7 +23,7 @@ class DeferredWrites:
 
     def holds_back(self, command: WriteCommand) -> bool:
         """Return whether a deferred write must precede the command."""
-        return any(path in self.last_by_path for path in _ordered_paths(command))
+        return any(path in self.last_by_path for path in ordered_paths(command))
 
     def defer(
         self,
@@ -42,7 +42,7 @@ class DeferredWrites:
         """
         self._group.reserve(command, size)
         future = WriteFuture()
-        paths = _ordered_paths(command)
+        paths = ordered_paths(command)
         earlier_tasks = [self.last_by_path[path] for path in paths if path in self.last_by_path]
 
         async def run() -> Unavailable | None:
@@ -54,8 +54,10 @@ class DeferredWrites:
                     for earlier in earlier_tasks:
                         outage = await earlier or outage
                     self._group.release(size)  # Submitting reserves this memory again.
-                if outage is None:
-                    submit(prepared, size).add_done_callback(future.set_result)
+                if future.is_abandoned:
+                    future.set_result(Unavailable(ABANDONED))
+                elif outage is None:
+                    future.follow(submit(prepared, size))
                 else:
                     future.set_result(outage)
             except StorageError as error:
@@ -72,10 +74,3 @@ class DeferredWrites:
 
         self.last_by_path |= dict.fromkeys(paths, asyncio.ensure_future(run()))
         return future
-
-
-def _ordered_paths(command: WriteCommand) -> list[str]:
-    """Return the paths among whose writes a command keeps its place. A fork depends on the writes to its source."""
-    if type(command) is Create and command.fork is not None and command.fork.source != command.path:
-        return [command.path, command.fork.source]
-    return [command.path]

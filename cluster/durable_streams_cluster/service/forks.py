@@ -216,7 +216,7 @@ class ForkResolver:
         finally:
             self._group.release(size)  # propose() reserves this memory again.
         self._check_timeout(queued_at_s)
-        self._group.propose(command, size).add_done_callback(future.set_result)
+        future.follow(self._group.propose(command, size))
 
     async def _propose_fork(self, command: ForkCommand, size: int, queued_at_s: float, pending: _OwnerForks) -> Outcome:
         """Resolve and propose a command whose memory is reserved, until the state machine does not ask for a retry."""

@@ -209,7 +209,7 @@ class LocalStreamService:
         # Each stage passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
         self._submit_bound: _Stage = self._validate if policies else self._submit_validated
-        self._write_shares = WriteShares(limits, registry, self._submit_within_share, group.overload_limit_bytes)
+        self._write_shares = WriteShares(limits, registry, self._submit_within_share)
         self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
         registry.register(Limit.PAGE_BYTES, self.page_budget.measure)
         registry.register(Limit.INHERITED_BYTES, self.inherited.measure)

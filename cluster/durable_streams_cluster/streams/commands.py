@@ -9,7 +9,7 @@ To add a command, follow "Add a write command" in CONTRIBUTING.md.
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import Annotated, Any, ClassVar, Final, Generic, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Generic, TypeGuard, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -727,10 +727,17 @@ def is_urgent(command: Command) -> bool:
     return COMMAND_PROPERTIES[type(command)].is_urgent(command)
 
 
-def is_sheddable(command: Command) -> bool:
-    """Return whether load shedding may reject a command.
+def ordered_paths(command: WriteCommand) -> list[str]:
+    """Return the paths among whose writes a command keeps its place. A fork depends on the writes to its source."""
+    if type(command) is Create and command.fork is not None and command.fork.source != command.path:
+        return [command.path, command.fork.source]
+    return [command.path]
 
-    It never rejects the server's own work: internal commands, and writes to streams such as the revocation list.
+
+def can_wait(command: Command) -> TypeGuard[WriteCommand]:
+    """Return whether a command yields to earlier writes under load.
+
+    The server's own work does not: internal commands, and writes to streams such as the revocation list.
     """
     if not isinstance(command, WriteCommand) or is_urgent(command):
         return False

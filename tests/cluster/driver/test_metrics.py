@@ -47,8 +47,8 @@ async def test_reports_rejected_appends_without_counting_the_probe() -> None:
     world = await start_node()
     names = ("appends_rejected{}", "proposals_total{}", "proposals_pending{}", "inflight_bytes{}")
     assert [scrape(world.metrics)[name] for name in names] == [0, 0, 0, 0]
-    world.driver.admission.is_stalled = True
-    assert [scrape(world.metrics)[name] for name in names] == [1, 0, 0, 0]
+    await world.driver.group.propose(SetWriteMode(WriteMode.SEALED))
+    assert [scrape(world.metrics)[name] for name in names] == [1, 1, 0, 0]
 
 
 async def test_reports_read_only_mode() -> None:

@@ -90,6 +90,7 @@ CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
     kind: st.builds(kind, TEXTS)
     for kind in [
         errors.Unavailable,
+        errors.Overtaken,
         errors.OverQuota,
         errors.DataLoss,
         errors.ShuttingDown,

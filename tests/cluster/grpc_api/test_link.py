@@ -142,6 +142,9 @@ class IgnoringObserver:
     def on_link_changed(self, link: ClientLink) -> None:
         pass
 
+    def on_link_flushed(self) -> None:
+        pass
+
     def on_write_result(self, write_id: int, result: object) -> None:
         pass
 

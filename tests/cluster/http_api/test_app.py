@@ -40,20 +40,21 @@ async def test_append_metrics_count_only_stored_appends() -> None:
 @pytest.mark.loop("asyncio")
 async def test_bodies_awaiting_decoding_count_against_inflight_limit() -> None:
     """Otherwise bodies could queue up for a decoding thread without limit."""
-    limits = Limits(max_append_bytes=300 * KIB, max_inflight_bytes=400 * KIB)
+    limits = Limits(max_append_bytes=300 * KIB, max_inflight_bytes=400 * KIB, proposal_timeout_s=0.2)
     world = await start_node(limits=limits)
     await send_request(world, "PUT /v1/stream/s\ncontent-type: application/json\n\n")
     body = '"' + "x" * (299 * KIB) + '"'
     request = f"POST /v1/stream/s\ncontent-type: application/json\n\n{body}"
     executor = ThreadPoolExecutor(1)
     unblock = threading.Event()
-    # Block the thread, so that the first body is not decoded before the second arrives.
+    # Block the thread, so that the first body is not decoded before the others arrive.
     executor.submit(unblock.wait, 60)
     asyncio.get_running_loop().set_default_executor(executor)
-    tasks = [asyncio.ensure_future(send_request(world, request)) for _ in range(2)]
+    tasks = [asyncio.ensure_future(send_request(world, request)) for _ in range(3)]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     unblock.set()
-    assert [exchange.status for exchange in await asyncio.gather(*tasks)] == [204, 429]
+    statuses = [exchange.status for exchange in await asyncio.gather(*tasks)]
+    assert statuses == [204, 204, 429], "one body fits, and one may exceed the budget"
     assert (await send_request(world, request)).status == 204, "the reserved bytes were not released"
 
 

@@ -264,7 +264,7 @@ async def test_drops_response_to_disconnected_client() -> None:
 @pytest.mark.parametrize("synchronous", [True, False])
 @pytest.mark.parametrize(
     ("error", "status"),
-    [(Overloaded(Limit.WRITES, "overloaded"), 429), (OutcomeUnknown("leader lost"), 409), (RuntimeError("a bug"), 500)],
+    [(Overloaded(Limit.WRITE_QUEUE), 429), (OutcomeUnknown("leader lost"), 409), (RuntimeError("a bug"), 500)],
 )
 async def test_maps_failure_to_status(
     error: Exception, status: int, synchronous: bool, caplog: pytest.LogCaptureFixture

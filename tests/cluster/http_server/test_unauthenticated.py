@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits
+from durable_streams_cluster.http_api.bodies import BodyBudget
 from durable_streams_cluster.net.unauthenticated import GRACE_S
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -24,7 +24,7 @@ from tests.support.virtual_time_node import append, create, start_node
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
-LIMITS = replace(Limits(), max_connections=8, max_append_bytes=8 * MIB, max_inflight_bytes=8 * MIB)
+LIMITS = Limits(max_connections=8, max_append_bytes=8 * MIB, max_inflight_bytes=8 * MIB, proposal_timeout_s=0.5)
 TOKEN = b"authorization: Bearer %s\r\n" % STATIC_TOKEN.encode()
 
 
@@ -40,6 +40,12 @@ def token_of(subject: str) -> bytes:
 async def authenticated_append(client: RawClient, size: int = 1, header: bytes = TOKEN) -> int:
     client.send(post(b"billing/a", size, header) + bytes(size))
     return await client.status()
+
+
+async def exceed_budget(world: World, budget: BodyBudget, path: bytes, headers: bytes = b"") -> None:
+    """Start the one upload that may exceed a full budget, and leave it unfinished."""
+    (await world.connect()).send(post(path, 100 * KIB, headers) + bytes(50 * KIB))
+    await wait_until(lambda: budget.over_limit is not None)
 
 
 @contextlib.asynccontextmanager
@@ -80,6 +86,7 @@ async def test_principal_leaves_body_bytes_for_others() -> None:
     async with secured() as (world, node):
         (await world.connect()).send(post(b"billing/a", 6 * MIB + 1, TOKEN) + bytes(6 * MIB))
         await wait_until(lambda: node.app._bodies.used == 6 * MIB)
+        await exceed_budget(world, node.app._bodies, b"billing/a", TOKEN)
         assert await authenticated_append(await world.connect(), MIB) == 429
         assert await authenticated_append(await world.connect(), MIB, token_of("other")) == 204
 
@@ -127,6 +134,7 @@ async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticate
         budgets = (node.app._bodies, node.app._unauthenticated_bodies)
         await wait_until(lambda: sum(budget.used for budget in budgets) == 8 * MIB - 1)
         assert await authenticated_append(await world.connect(), MIB) == 204
+        await exceed_budget(world, node.app._unauthenticated_bodies, b"public/a")
         anonymous = await world.connect()
         anonymous.send(post(b"public/a", 100 * KIB) + bytes(100 * KIB))
         assert await anonymous.status() == 429

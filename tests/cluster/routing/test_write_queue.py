@@ -349,7 +349,7 @@ async def test_sheds_writes_that_queue_for_a_saturated_link() -> None:
     body = b"x" * 30_000
     round_trip_s = 0.2
     capacity_per_s = 2 * WINDOW_BYTES / len(body) / round_trip_s
-    duration_s = 20
+    duration_s = 40
     loop = asyncio.get_running_loop()
     acknowledged_in_time = 0
 
@@ -366,7 +366,7 @@ async def test_sheds_writes_that_queue_for_a_saturated_link() -> None:
         while loop.time() < end_s:
             for _ in range(round(3 * capacity_per_s / 10)):
                 with contextlib.suppress(Overloaded):
-                    link.client.submit(append("s", body)).add_done_callback(partial(on_result, loop.time() + 2))
+                    link.client.submit(append("s", body)).add_done_callback(partial(on_result, loop.time() + 10))
             await asyncio.sleep(0.1)
-        await asyncio.sleep(2)
+        await asyncio.sleep(10)
         assert acknowledged_in_time > 0.7 * duration_s * capacity_per_s

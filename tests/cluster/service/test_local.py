@@ -103,20 +103,19 @@ async def test_in_flight_bytes_and_operations_are_limited_and_released() -> None
     assert await content(world, "s") == b"x" * 9_000 + b"x" * 5, "rejected appends are not stored"
 
 
-async def test_write_stall_rejects_new_writes_and_completes_admitted_ones() -> None:
+async def test_write_stall_delays_writes_without_rejecting_them() -> None:
     kv = StallingKv()
     world = await start_node(kv)
     await world.streams.submit(create("s"))
     kv.stalls = 3
-    first = asyncio.ensure_future(world.streams.submit(append("s", b"1")))
+    first = world.streams.submit(append("s", b"1"))
     await settle()
-    with pytest.raises(Overloaded, match="write stall"):
-        await world.streams.submit(append("s", b"2"))
+    second = world.streams.submit(append("s", b"2"))
     assert await content(world, "s") == b"", "reads continue and see no new data"
     assert isinstance(await first, Appended)
+    assert isinstance(await second, Appended)
     assert kv.stalls == 0
-    assert isinstance(await world.streams.submit(append("s", b"3")), Appended)
-    assert await content(world, "s") == b"13"
+    assert await content(world, "s") == b"12"
 
 
 async def test_stalled_apply_batch_is_invisible_until_written() -> None:

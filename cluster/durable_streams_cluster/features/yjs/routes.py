@@ -6,6 +6,7 @@ updates. There is no separate snapshot store: ``offset=snapshot`` refers to the 
 """
 
 from collections.abc import Mapping
+from functools import partial
 from urllib.parse import urlencode
 
 from msgspec.structs import replace
@@ -91,7 +92,9 @@ class YjsApi:
         return await self._host.head(document.log_path)
 
     async def _append(self, request: Request, document: Document, principal: Principal) -> Response:
-        return await self._writer.append(document, request.headers, await self._host.read_body(request, principal))
+        body = await self._host.read_body(request, principal)
+        append = partial(self._writer.append, document, request.headers, body)
+        return await self._host.holder.retry(append, request.headers, body_bytes=len(body))
 
     async def _disconnect(self, _request: Request, document: Document, _principal: Principal) -> Response:
         return await self._writer.ignore_close(document)

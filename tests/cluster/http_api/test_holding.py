@@ -1,0 +1,54 @@
+"""A write request waits at a limit that will soon have space again."""
+
+import asyncio
+
+import pytest
+
+from durable_streams_cluster.common.limits import Limits
+from tests.cluster.http_api.test_app import APPEND, PRODUCER, send_request
+from tests.support import asgi
+from tests.support.virtual_time_node import World, append, content, create, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
+
+LIMITS = Limits(max_pending_proposals=1)
+
+
+async def start_full_node(limits: Limits = LIMITS) -> World:
+    """Start a node whose only write in flight waits for the disk."""
+    world = await start_node(limits=limits)
+    await world.streams.submit(create("s"))
+    world.disk.hold = True
+    world.streams.submit(append("s", b"1"))
+    return world
+
+
+@pytest.mark.parametrize("headers", ["", PRODUCER])
+async def test_append_waits_until_the_limit_has_space(headers: str) -> None:
+    world = await start_full_node()
+    request = asyncio.create_task(send_request(world, APPEND + headers + "\n2"))
+    await asyncio.sleep(10)
+    assert not request.done()
+    world.disk.release()
+    assert (await request).status in (200, 204)
+    assert await content(world, "s") == b"12"
+
+
+async def test_append_is_rejected_if_the_limit_stays_full() -> None:
+    world = await start_node(limits=LIMITS)
+    await world.streams.submit(create("s"))
+    world.driver.admission.admit(append("s"), 1)
+    assert (await send_request(world, APPEND + "\n2")).status == 429
+    world.driver.admission.release(1)
+
+
+async def test_held_requests_leave_memory_for_producers() -> None:
+    world = await start_full_node()
+    with world.app.holder._held_bytes.hold(LIMITS.shares.held_request_bytes // 2):
+        assert (await send_request(world, APPEND + "\n2")).status == 429
+        producer = asgi.parse(APPEND + PRODUCER + "\n3")
+        producer.start(world.app)
+        await settle()
+    world.disk.release()
+    await producer.finish()
+    assert await content(world, "s") == b"13"
