@@ -210,18 +210,19 @@ nightly-instructions: dev ## Count instructions per request with Callgrind; fail
 
 ##@ Individual checks
 
-lint: dev ## Run ruff and import-linter; check that generated code is up to date
+lint: node ## Run ruff, import-linter, Biome and tsc; check that generated code is up to date
 	$(BIN)/ruff check .
 	$(BIN)/ruff check --preview --select import-private-name cluster
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/python proto/generate.py --check
 	$(BIN)/python -m tools.generate_sync --check
+	$(BIN)/python -m tools.javascript --check
 
 types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and generators
 	$(BIN)/mypy
 	$(BIN)/mypy examples
-	$(BIN)/mypy benchmarks tools/docs/reference tools/generate_sync.py
+	$(BIN)/mypy benchmarks tools/docs/reference tools/generate_sync.py tools/javascript.py
 
 types-tests: dev ## Run mypy leniently on the nightly tests and the shared harnesses
 	$(BIN)/mypy --config-file tests/mypy.ini
@@ -298,9 +299,8 @@ docs-reference: dev ## Update the generated parts of docs/reference from the cod
 
 ##@ Build
 
-js-declarations: node ## Check the types of client/js and regenerate its TypeScript declarations
-	rm -f client/js/*.d.ts client/js/server/*.d.ts
-	$(BIN)/python -c 'from tests.support import npm; npm.run_tsc("--project", "$(CURDIR)/client/js")'
+js: node ## Format the JavaScript, and regenerate its TypeScript declarations and the bundle that nodes serve
+	$(BIN)/python -m tools.javascript
 
 image: ## Build the image with docker, podman or buildah (IMAGE=REGISTRY/durable-streams:0.1.0 PUSH=yes)
 	@sh cluster/image.sh '$(IMAGE)' '$(PUSH)' $(ARGS)

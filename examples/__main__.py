@@ -39,7 +39,7 @@ GATEWAY_PORT_OFFSET = 5
 def build(example: Path) -> None:
     """Install the npm dependencies and bundle the pages, unless the bundle is newer than its sources."""
     built_at = max((path.stat().st_mtime for path in example.glob("built/*")), default=0)
-    sources = [example / "package.json", *example.glob("pages/*"), *HERE.parent.glob("client/js/*.js")]
+    sources = [example / "package.json", *example.glob("pages/*"), *HERE.parent.glob("client/js/**/*.js")]
     if all(path.stat().st_mtime <= built_at for path in sources):
         return
     npm = shutil.which("npm")

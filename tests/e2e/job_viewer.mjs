@@ -1,5 +1,5 @@
 // Follow a job as a page does, and print its last state. Arguments: the stream root, a token and the path.
-import { connect } from "./durable-streams.js";
+import { connect } from "durable-streams-cluster";
 
 const [url, token, path] = process.argv.slice(2);
 let last;

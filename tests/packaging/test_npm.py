@@ -1,6 +1,7 @@
 """Installation of the JavaScript package from its tarball."""
 
 import json
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
@@ -12,7 +13,6 @@ from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.nightly(part="packaging")
 
-PACKAGE = npm.JS_MODULE.parent
 CONSUMER = """
 import { toDurableStreamResponse } from "@durable-streams/aisdk-transport";
 import { toDurableChatSessionResponse } from "@durable-streams/tanstack-ai-transport";
@@ -46,9 +46,9 @@ def test_tarball_installs_loads_and_has_types() -> None:
     node, npm_command = npm.commands()
     with npm.workspace(project=ROOT / "tests" / "interop" / "all_clients") as directory:
         installed = directory / "node_modules" / "durable-streams-cluster"
-        installed.unlink()
+        shutil.rmtree(installed)
         (directory / "package.json").write_text("{}")
-        tarball = run(directory, *npm_command, "pack", "--silent", str(PACKAGE)).strip()
+        tarball = run(directory, *npm_command, "pack", "--silent", str(npm.JS_PACKAGE)).strip()
         run(directory, *npm_command, "install", "--offline", "--no-audit", f"./{tarball}")
 
         manifest = json.loads((installed / "package.json").read_text())

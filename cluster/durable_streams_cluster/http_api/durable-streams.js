@@ -1,1 +1,1161 @@
-../../../client/js/durable-streams.js
+// Generated from client/js by `make js`; do not edit. SPDX-License-Identifier: Apache-2.0
+
+// client/js/connection/errors.js
+var ReadError = class extends Error {
+  /** @param {{status: number, code?: string, message?: string}} fields */
+  constructor({ status, code = "http_error", message = `the server responded with status ${status}` }) {
+    super(message);
+    this.name = "ReadError";
+    this.status = status;
+    this.code = code;
+  }
+};
+
+// client/js/connection/read.js
+var ENTRY_OVERHEAD = 20;
+var MAX_BUFFERED = 1 << 20;
+var EVENT_OVERHEAD = 100;
+var Entry = class {
+  /** The size of the entry when it was last measured. */
+  entryBytes = 0;
+  /** @type {(() => void) | undefined} */
+  #leave;
+  /** @param {(entryBytes: number) => Multiplexer} getMultiplexer */
+  constructor(getMultiplexer) {
+    this.getMultiplexer = getMultiplexer;
+  }
+  /**
+   * Return the JSON object that resumes after the last queued event.
+   * @returns {object}
+   */
+  toEntry() {
+    throw new Error("a subclass must implement toEntry");
+  }
+  measureEntry() {
+    this.entryBytes = JSON.stringify(this.toEntry()).length + ENTRY_OVERHEAD;
+    return this.entryBytes;
+  }
+  subscribe() {
+    this.#leave ??= this.getMultiplexer(this.measureEntry()).add(this);
+  }
+  unsubscribe() {
+    this.#leave?.();
+    this.#leave = void 0;
+  }
+  /** Move to a multiplexer whose request is small enough for the entry. */
+  move() {
+    this.#leave?.();
+    this.#leave = void 0;
+    this.subscribe();
+  }
+};
+var Read = class extends Entry {
+  hasEnded = false;
+  /** @type {ReadError | undefined} */
+  error;
+  /** @type {{item: Item, size: number}[]} */
+  queue = [];
+  /** Makes a pending `next` return. */
+  wake = () => {
+  };
+  #queuedSize = 0;
+  /** @param {Item} item */
+  push(item, dataSize = 0) {
+    const size = dataSize + EVENT_OVERHEAD;
+    if (this.#queuedSize > MAX_BUFFERED) this.unsubscribe();
+    this.queue.push({ item, size });
+    this.#queuedSize += size;
+    this.wake();
+  }
+  /** Return the next item, or undefined if the read has ended or `wake` was called. */
+  async next() {
+    if (this.queue.length === 0 && !this.hasEnded) {
+      this.subscribe();
+      await new Promise((resolve) => this.wake = () => resolve(void 0));
+    }
+    const head = this.queue.shift();
+    this.#queuedSize -= head?.size ?? 0;
+    return head?.item;
+  }
+  /** @param {ReadError} [error] */
+  end(error) {
+    this.hasEnded = true;
+    this.error ??= error;
+    this.unsubscribe();
+    this.wake();
+  }
+};
+async function* iterate(read, signal) {
+  if (signal?.aborted) return;
+  const end = () => read.end();
+  signal?.addEventListener("abort", end);
+  try {
+    while (true) {
+      const item = await read.next();
+      if (!item || signal?.aborted) break;
+      yield item;
+    }
+    if (read.error && !signal?.aborted) throw read.error;
+  } finally {
+    signal?.removeEventListener("abort", end);
+    end();
+  }
+}
+function toEntryUrl(path) {
+  return `${path.split("/").map(encodeURIComponent).join("/")}?data_encoding=base64`;
+}
+
+// client/js/connection/sse.js
+function createEventParser() {
+  const decoder = new TextDecoder();
+  let partialLine = "";
+  let event = "";
+  let label = "";
+  let dataLines = [];
+  return function* parse(chunk) {
+    const lines = decoder.decode(chunk, { stream: true }).split("\n");
+    lines[0] = partialLine + lines[0];
+    partialLine = lines.pop() ?? "";
+    for (const line of lines) {
+      const value = line.slice(line.indexOf(":") + 1).replace(/^ /, "");
+      if (line.startsWith("event:")) event = value;
+      else if (line.startsWith("id:")) label = value;
+      else if (line.startsWith("data:")) dataLines.push(value);
+      else if (line === "" && dataLines.length > 0) {
+        yield { event, data: dataLines.join("\n"), label };
+        dataLines = [];
+      }
+    }
+  };
+}
+function encodeEvents({ payload, control }) {
+  const dataEvent = payload && `event: data
+data: ${payload.replaceAll("\n", "\ndata: ")}
+
+`;
+  return new TextEncoder().encode(`${dataEvent}event: control
+data: ${JSON.stringify(control)}
+
+`);
+}
+function decodePayload(payload, { encoding }) {
+  if (encoding !== "base64") return payload;
+  const text = atob(payload);
+  const bytes = new Uint8Array(text.length);
+  for (let index = 0; index < text.length; index++) bytes[index] = text.charCodeAt(index);
+  return bytes;
+}
+
+// client/js/connection/fetch.js
+var RESPONSE_LIFETIME_MS = 3e4;
+var LINGER_MS = 5e3;
+var StreamRead = class extends Read {
+  /** @type {{contentType: string, encoding?: string}} */
+  format = { contentType: "" };
+  /** @type {Control | undefined} The last control event that the caller has received. */
+  delivered;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  lingerTimer;
+  /**
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} key Identifies the credentials and the URL.
+   * @param {string} url
+   * @param {string} [offset]
+   */
+  constructor(getMultiplexer, key, url, offset) {
+    super(getMultiplexer);
+    this.key = key;
+    this.url = url;
+    this.offset = offset;
+  }
+  /** @param {string} [offset] */
+  continuesAt(offset) {
+    return this.delivered?.streamNextOffset === offset && (!this.hasEnded || this.queue.length > 0);
+  }
+  toEntry() {
+    return { url: this.url, offset: this.offset };
+  }
+  /** @type {(event: string, fields: any, payload: string) => void} */
+  handle(event, fields, payload) {
+    if (event === "open") this.format = fields;
+    if (event === "error") this.end(new ReadError(fields));
+    if (event !== "control") return;
+    this.offset = fields.streamNextOffset;
+    this.push({ payload, control: fields }, payload.length);
+    if (fields.streamClosed) this.end();
+  }
+  async next() {
+    const page = await super.next();
+    if (page) this.delivered = page.control;
+    return page;
+  }
+};
+async function respond(read, idleReads, isSse, signal) {
+  idleReads.delete(read);
+  clearTimeout(read.lingerTimer);
+  let events;
+  let lifetimeTimer;
+  let isFinished = false;
+  function finish() {
+    if (isFinished) return;
+    isFinished = true;
+    clearTimeout(lifetimeTimer);
+    signal?.removeEventListener("abort", cancel);
+    events?.close();
+    read.wake();
+    if (read.hasEnded && read.queue.length === 0) return;
+    idleReads.add(read);
+    read.lingerTimer = setTimeout(() => {
+      idleReads.delete(read);
+      read.end();
+    }, LINGER_MS);
+  }
+  function cancel() {
+    events?.error(signal?.reason);
+    events = void 0;
+    read.queue = [];
+    read.end();
+    finish();
+  }
+  signal?.addEventListener("abort", cancel);
+  let page = read.delivered ? { payload: "", control: read.delivered } : await read.next();
+  signal?.throwIfAborted();
+  if (!page) {
+    finish();
+    if (!read.error) return void 0;
+    const { status, code, message } = read.error;
+    return Response.json({ error: { code, message } }, { status });
+  }
+  lifetimeTimer = setTimeout(finish, RESPONSE_LIFETIME_MS);
+  if (!isSse) {
+    while (!isFinished && page && !page.payload && !page.control.streamClosed) page = await read.next();
+    signal?.throwIfAborted();
+    finish();
+    return toLongPollResponse(
+      page?.payload ?? "",
+      /** @type {Control} */
+      read.delivered,
+      read.format
+    );
+  }
+  const firstPage = page;
+  const source = {
+    start(controller) {
+      events = controller;
+      controller.enqueue(encodeEvents(firstPage));
+    },
+    async pull(controller) {
+      const nextPage = await read.next();
+      if (nextPage) controller.enqueue(encodeEvents(nextPage));
+      else finish();
+    },
+    cancel
+  };
+  const headers = new Headers({ "content-type": "text/event-stream" });
+  if (read.format.encoding) headers.set("stream-sse-data-encoding", read.format.encoding);
+  return new Response(new ReadableStream(source, { highWaterMark: 0 }), { headers });
+}
+function parseLiveRead(relativeUrl, init) {
+  const [path] = relativeUrl.split("?");
+  const query = new URLSearchParams(relativeUrl.slice(path.length));
+  const headers = new Headers(init.headers);
+  let mode = query.get("live");
+  if (mode === "true" && path.startsWith("../yjs/")) mode = query.has("awareness") ? "sse" : "long-poll";
+  if (!path || !/^GET$/i.test(init.method ?? "GET") || mode !== "sse" && mode !== "long-poll") return void 0;
+  if (headers.has("last-event-id") || headers.has("if-none-match") || query.has("lastEventId")) return void 0;
+  const offset = query.get("offset") ?? void 0;
+  const token = query.get("access_token");
+  if (token && !headers.has("authorization")) headers.set("authorization", `Bearer ${token}`);
+  for (const name of ["accept", "cache-control", "content-type"]) headers.delete(name);
+  for (const name of ["live", "offset", "cursor", "access_token"]) query.delete(name);
+  if (mode === "long-poll") query.set("data_encoding", "base64");
+  return { url: `${path}?${query}`.replace(/\?$/, ""), offset, headers, isSse: mode === "sse" };
+}
+function toLongPollResponse(payload, control, format) {
+  const headers = new Headers({ "stream-next-offset": control.streamNextOffset });
+  if (control.streamCursor) headers.set("stream-cursor", control.streamCursor);
+  if (control.upToDate) headers.set("stream-up-to-date", "true");
+  if (control.streamClosed) headers.set("stream-closed", "true");
+  if (!payload) return new Response(null, { status: 204, headers });
+  headers.set("content-type", format.contentType);
+  return new Response(decodePayload(payload, format), { headers });
+}
+async function toInit(request) {
+  const { method, headers, signal, cache, redirect, keepalive } = request;
+  const body = method === "GET" || method === "HEAD" ? void 0 : await request.arrayBuffer();
+  const credentials = request.credentials === "same-origin" ? void 0 : request.credentials;
+  return { method, headers, signal, cache, redirect, keepalive, body, credentials };
+}
+
+// client/js/connection/job.js
+async function* toJobStates(events, state = { status: "pending", attempt: 0, messages: [], offset: "-1" }) {
+  for await (const event of events) {
+    if (event.type === "closed") {
+      if (state.status !== "completed" && state.status !== "failed") yield { ...state, status: "cancelled" };
+      return;
+    }
+    if (!Array.isArray(event.data)) throw new TypeError(`cannot follow the job ${event.path}: it is not a JSON stream`);
+    state = { ...state, messages: [...state.messages], offset: event.offset };
+    for (
+      const message of
+      /** @type {any[]} */
+      event.data
+    ) {
+      if (message?.$attempt === void 0) {
+        state.messages.push(message);
+      } else if (message.status === void 0) {
+        state.messages.push(message.output);
+      } else {
+        state.status = message.status;
+        state.attempt = message.$attempt;
+        if (message.status === "running") state.messages = [];
+      }
+    }
+    yield state;
+  }
+}
+
+// client/js/connection/backoff.js
+var MIN_BACKOFF_MS = 100;
+var MAX_BACKOFF_MS = 5e3;
+function backoffMs(failures) {
+  return Math.min(MIN_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2);
+}
+
+// client/js/connection/stream.js
+var PageDecoder = class {
+  /** @type {StreamRead["format"]} */
+  format = { contentType: "" };
+  /** @type {TextDecoder | undefined} */
+  #textDecoder;
+  /**
+   * @param {string} path
+   * @param {string | undefined} offset
+   * @param {(event: StreamEvent, dataSize?: number) => void} emit
+   */
+  constructor(path, offset, emit) {
+    this.path = path;
+    this.offset = offset;
+    this.emit = emit;
+  }
+  /**
+   * Emit the events of a page, and advance the offset.
+   * @param {string} payload
+   * @param {Control} control
+   */
+  decode(payload, { streamNextOffset: offset, streamClosed }) {
+    const { path, format } = this;
+    if (payload) {
+      const isJson = /^application\/json\s*(;|$)/i.test(format.contentType);
+      let data = isJson ? JSON.parse(payload) : decodePayload(payload, format);
+      if (/^text\//i.test(format.contentType) && data instanceof Uint8Array) {
+        this.#textDecoder ??= new TextDecoder("utf-8", { ignoreBOM: true });
+        data = this.#textDecoder.decode(data, { stream: !streamClosed });
+      }
+      this.emit({ type: "data", path, data, offset }, payload.length);
+    }
+    this.offset = offset;
+    if (streamClosed) this.emit({ type: "closed", path });
+  }
+};
+var EventRead = class extends Read {
+  #decoder;
+  /**
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} path
+   * @param {string} [offset]
+   */
+  constructor(getMultiplexer, path, offset) {
+    super(getMultiplexer);
+    this.#decoder = new PageDecoder(path, offset, this.push.bind(this));
+  }
+  toEntry() {
+    return { url: toEntryUrl(this.#decoder.path), offset: this.#decoder.offset };
+  }
+  /** @type {(event: string, fields: any, payload: string) => void} */
+  handle(event, fields, payload) {
+    if (event === "open") this.#decoder.format = fields;
+    if (event === "error") this.end(new ReadError(fields));
+    if (event !== "control") return;
+    this.#decoder.decode(payload, fields);
+    if (fields.streamClosed) this.end();
+  }
+};
+
+// client/js/connection/prefix.js
+var PrefixMember = class extends Entry {
+  isFinished = false;
+  /** Whether the current response of the prefix delivers the stream's data. */
+  isReadByPrefix = false;
+  #prefix;
+  #decoder;
+  /**
+   * @param {PrefixRead} prefix
+   * @param {string} path
+   * @param {{streamId: string, offset: string}} created
+   */
+  constructor(prefix, path, { streamId, offset }) {
+    super(prefix.getMultiplexer);
+    this.streamId = streamId;
+    this.#prefix = prefix;
+    this.#decoder = new PageDecoder(path, offset, prefix.push.bind(prefix));
+  }
+  toEntry() {
+    return { url: toEntryUrl(this.#decoder.path), offset: this.#decoder.offset, streamId: this.streamId };
+  }
+  /** @type {(event: string, fields: any, payload: string) => void} */
+  handle(event, fields, payload) {
+    if (event === "open") {
+      this.#decoder.format = fields;
+    } else if (event === "control") {
+      this.#decoder.decode(payload, fields);
+      if (fields.streamClosed) this.#finish();
+    } else if (event === "error") {
+      this.#finish();
+      const isReportedByPrefix = ["not_found", "deleted"].includes(fields.code);
+      if (isReportedByPrefix) return;
+      this.#prefix.push({ type: "error", path: this.#decoder.path, error: new ReadError(fields) });
+    }
+  }
+  /** @param {ReadError} [error] The reason why the server has refused the whole request. */
+  end(error) {
+    this.#prefix.end(error);
+  }
+  #finish() {
+    this.isFinished = true;
+    this.unsubscribe();
+  }
+};
+var PrefixRead = class extends Read {
+  /** @type {Map<string, PrefixMember>} By path. */
+  #members = /* @__PURE__ */ new Map();
+  /** @type {Set<string>} The members that the current response has not reported yet. */
+  #unconfirmedPaths = /* @__PURE__ */ new Set();
+  /** @type {{url: string, include: FollowOptions["include"], offset?: string, lastReportedAt?: number}} */
+  #entry;
+  /**
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} prefix
+   * @param {FollowOptions["include"]} include
+   * @param {string} [offset]
+   */
+  constructor(getMultiplexer, prefix, include, offset) {
+    super(getMultiplexer);
+    this.#entry = { url: toEntryUrl(prefix), include, offset };
+  }
+  toEntry() {
+    return this.#entry;
+  }
+  /** Give each unfinished stream its own entry, because the next response reads only the new streams. */
+  prepareRequest() {
+    this.#unconfirmedPaths = new Set(this.#members.keys());
+    for (const member of this.#members.values()) {
+      member.isReadByPrefix = false;
+      if (this.#entry.include === "data" && !member.isFinished) member.subscribe();
+    }
+  }
+  unsubscribe() {
+    super.unsubscribe();
+    for (const member of this.#members.values()) member.unsubscribe();
+  }
+  /** @type {(event: string, fields: any, payload: string, url?: string) => void} */
+  handle(event, fields, payload, url) {
+    if (url === void 0) {
+      if (event === "error") this.end(new ReadError(fields));
+      if (event === "started") this.#entry.offset = fields.offset;
+      if (event !== "listed") return;
+      this.#entry.offset = void 0;
+      for (const path2 of this.#unconfirmedPaths) this.#handleDeleted(path2);
+      return this.push({ type: "listed" });
+    }
+    const path = decodeURIComponent(url);
+    const member = this.#members.get(path);
+    if (event === "created") this.#handleCreated(path, fields);
+    else if (event === "changed") this.#handleChanged(path, fields);
+    else if (event === "deleted") this.#handleDeleted(path);
+    else if (member?.isReadByPrefix) member.handle(event, fields, payload);
+  }
+  /** @type {(path: string, fields: any) => void} */
+  #handleCreated(path, fields) {
+    this.#entry.lastReportedAt = fields.reportedAt;
+    this.#unconfirmedPaths.delete(path);
+    const known = this.#members.get(path);
+    if (known && known.streamId === fields.streamId) return;
+    if (known) this.#handleDeleted(path);
+    const member = new PrefixMember(this, path, fields);
+    this.#members.set(path, member);
+    member.isReadByPrefix = !fields.skipped;
+    if (fields.skipped && this.#entry.include === "data") member.subscribe();
+    this.push({ type: "created", path, contentType: fields.contentType, metadata: fields.metadata ?? {} });
+  }
+  /** @type {(path: string, fields: any) => void} */
+  #handleChanged(path, { contentType, metadata, closed, leaseExpired }) {
+    this.push({ type: "changed", path, contentType, metadata, closed, leaseExpired }, JSON.stringify(metadata).length);
+  }
+  /** @param {string} path */
+  #handleDeleted(path) {
+    this.#members.get(path)?.unsubscribe();
+    this.#members.delete(path);
+    this.#unconfirmedPaths.delete(path);
+    this.push({ type: "deleted", path });
+  }
+};
+
+// client/js/connection/listing.js
+var MAX_LIST_LIMIT = 1e3;
+var REFRESH_INTERVAL_MS = 250;
+async function list(transport, prefix, { descending, after = "", limit = 100, signal } = {}) {
+  const query = new URLSearchParams({ prefix, after, limit: String(limit), order: descending ? "desc" : "asc" });
+  const response = await transport.sendWithFailover(`?${query}`, { signal });
+  if (response.ok) return response.json();
+  const problem = await response.json().catch(() => null);
+  throw new ReadError({ ...problem?.error, status: response.status });
+}
+async function* followNewest(transport, changes, limit, signal) {
+  if (!Number.isInteger(limit) || limit < 1 || limit > MAX_LIST_LIMIT) {
+    throw new RangeError(`limit must be an integer from 1 to ${MAX_LIST_LIMIT}, not ${limit}`);
+  }
+  if (signal?.aborted) return;
+  const end = () => changes.end();
+  signal?.addEventListener("abort", end);
+  let lowestPath = "";
+  let previousJson = "";
+  let failures = 0;
+  try {
+    changes.subscribe();
+    while (await changes.waitForChange(lowestPath)) {
+      const page = await tryListNewest(transport, changes, limit);
+      if (changes.hasEnded) break;
+      if (!page) {
+        changes.hasMissedChanges = true;
+        await changes.pause(REFRESH_INTERVAL_MS + backoffMs(++failures));
+        continue;
+      }
+      failures = 0;
+      lowestPath = page[limit - 1]?.path ?? "";
+      const json = JSON.stringify(page);
+      if (json !== previousJson) yield page;
+      previousJson = json;
+      await changes.pause(REFRESH_INTERVAL_MS);
+    }
+    if (changes.error && !signal?.aborted) throw changes.error;
+  } finally {
+    signal?.removeEventListener("abort", end);
+    end();
+  }
+}
+async function tryListNewest(transport, changes, limit) {
+  try {
+    const streams = [];
+    let after = "";
+    while (after !== void 0 && streams.length < limit) {
+      const options = { descending: true, limit: limit - streams.length, signal: changes.ended };
+      const page = await list(transport, changes.prefix, { ...options, after });
+      streams.push(...page.streams);
+      after = page.next;
+    }
+    return streams;
+  } catch (error) {
+    if (error instanceof ReadError && !transport.isTransient(error)) throw error;
+    if (!changes.hasEnded) transport.onRetry(
+      /** @type {Error} */
+      error
+    );
+  }
+}
+var ChangeTracker = class extends PrefixRead {
+  hasMissedChanges = false;
+  /** The highest path that has changed since `waitForChange` last returned, or an empty string. */
+  #highestPath = "";
+  #lifetime = new AbortController();
+  ended = this.#lifetime.signal;
+  /**
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} prefix
+   */
+  constructor(getMultiplexer, prefix) {
+    super(getMultiplexer, prefix, "changes");
+    this.prefix = prefix;
+  }
+  /** @param {PrefixEvent} event */
+  push(event) {
+    if (event.type === "listed") this.hasMissedChanges = true;
+    else if (sortsBefore(this.#highestPath, event.path)) this.#highestPath = event.path;
+    this.wake();
+  }
+  /**
+   * Wait until `lowestPath` or a higher path may have changed, and clear the summary. Return false if the read ends.
+   * @param {string} lowestPath
+   */
+  async waitForChange(lowestPath) {
+    const hasChange = () => this.#highestPath !== "" && !sortsBefore(this.#highestPath, lowestPath);
+    while (!this.hasEnded && !this.hasMissedChanges && !hasChange()) {
+      await new Promise((resolve) => this.wake = () => resolve(void 0));
+    }
+    this.hasMissedChanges = false;
+    this.#highestPath = "";
+    return !this.hasEnded;
+  }
+  /**
+   * Wait for a duration, or until the read ends.
+   * @param {number} durationMs
+   */
+  async pause(durationMs) {
+    if (this.hasEnded) return;
+    let timer;
+    await new Promise((resolve) => {
+      timer = setTimeout(resolve, durationMs);
+      this.wake = () => this.hasEnded && resolve(void 0);
+    });
+    clearTimeout(timer);
+  }
+  /** @param {ReadError} [error] */
+  end(error) {
+    super.end(error);
+    this.#lifetime.abort();
+  }
+};
+function sortsBefore(path, other) {
+  let index = 0;
+  while (index < path.length && path[index] === other[index]) index++;
+  return (path.codePointAt(index) ?? -1) < (other.codePointAt(index) ?? -1);
+}
+
+// client/js/connection/timeouts.js
+var SILENCE_TIMEOUT_MS = 13e3;
+var RESPONSE_TIMEOUT_MS = 2e4;
+async function sendWithTimeouts(send, init) {
+  const request = new AbortController();
+  const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
+  function limit(step, timeoutMs) {
+    const timer = setTimeout(
+      () => request.abort(new TypeError(`the server was silent for ${timeoutMs} ms`)),
+      timeoutMs
+    );
+    return step.finally(() => clearTimeout(timer));
+  }
+  const response = await limit(send({ ...init, signal }), RESPONSE_TIMEOUT_MS);
+  if (response.status !== 200 || !response.body) return response;
+  const reader = response.body.getReader();
+  const source = {
+    async pull(controller) {
+      const chunk = await limit(reader.read(), SILENCE_TIMEOUT_MS);
+      if (chunk.done) controller.close();
+      else controller.enqueue(chunk.value);
+    },
+    cancel: (reason) => reader.cancel(reason)
+  };
+  const limited = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
+  return Object.defineProperties(limited, { url: { value: response.url }, redirected: { value: response.redirected } });
+}
+
+// client/js/connection/multiplexer.js
+var DEBOUNCE_MS = 50;
+var MAX_DEBOUNCE_MS = 500;
+var MIN_HEALTHY_MS = 1e3;
+var WATCHDOG_INTERVAL_MS = 1e3;
+var CONNECT_TIMEOUT_MS = 1e4;
+var SMALL_BODY_BYTES = 8e3;
+var UNAVAILABLE_TIMEOUT_MS = 5e3;
+var FALLBACK_MS = 6e4;
+var Multiplexer = class {
+  /** @type {ConnectionState} */
+  state = "connecting";
+  /**
+   * By ID. IDs are not reused, so a removed read gets no events.
+   * @type {Map<string, StreamRead | EventRead | PrefixRead | PrefixMember>}
+   */
+  #reads = /* @__PURE__ */ new Map();
+  /** The sum of the reads' `entryBytes`. */
+  #bodyBytes = 0;
+  /** The reads whose ID is lower were part of a request that the server accepted. */
+  #firstNewId = 0;
+  #nextId = 0;
+  /** @type {WeakSet<object>} The reads that have caused a renewal of the token, and have not succeeded since. */
+  #forbiddenReads = /* @__PURE__ */ new WeakSet();
+  #failures = 0;
+  #request = new AbortController();
+  #isConnecting = false;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #maxDebounceTimer;
+  #onOnline = () => this.#open();
+  #transport;
+  #init;
+  /**
+   * @param {Transport} transport
+   * @param {string} key Identifies the credentials.
+   * @param {RequestInit} init
+   */
+  constructor(transport, key, init) {
+    const headers = new Headers(init.headers);
+    headers.set("content-type", "application/json");
+    this.#transport = transport;
+    this.#init = { ...init, method: "POST", headers };
+    this.key = key;
+    globalThis.addEventListener?.("online", this.#onOnline);
+    transport.multiplexers.add(this);
+    transport.reportState();
+  }
+  /** @param {number} entryBytes */
+  hasRoomFor(entryBytes) {
+    return this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
+  }
+  /**
+   * Add a read, and return a function that removes it. The multiplexer ends with its last read.
+   * @param {any} read An instance of a subclass of `Entry`.
+   */
+  add(read) {
+    const id = String(this.#nextId++);
+    this.#reads.set(id, read);
+    this.#bodyBytes += read.entryBytes;
+    if (!this.#isConnecting) this.#reopenSoon();
+    return () => {
+      this.#reads.delete(id);
+      this.#bodyBytes -= read.entryBytes;
+      if (this.#reads.size > 0) return;
+      this.#abort();
+      globalThis.removeEventListener?.("online", this.#onOnline);
+      this.#transport.multiplexers.delete(this);
+      this.#transport.reportState();
+    };
+  }
+  /** @param {ConnectionState} state */
+  #setState(state) {
+    if (state === this.state) return;
+    this.state = state;
+    this.#transport.reportState();
+  }
+  #reopenSoon(delayMs = DEBOUNCE_MS) {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#open(), delayMs);
+    this.#maxDebounceTimer ??= setTimeout(() => this.#open(), Math.max(delayMs, MAX_DEBOUNCE_MS));
+  }
+  #abort() {
+    clearTimeout(this.#timer);
+    clearTimeout(this.#maxDebounceTimer);
+    this.#maxDebounceTimer = void 0;
+    this.#request.abort();
+  }
+  /** Replace the request with one that has the current reads and offsets, and serve it until it ends. */
+  async #open() {
+    this.#abort();
+    const request = new AbortController();
+    this.#request = request;
+    const transport = this.#transport;
+    const { root } = transport;
+    const startedAt = Date.now();
+    const health = { deadline: startedAt + CONNECT_TIMEOUT_MS, unavailableSince: /* @__PURE__ */ new Map() };
+    const retry = (error) => {
+      if (request.signal.aborted) return;
+      this.#abort();
+      this.#isConnecting = false;
+      this.#failures = Date.now() - startedAt < MIN_HEALTHY_MS ? this.#failures + 1 : 0;
+      if (error || this.#failures > 0) {
+        transport.failOver(root);
+        this.#setState("reconnecting");
+      }
+      this.#reopenSoon(backoffMs(this.#failures));
+      if (!transport.hasMultiplexed && error instanceof TypeError && this.#failures > 2 * transport.roots.length) {
+        this.#fallBack();
+      }
+      if (error) transport.onRetry(error);
+    };
+    const watchdog = setInterval(() => {
+      const [unavailableSince = Infinity] = health.unavailableSince.values();
+      if (Date.now() > health.deadline) retry(new Error(`${root} does not respond`));
+      if (Date.now() > unavailableSince + UNAVAILABLE_TIMEOUT_MS && transport.roots.length > 1) {
+        retry(new Error(`${root} cannot serve some of the streams`));
+      }
+    }, WATCHDOG_INTERVAL_MS);
+    request.signal.addEventListener("abort", () => clearInterval(watchdog));
+    try {
+      const body = await this.#connect(root, request.signal);
+      if (body) await this.#receive(body, health, request.signal);
+      retry();
+    } catch (error) {
+      retry(
+        /** @type {Error} */
+        error
+      );
+    }
+  }
+  /**
+   * Send the request and return the response body. If the server refuses it permanently, end the reads instead.
+   * @param {string} root
+   * @param {AbortSignal} signal
+   */
+  async #connect(root, signal) {
+    this.#isConnecting = true;
+    const body = this.#createBody();
+    const nextId = this.#nextId;
+    const response = await this.#post(root, body, signal);
+    signal.throwIfAborted();
+    const { status } = response;
+    if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
+      this.#transport.hasMultiplexed = true;
+      this.#isConnecting = false;
+      this.#firstNewId = nextId;
+      this.#setState("connected");
+      if (this.#nextId > nextId) this.#reopenSoon();
+      return response.body;
+    }
+    const problem = await response.json().catch(() => null);
+    signal.throwIfAborted();
+    const error = new ReadError({ ...problem?.error, status });
+    if (this.#transport.isTransient(error, this.#init.headers)) throw error;
+    if (status !== 401 && error.code !== "bad_request" && this.#isLarge(body)) throw this.#limitBodies(body, error);
+    const newReads = [...this.#reads].filter(
+      ([id, read]) => Number(id) >= this.#firstNewId && !(read instanceof PrefixMember)
+    );
+    if ((status === 400 || status === 413) && this.#transport.hasMultiplexed && newReads.length > 0) {
+      for (const [, read] of newReads) read.end(read instanceof StreamRead ? void 0 : error);
+      return;
+    }
+    if (status !== 401) this.#fallBack();
+    for (const read of [...this.#reads.values()]) read.end(error);
+  }
+  /** Return the body of the next request. The reads that do not fit move to other multiplexers. */
+  #createBody() {
+    for (const read of [...this.#reads.values()]) if (read instanceof PrefixRead) read.prepareRequest();
+    const reads = [...this.#reads.values()];
+    this.#bodyBytes = 0;
+    for (const read of reads) this.#bodyBytes += read.measureEntry();
+    for (const read of reads.slice(1).reverse()) {
+      if (this.hasRoomFor(0)) break;
+      read.move();
+    }
+    const entries = { streams: [], prefixes: [] };
+    for (const [id, read] of this.#reads) {
+      entries[read instanceof PrefixRead ? "prefixes" : "streams"].push({ id, ...read.toEntry() });
+    }
+    return JSON.stringify(entries);
+  }
+  /**
+   * Send a request. A firewall's rejection looks like a network error if it has no CORS headers or resets the
+   * connection. It differs from an outage in that an empty request gets a response, while the large one fails again.
+   * @param {string} root
+   * @param {string} body
+   * @param {AbortSignal} signal
+   */
+  async #post(root, body, signal) {
+    const send = (text) => this.#transport.send(`${root}?live=sse`, { ...this.#init, body: text, signal });
+    const mayBeBlocked = (error) => error instanceof TypeError && !signal.aborted && this.#isLarge(body);
+    try {
+      return await send(body);
+    } catch (error) {
+      if (!mayBeBlocked(error)) throw error;
+      const probe = await send("{}");
+      await probe.body?.cancel();
+      if (probe.status >= 500) throw error;
+    }
+    return send(body).catch((error) => {
+      throw mayBeBlocked(error) ? this.#limitBodies(body, error) : error;
+    });
+  }
+  /** @param {string} body */
+  #isLarge(body) {
+    return body.length > SMALL_BODY_BYTES + 2 * ENTRY_OVERHEAD && this.#reads.size > 1;
+  }
+  /**
+   * Divide the reads among small requests from now on, and return the error to report. This is not the default,
+   * because a browser has only six HTTP/1.1 connections.
+   * @param {string} body
+   * @param {unknown} cause
+   */
+  #limitBodies(body, cause) {
+    this.#transport.maxBodyBytes = SMALL_BODY_BYTES;
+    return new Error(`a request of ${body.length} bytes was blocked; using several smaller requests`, { cause });
+  }
+  /**
+   * Return whether a new token may resolve the error of a read.
+   * @param {object} read
+   * @param {{status: number}} error
+   */
+  #mayRenewFor(read, { status }) {
+    return status === 403 && this.#transport.usesToken(this.#init.headers) && !this.#forbiddenReads.has(read);
+  }
+  /**
+   * Repeat a forbidden read with a new token. The other reads continue while the token function runs.
+   * @param {object} read
+   */
+  async #renewToken(read) {
+    await this.#transport.renewToken();
+    this.#forbiddenReads.add(read);
+    if (this.#reads.size > 0) this.#reopenSoon();
+  }
+  /** End the reads of `fetch` without an error, which makes their callers send plain requests. */
+  #fallBack() {
+    this.#transport.fallbackUntil = Date.now() + FALLBACK_MS;
+    for (const read of [...this.#reads.values()]) if (read instanceof StreamRead) read.end();
+  }
+  /**
+   * Pass the events of a response to their reads.
+   * @typedef {{deadline: number, unavailableSince: Map<string, number>}} Health
+   * @param {ReadableStream<Uint8Array>} body
+   * @param {Health} health
+   * @param {AbortSignal} signal
+   */
+  async #receive(body, health, signal) {
+    const reader = body.getReader();
+    const parse = createEventParser();
+    let payload = "";
+    let discarded = 0;
+    for (; ; ) {
+      health.deadline = Date.now() + SILENCE_TIMEOUT_MS;
+      const chunk = await reader.read();
+      if (chunk.done) return;
+      for (const { event, data, label } of parse(chunk.value)) {
+        if (signal.aborted) return;
+        const [id, streamUrl] = label.split(" ");
+        const read = this.#reads.get(id);
+        if (!read) {
+          discarded += data.length;
+          if (discarded > MAX_BUFFERED) return void this.#open();
+        } else if (event === "data") {
+          payload = data;
+        } else if (["open", "control", "started", "created", "changed", "deleted", "listed", "error"].includes(event)) {
+          const fields = JSON.parse(data);
+          const isUnavailable = event === "error" && fields.retrying && fields.status === 503;
+          if (!isUnavailable) health.unavailableSince.delete(label);
+          else if (!health.unavailableSince.has(label)) health.unavailableSince.set(label, Date.now());
+          this.#setState(health.unavailableSince.size > 0 ? "reconnecting" : "connected");
+          if (event === "error" && fields.retrying) this.#transport.onRetry(new ReadError(fields));
+          else if (event === "error" && this.#mayRenewFor(read, fields)) this.#renewToken(read);
+          else read.handle(event, fields, payload, streamUrl);
+          if (event === "open" || event === "listed") this.#forbiddenReads.delete(read);
+        }
+        if (event !== "data") payload = "";
+      }
+    }
+  }
+};
+
+// client/js/connection/token-cache.js
+var TOKEN_TIMEOUT_MS = 5e3;
+var TOKEN_PATTERN = /^[!-~]{1,8000}$/;
+var TokenCache = class {
+  isLoggedOut = false;
+  /** @type {string | undefined} */
+  #token;
+  /** @type {Promise<string | null> | undefined} */
+  #pending;
+  #getToken;
+  /** @param {NonNullable<Options["token"]>} getToken */
+  constructor(getToken) {
+    this.#getToken = getToken;
+  }
+  /** Return a token, or null if the user is logged out. Concurrent callers share one call of the function. */
+  async get() {
+    return this.#token ?? this.renew();
+  }
+  /** Call the function, and return its result. If it fails, the previous token stays in use. */
+  renew() {
+    this.#pending ??= this.#requestWithTimeout().finally(() => this.#pending = void 0);
+    return this.#pending;
+  }
+  /** @param {string} rejectedToken */
+  discard(rejectedToken) {
+    if (this.#token === rejectedToken) this.#token = void 0;
+  }
+  /** @returns {Promise<string | null>} */
+  #requestWithTimeout() {
+    return new Promise((resolve, reject) => {
+      const onTimeout = () => reject(new Error(`the token function did not return within ${TOKEN_TIMEOUT_MS} ms`));
+      const timer = setTimeout(onTimeout, TOKEN_TIMEOUT_MS);
+      this.#request().then(resolve, reject).finally(() => clearTimeout(timer));
+    });
+  }
+  /** Call the function. A token that arrives after the timeout is still stored, so that a slow backend works. */
+  async #request() {
+    let result;
+    try {
+      result = await this.#getToken();
+    } catch (cause) {
+      throw new Error(`the token function failed: ${cause}`, { cause });
+    }
+    this.isLoggedOut = result === null;
+    if (result === null) {
+      this.#token = void 0;
+      return null;
+    }
+    if (typeof result !== "string" || !TOKEN_PATTERN.test(result.trim())) {
+      throw new Error("the token function must return a bearer token, or null if the user is logged out");
+    }
+    this.#token = result.trim();
+    return this.#token;
+  }
+};
+
+// client/js/connection/transport.js
+var Transport = class {
+  /** The time until which live reads use plain requests. */
+  fallbackUntil = 0;
+  hasMultiplexed = false;
+  /** The limit on the entries of one multiplexed request. It is lowered once a large request has been blocked. */
+  maxBodyBytes = Infinity;
+  /** @type {Set<Multiplexer>} */
+  multiplexers = /* @__PURE__ */ new Set();
+  /** @type {ConnectionState} */
+  #reportedState = "idle";
+  #options;
+  #tokens;
+  /** @param {Options} options */
+  constructor(options) {
+    this.#options = options;
+    this.roots = [options.url].flat().map((url) => resolveUrl(url).replace(/\/?$/, "/"));
+    this.root = this.roots[0];
+    this.fetch = (options.fetch ?? fetch).bind(globalThis);
+    this.onRetry = options.onRetry ?? console.warn;
+    this.#tokens = options.token && new TokenCache(options.token);
+  }
+  /** @returns {ConnectionState} */
+  get state() {
+    const states = Array.from(this.multiplexers, (multiplexer) => multiplexer.state);
+    if (states.length === 0) return this.#tokens?.isLoggedOut ? "logged-out" : "idle";
+    if (states.includes("reconnecting")) return "reconnecting";
+    return states.includes("connecting") ? "connecting" : "connected";
+  }
+  /** Tell the application if the state has changed. The call is deferred, so that an exception cannot stop a read. */
+  reportState() {
+    queueMicrotask(() => {
+      const { state } = this;
+      if (state === this.#reportedState) return;
+      this.#reportedState = state;
+      this.#options.onStateChange?.(state);
+    });
+  }
+  /**
+   * Return whether a request with these headers gets its credentials from the application's token function.
+   * @param {HeadersInit} [headers]
+   */
+  usesToken(headers) {
+    return Boolean(this.#tokens) && !new Headers(headers).has("authorization");
+  }
+  /**
+   * Return whether a read with these headers may succeed if it is repeated.
+   * @param {ReadError} error
+   * @param {HeadersInit} [headers]
+   */
+  isTransient({ status, code }, headers) {
+    if (status === 401) return code !== "logged_out" && this.usesToken(headers);
+    return status === 408 || status === 429 || status >= 500 && status !== 501;
+  }
+  /**
+   * Return a URL relative to the stream root, or undefined if it names neither a stream nor a Yjs document.
+   * @param {string | URL} url
+   */
+  toRelative(url) {
+    const href = resolveUrl(url).split("#")[0];
+    for (const root of this.roots) {
+      if (href.startsWith(root)) return href.slice(root.length);
+      const yjsRoot = root.replace(/\/v1\/stream\/$/, "/v1/yjs/");
+      if (href.startsWith(yjsRoot)) return `../yjs/${href.slice(yjsRoot.length)}`;
+    }
+  }
+  /** Ask for a token with the user's current permissions. If that fails, report it and keep the previous token. */
+  async renewToken() {
+    await this.#tokens?.renew().catch(this.onRetry);
+  }
+  /** @param {string} failedRoot Concurrent failures of one server advance only once. */
+  failOver(failedRoot) {
+    if (this.root === failedRoot) this.root = this.roots[(this.roots.indexOf(failedRoot) + 1) % this.roots.length];
+  }
+  /**
+   * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async sendWithFailover(url, init) {
+    const isRead = /^(GET|HEAD)$/i.test(init.method ?? "GET");
+    const isLive = new URL(this.root + url).searchParams.has("live");
+    for (let attemptsLeft = isRead ? this.roots.length - 1 : 0; ; attemptsLeft--) {
+      const root = this.root;
+      try {
+        const send = (options) => this.send(root + url, options);
+        const response = await (isRead && !isLive ? sendWithTimeouts(send, init) : send(init));
+        if (![502, 503, 504].includes(response.status)) return response;
+        this.failOver(root);
+        if (attemptsLeft === 0) return response;
+        await response.body?.cancel();
+      } catch (error) {
+        if (init.signal?.aborted) throw error;
+        this.failOver(root);
+        if (attemptsLeft === 0) throw error;
+      }
+    }
+  }
+  /**
+   * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
+   * token.
+   * @param {string} href
+   * @param {RequestInit} init
+   */
+  async send(href, init) {
+    const url = new URL(href);
+    const headers = new Headers(init.headers);
+    const credentials = init.credentials ?? this.#options.credentials;
+    const tokens = this.usesToken(headers) && !url.searchParams.has("access_token") ? this.#tokens : void 0;
+    for (let mayRepeat = !(init.body instanceof ReadableStream); ; mayRepeat = false) {
+      const token = await tokens?.get();
+      this.reportState();
+      if (token === null) {
+        return Response.json({ error: { code: "logged_out", message: "the user is logged out" } }, { status: 401 });
+      }
+      if (token) headers.set("authorization", `Bearer ${token}`);
+      const response = await this.fetch(url.href, { ...init, headers, credentials });
+      if (!token || response.status !== 401 && response.status !== 403) return response;
+      if (response.status === 401) tokens?.discard(token);
+      if (!mayRepeat) return response;
+      if (response.status === 403) await this.renewToken();
+      await response.body?.cancel();
+    }
+  }
+};
+function resolveUrl(url) {
+  return new URL(url, globalThis.document?.baseURI ?? globalThis.location?.href).href;
+}
+
+// client/js/connection/connect.js
+function connect(options) {
+  const transport = new Transport(options);
+  const idleReads = /* @__PURE__ */ new Set();
+  function groupBy(headers, credentials = options.credentials) {
+    const key = JSON.stringify([credentials, ...headers]);
+    function getMultiplexer2(entryBytes) {
+      const existing = [...transport.multiplexers].find((each) => each.key === key && each.hasRoomFor(entryBytes));
+      return existing ?? new Multiplexer(transport, key, { headers, credentials });
+    }
+    return { key, getMultiplexer: getMultiplexer2 };
+  }
+  async function multiplexedFetch(input, init = {}) {
+    const url = transport.toRelative(input instanceof Request ? input.url : input);
+    if (url === void 0) return transport.fetch(input, init);
+    if (input instanceof Request) init = await toInit(new Request(input, init));
+    const live = Date.now() < transport.fallbackUntil ? void 0 : parseLiveRead(url, init);
+    if (!live) return transport.sendWithFailover(url, init);
+    init.signal?.throwIfAborted();
+    const group = groupBy(live.headers, init.credentials);
+    const key = `${group.key} ${live.url}`;
+    const read = [...idleReads].find((idle) => idle.key === key && idle.continuesAt(live.offset)) ?? new StreamRead(group.getMultiplexer, key, live.url, live.offset);
+    const response = await respond(read, idleReads, live.isSse, init.signal);
+    return response ?? transport.sendWithFailover(url, init);
+  }
+  const { getMultiplexer } = groupBy(new Headers());
+  return {
+    fetch: multiplexedFetch,
+    follow: (prefix, { include = "data", offset, signal } = {}) => iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
+    followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
+    followJob: (path, { resume, signal } = {}) => toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
+    list: (prefix, listOptions) => list(transport, prefix, listOptions),
+    followNewest: (prefix, { limit = 50, signal } = {}) => followNewest(transport, new ChangeTracker(getMultiplexer, prefix), limit, signal),
+    get state() {
+      return transport.state;
+    }
+  };
+}
+export {
+  ReadError,
+  connect
+};

@@ -7,7 +7,7 @@ from durable_streams_cluster.http_api import caching
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.responses import Response
 
-# In a checkout, this file is a symbolic link into client/js. The wheel and the sdist contain its target.
+# `make js` bundles this file from client/js.
 _SOURCE = Path(__file__).with_name("durable-streams.js").read_bytes()
 _ETAG = caching.format_etag(hashlib.sha256(_SOURCE).hexdigest()[:32].encode(), None)
 

@@ -2,9 +2,9 @@
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
-import { syncChat } from "./ai-sdk.js";
-import { connect } from "./durable-streams.js";
-import { chatConnection } from "./tanstack.js";
+import { syncChat } from "durable-streams-cluster/ai-sdk";
+import { connect } from "durable-streams-cluster";
+import { chatConnection } from "durable-streams-cluster/tanstack";
 
 const A = "http://a/v1/stream/";
 const B = "http://b/v1/stream/";
@@ -81,6 +81,14 @@ class Exchange {
   async start(subject, format = JSON_FORMAT) {
     await this.send(subject, "open", format);
     await this.sendPage(subject, "", "0");
+  }
+
+  /** Let time pass while the server sends only its comments. */
+  async keepAlive(durationMs) {
+    for (let leftMs = durationMs; leftMs > 0; leftMs -= 5000) {
+      await this.write(": keep-alive\n\n");
+      await advance(5000);
+    }
   }
 
   cut() {
@@ -194,7 +202,7 @@ test("consecutive long-polls share one subscription and get the exact bytes", as
   assert.equal(await (await read("a?live=long-poll&offset=1&cursor=7")).text(), "b\r");
 
   const idle = read("a?live=long-poll&offset=2");
-  await advance(30_000);
+  await request.keepAlive(30_000);
   assert.deepEqual([(await idle).status, (await idle).headers.get("stream-next-offset")], [204, "2"]);
   const last = read("a?live=long-poll&offset=2");
   await request.sendPage(url, "", "2", { streamClosed: true });
@@ -206,7 +214,8 @@ test("an SSE response ends after its lifetime, and a read that is not continued 
   const response = open().read("a?live=sse");
   const request = await nextRequest();
   await request.start("a");
-  await advance(35_000);
+  await request.keepAlive(30_000);
+  await advance(5000);
   await (await response).text();
   assert.ok(request.init.signal.aborted);
 });
@@ -300,6 +309,57 @@ test("concurrent 401 responses renew the token once, and a second 401 is final o
   assert.equal((await write).status, 401);
   assert.equal((await nextRequest()).authorization, "Bearer t3");
   assert.deepEqual(events, []);
+});
+
+const FORBIDDEN = { status: 403, code: "forbidden" };
+
+test("a forbidden read is repeated once with a new token", async () => {
+  let tokens = 0;
+  const { collectStream } = open({ token: () => `t${++tokens}` });
+  const shared = collectStream("shared");
+  const secret = collectStream("secret");
+  const first = await nextRequest();
+  await first.send("shared", "error", FORBIDDEN);
+  const second = await nextRequest();
+  assert.equal(second.authorization, "Bearer t2");
+  await second.send("shared", "open", JSON_FORMAT);
+  await second.sendPage("shared", "[1]", "1");
+  await second.send("secret", "error", FORBIDDEN);
+  await (await nextRequest()).send("secret", "error", FORBIDDEN);
+  assert.deepEqual(shared[0].data, [1]);
+  assert.equal(secret[0].status, 403);
+  assert.equal(tokens, 3);
+});
+
+test("a forbidden request is repeated once, and a failed renewal keeps the previous token", async () => {
+  const token = mock.fn(() => Promise.reject(new Error("the backend is down")), () => "t1", { times: 1 });
+  const { read } = open({ token });
+  const write = read("a", { method: "POST", body: "x" });
+  await (await nextRequest()).respond(403);
+  await requests[1].respond(403);
+  assert.equal((await write).status, 403);
+  assert.deepEqual(requests.map((request) => request.authorization), ["Bearer t1", "Bearer t1"]);
+  assert.equal(token.mock.callCount(), 2);
+});
+
+test("a silent live read reconnects within 15 seconds", async () => {
+  open().collectStream("a");
+  await (await nextRequest()).start("a");
+  await advance(15_000);
+  assert.equal(requests.length, 2);
+});
+
+test("a catch-up read fails if its response or its body is silent", async () => {
+  const { read } = open();
+  const unanswered = read("a");
+  const stalled = read("b").then((response) => response.text());
+  stalled.catch(() => {});
+  await advance();
+  await requests[1].write("partial");
+  await advance(15_000);
+  await assert.rejects(stalled, TypeError);
+  await advance(5000);
+  await assert.rejects(unanswered, TypeError);
 });
 
 const BAD_TOKENS = {

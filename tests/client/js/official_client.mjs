@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { DurableStream } from "@durable-streams/client";
-import { connect } from "./durable-streams.js";
+import { connect } from "durable-streams-cluster";
 
 const [base, expectedKind, readRoot = `${base}/v1/stream/`] = process.argv.slice(2);
 const liveMethods = new Set();

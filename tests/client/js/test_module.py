@@ -1,4 +1,4 @@
-"""The JavaScript module in ``client/js``: its logic, its types, and its use with the official clients."""
+"""The JavaScript module in ``client/js``: its logic and its use with the official clients."""
 
 import asyncio
 import contextlib
@@ -16,17 +16,10 @@ from tests.support.server_process import ReferenceServer, running, running_serve
 pytestmark = pytest.mark.integration
 
 HERE = Path(__file__).parent
-PACKAGE = npm.JS_MODULE.parent
 
 
 def test_behavior_against_scripted_server() -> None:
     npm.run_script(HERE / "module.test.mjs", [])
-
-
-def test_types_are_correct_and_declarations_are_current(tmp_path: Path) -> None:
-    npm.run_tsc("--project", PACKAGE, "--outDir", tmp_path)
-    for name in (path.relative_to(tmp_path) for path in tmp_path.rglob("*.d.ts")):
-        assert (tmp_path / name).read_text() == (PACKAGE / name).read_text(), "run: make js-declarations"
 
 
 def test_verifies_webhook_requests() -> None:

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict"
 import { setTimeout as sleep } from "node:timers/promises"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
-import { chatConnection } from "./tanstack.js"
+import { chatConnection } from "durable-streams-cluster/tanstack"
 
 const [packageName, transport, backend, readUrl, cases] = process.argv.slice(2)
 const library = await import(packageName)

@@ -6,7 +6,7 @@ import { createHash, randomUUID } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
 import { ChatClient } from "tanstack-1"
-import { chatConnection } from "./tanstack.js"
+import { chatConnection } from "durable-streams-cluster/tanstack"
 
 const [seeds, cluster, ...backends] = process.argv.slice(2)
 const STEP_COUNT = 8

@@ -4,8 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises"
 import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
 import * as ai6 from "ai"
 import * as ai7 from "ai-7"
-import { syncChat } from "./ai-sdk.js"
-import { connect } from "./durable-streams.js"
+import { syncChat } from "durable-streams-cluster/ai-sdk"
+import { connect } from "durable-streams-cluster"
 
 export const config = JSON.parse(process.argv[2])
 export const tokens = { count: 0, ttlS: 3600 }

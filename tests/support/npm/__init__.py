@@ -15,7 +15,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 CACHE = ROOT / ".cache" / "npm"
-JS_MODULE = ROOT / "client" / "js" / "durable-streams.js"
+JS_PACKAGE = ROOT / "client" / "js"
 MIN_NODE_VERSION = 20
 
 
@@ -100,9 +100,8 @@ def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir=packages(project), prefix="run-") as folder:
         for source in sources:
             shutil.copy(source, folder)
-        modules = Path(folder, "node_modules")
-        modules.mkdir()
-        (modules / "durable-streams-cluster").symlink_to(JS_MODULE.parent)
+        # Through a symbolic link, the package would not find its peer dependencies.
+        shutil.copytree(JS_PACKAGE, Path(folder, "node_modules", "durable-streams-cluster"))
         yield Path(folder)
 
 
@@ -111,9 +110,9 @@ def run_script(
 ) -> str:
     """Run a script in Node.js and return its output. On failure, raise AssertionError with the output.
 
-    The script can import ``imports`` and the modules of ``client/js`` from its own directory.
+    The script can import ``imports`` from its own directory, and the package ``durable-streams-cluster``.
     """
-    with workspace(script, *imports, *JS_MODULE.parent.glob("*.js"), project=project) as folder:
+    with workspace(script, *imports, project=project) as folder:
         command = [*commands()[0], str(folder / script.name), *arguments]
         try:
             result = subprocess.run(

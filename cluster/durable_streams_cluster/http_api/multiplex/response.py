@@ -53,6 +53,9 @@ A client sends all its streams again whenever it adds one. A charge for each str
 """
 RETRY_STATUSES = (429, 503)
 
+KEEP_ALIVE_INTERVAL_S = 5.0
+"""The interval between comments, from whose absence a client detects a dead network."""
+
 
 class MultiplexedReads:
     """Serves the multiplexed reads of one application, and holds the limits that they share."""
@@ -106,7 +109,7 @@ class MultiplexedReads:
         with reads.hold(len(request.prefixes)), self.known_streams.hold(request_bytes):
             self._responses.add(response)
             try:
-                await response.run(request, lifetime_s, self._limits.sse_keepalive_s)
+                await response.run(request, lifetime_s)
             finally:
                 self._responses.remove(response)
 
@@ -131,11 +134,11 @@ class _Response:
         """The reads that a limit keeps from starting, in order. Like ``_open_reads``, they are keyed by label."""
         self._has_ended = False
 
-    async def run(self, request: MultiplexRequest, lifetime_s: float, keep_alive_s: float) -> None:
+    async def run(self, request: MultiplexRequest, lifetime_s: float) -> None:
         """Send the response until it ends or the client disconnects."""
         deadline = asyncio.get_running_loop().call_later(lifetime_s, self.end)
         async with self._group:
-            monitors = [self._group.create_task(job) for job in (self._watch_client(), self._tick(keep_alive_s))]
+            monitors = [self._group.create_task(job) for job in (self._watch_client(), self._tick())]
             try:
                 await self._http_request.send({"type": "http.response.start", "status": 200, "headers": [*SSE_HEADERS]})
                 self._outbox.add(sse.KEEP_ALIVE)  # The server sends the head with the first part of the body.
@@ -164,9 +167,9 @@ class _Response:
         self._outbox.on_disconnect()
         self.end()
 
-    async def _tick(self, interval_s: float) -> None:
+    async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(KEEP_ALIVE_INTERVAL_S)
             self._outbox.add(sse.KEEP_ALIVE)
             self._start_waiting_reads()  # Other responses may have freed capacity.
 

@@ -208,7 +208,8 @@ async def test_response_ends_without_errors(cause: str) -> None:
     await asyncio.wait_for(read.finish(), 5)
     assert read.ended
     assert read.events(name="error") == []
-    assert read.body.count(b": keep-alive") == (4 if cause == "lifetime" else 1)
+    keep_alive_counts = (12, 13) if cause == "lifetime" else (1, 2)  # A comment is due when the response ends.
+    assert read.body.count(b": keep-alive") in keep_alive_counts
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,12 @@
+// The error of a read that the server has refused.
+
+/** An error that the server reported for a read. */
+export class ReadError extends Error {
+  /** @param {{status: number, code?: string, message?: string}} fields */
+  constructor({ status, code = "http_error", message = `the server responded with status ${status}` }) {
+    super(message);
+    this.name = "ReadError";
+    this.status = status;
+    this.code = code;
+  }
+}

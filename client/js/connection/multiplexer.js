@@ -1,0 +1,332 @@
+// Multiplexed reads: any number of live reads on one HTTP request. See docs/reference/multiplexed-reads.md.
+
+import { backoffMs } from "./backoff.js";
+import { ReadError } from "./errors.js";
+import { StreamRead } from "./fetch.js";
+import { PrefixMember, PrefixRead } from "./prefix.js";
+import { ENTRY_OVERHEAD, MAX_BUFFERED } from "./read.js";
+import { createEventParser } from "./sse.js";
+import { SILENCE_TIMEOUT_MS } from "./timeouts.js";
+
+/** @import { ConnectionState } from "./connect.js" */
+/** @import { EventRead } from "./stream.js" */
+/** @import { Transport } from "./transport.js" */
+
+/** A request is reopened once its reads have not changed for this long, but at the latest after the maximum. */
+const DEBOUNCE_MS = 50;
+const MAX_DEBOUNCE_MS = 500;
+/** A response that ends sooner counts as a failure. */
+const MIN_HEALTHY_MS = 1000;
+const WATCHDOG_INTERVAL_MS = 1000;
+const CONNECT_TIMEOUT_MS = 10_000;
+/** The size of the entries of one request behind a firewall that rejects bodies above 8 KiB. */
+const SMALL_BODY_BYTES = 8000;
+/** How long a read may report 503 before the request moves to the next URL. */
+const UNAVAILABLE_TIMEOUT_MS = 5000;
+/** How long live reads use plain requests after a server has refused a multiplexed read. */
+const FALLBACK_MS = 60_000;
+
+/**
+ * A multiplexed request. It is reopened whenever it ends or a read is added.
+ *
+ * Each set of credentials has one, or several if a firewall limits the size of a request.
+ */
+export class Multiplexer {
+  /** @type {ConnectionState} */
+  state = "connecting";
+  /**
+   * By ID. IDs are not reused, so a removed read gets no events.
+   * @type {Map<string, StreamRead | EventRead | PrefixRead | PrefixMember>}
+   */
+  #reads = new Map();
+  /** The sum of the reads' `entryBytes`. */
+  #bodyBytes = 0;
+  /** The reads whose ID is lower were part of a request that the server accepted. */
+  #firstNewId = 0;
+  #nextId = 0;
+  /** @type {WeakSet<object>} The reads that have caused a renewal of the token, and have not succeeded since. */
+  #forbiddenReads = new WeakSet();
+  #failures = 0;
+  #request = new AbortController();
+  #isConnecting = false;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #maxDebounceTimer;
+  #onOnline = () => this.#open();
+  #transport;
+  #init;
+
+  /**
+   * @param {Transport} transport
+   * @param {string} key Identifies the credentials.
+   * @param {RequestInit} init
+   */
+  constructor(transport, key, init) {
+    const headers = new Headers(init.headers);
+    headers.set("content-type", "application/json");
+    this.#transport = transport;
+    this.#init = { ...init, method: "POST", headers };
+    this.key = key;
+    globalThis.addEventListener?.("online", this.#onOnline);
+    transport.multiplexers.add(this);
+    transport.reportState();
+  }
+
+  /** @param {number} entryBytes */
+  hasRoomFor(entryBytes) {
+    return this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
+  }
+
+  /**
+   * Add a read, and return a function that removes it. The multiplexer ends with its last read.
+   * @param {any} read An instance of a subclass of `Entry`.
+   */
+  add(read) {
+    const id = String(this.#nextId++);
+    this.#reads.set(id, read);
+    this.#bodyBytes += read.entryBytes;
+    // On a slow network, a series of new reads would otherwise abort every request before its response.
+    if (!this.#isConnecting) this.#reopenSoon();
+    return () => {
+      this.#reads.delete(id);
+      this.#bodyBytes -= read.entryBytes;
+      if (this.#reads.size > 0) return;
+      this.#abort();
+      globalThis.removeEventListener?.("online", this.#onOnline);
+      this.#transport.multiplexers.delete(this);
+      this.#transport.reportState();
+    };
+  }
+
+  /** @param {ConnectionState} state */
+  #setState(state) {
+    if (state === this.state) return;
+    this.state = state;
+    this.#transport.reportState();
+  }
+
+  #reopenSoon(delayMs = DEBOUNCE_MS) {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#open(), delayMs);
+    this.#maxDebounceTimer ??= setTimeout(() => this.#open(), Math.max(delayMs, MAX_DEBOUNCE_MS));
+  }
+
+  #abort() {
+    clearTimeout(this.#timer);
+    clearTimeout(this.#maxDebounceTimer);
+    this.#maxDebounceTimer = undefined;
+    this.#request.abort();
+  }
+
+  /** Replace the request with one that has the current reads and offsets, and serve it until it ends. */
+  async #open() {
+    this.#abort();
+    const request = new AbortController();
+    this.#request = request;
+    const transport = this.#transport;
+    const { root } = transport;
+    const startedAt = Date.now();
+    /** @type {Health} */
+    const health = { deadline: startedAt + CONNECT_TIMEOUT_MS, unavailableSince: new Map() };
+
+    /** @param {Error} [error] */
+    const retry = (error) => {
+      if (request.signal.aborted) return;
+      this.#abort();
+      this.#isConnecting = false;
+      this.#failures = Date.now() - startedAt < MIN_HEALTHY_MS ? this.#failures + 1 : 0;
+      if (error || this.#failures > 0) {
+        transport.failOver(root);
+        this.#setState("reconnecting");
+      }
+      this.#reopenSoon(backoffMs(this.#failures));
+      // A browser reports a server whose CORS policy forbids the request like one that is unreachable.
+      if (!transport.hasMultiplexed && error instanceof TypeError && this.#failures > 2 * transport.roots.length) {
+        this.#fallBack();
+      }
+      if (error) transport.onRetry(error);
+    };
+
+    // Timers stop while the device sleeps, but the wall clock does not, so this also fires right after waking.
+    const watchdog = setInterval(() => {
+      const [unavailableSince = Infinity] = health.unavailableSince.values();
+      if (Date.now() > health.deadline) retry(new Error(`${root} does not respond`));
+      if (Date.now() > unavailableSince + UNAVAILABLE_TIMEOUT_MS && transport.roots.length > 1) {
+        retry(new Error(`${root} cannot serve some of the streams`));
+      }
+    }, WATCHDOG_INTERVAL_MS);
+    request.signal.addEventListener("abort", () => clearInterval(watchdog));
+
+    try {
+      const body = await this.#connect(root, request.signal);
+      if (body) await this.#receive(body, health, request.signal);
+      retry();
+    } catch (error) {
+      retry(/** @type {Error} */ (error));
+    }
+  }
+
+  /**
+   * Send the request and return the response body. If the server refuses it permanently, end the reads instead.
+   * @param {string} root
+   * @param {AbortSignal} signal
+   */
+  async #connect(root, signal) {
+    this.#isConnecting = true;
+    const body = this.#createBody();
+    const nextId = this.#nextId;
+    const response = await this.#post(root, body, signal);
+    signal.throwIfAborted();
+    const { status } = response;
+    if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
+      this.#transport.hasMultiplexed = true;
+      this.#isConnecting = false;
+      this.#firstNewId = nextId;
+      this.#setState("connected");
+      if (this.#nextId > nextId) this.#reopenSoon();
+      return response.body;
+    }
+    const problem = await response.json().catch(() => null);
+    signal.throwIfAborted();
+    const error = new ReadError({ ...problem?.error, status });
+    if (this.#transport.isTransient(error, this.#init.headers)) throw error;
+    if (status !== 401 && error.code !== "bad_request" && this.#isLarge(body)) throw this.#limitBodies(body, error);
+    const newReads = [...this.#reads].filter(
+      ([id, read]) => Number(id) >= this.#firstNewId && !(read instanceof PrefixMember),
+    );
+    if ((status === 400 || status === 413) && this.#transport.hasMultiplexed && newReads.length > 0) {
+      // One of the new reads is invalid. A plain request shows whether it is a given stream.
+      for (const [, read] of newReads) read.end(read instanceof StreamRead ? undefined : error);
+      return;
+    }
+    if (status !== 401) this.#fallBack();
+    for (const read of [...this.#reads.values()]) read.end(error);
+  }
+
+  /** Return the body of the next request. The reads that do not fit move to other multiplexers. */
+  #createBody() {
+    for (const read of [...this.#reads.values()]) if (read instanceof PrefixRead) read.prepareRequest();
+    const reads = [...this.#reads.values()];
+    this.#bodyBytes = 0;
+    for (const read of reads) this.#bodyBytes += read.measureEntry();
+    for (const read of reads.slice(1).reverse()) {
+      if (this.hasRoomFor(0)) break;
+      read.move();
+    }
+    /** @type {{streams: object[], prefixes: object[]}} */
+    const entries = { streams: [], prefixes: [] };
+    for (const [id, read] of this.#reads) {
+      entries[read instanceof PrefixRead ? "prefixes" : "streams"].push({ id, ...read.toEntry() });
+    }
+    return JSON.stringify(entries);
+  }
+
+  /**
+   * Send a request. A firewall's rejection looks like a network error if it has no CORS headers or resets the
+   * connection. It differs from an outage in that an empty request gets a response, while the large one fails again.
+   * @param {string} root
+   * @param {string} body
+   * @param {AbortSignal} signal
+   */
+  async #post(root, body, signal) {
+    /** @param {string} text */
+    const send = (text) => this.#transport.send(`${root}?live=sse`, { ...this.#init, body: text, signal });
+    /** @param {unknown} error */
+    const mayBeBlocked = (error) => error instanceof TypeError && !signal.aborted && this.#isLarge(body);
+    try {
+      return await send(body);
+    } catch (error) {
+      if (!mayBeBlocked(error)) throw error;
+      const probe = await send("{}");
+      await probe.body?.cancel();
+      if (probe.status >= 500) throw error;
+    }
+    return send(body).catch((error) => {
+      throw mayBeBlocked(error) ? this.#limitBodies(body, error) : error;
+    });
+  }
+
+  /** @param {string} body */
+  #isLarge(body) {
+    return body.length > SMALL_BODY_BYTES + 2 * ENTRY_OVERHEAD && this.#reads.size > 1;
+  }
+
+  /**
+   * Divide the reads among small requests from now on, and return the error to report. This is not the default,
+   * because a browser has only six HTTP/1.1 connections.
+   * @param {string} body
+   * @param {unknown} cause
+   */
+  #limitBodies(body, cause) {
+    this.#transport.maxBodyBytes = SMALL_BODY_BYTES;
+    return new Error(`a request of ${body.length} bytes was blocked; using several smaller requests`, { cause });
+  }
+
+  /**
+   * Return whether a new token may resolve the error of a read.
+   * @param {object} read
+   * @param {{status: number}} error
+   */
+  #mayRenewFor(read, { status }) {
+    return status === 403 && this.#transport.usesToken(this.#init.headers) && !this.#forbiddenReads.has(read);
+  }
+
+  /**
+   * Repeat a forbidden read with a new token. The other reads continue while the token function runs.
+   * @param {object} read
+   */
+  async #renewToken(read) {
+    await this.#transport.renewToken();
+    this.#forbiddenReads.add(read);
+    if (this.#reads.size > 0) this.#reopenSoon();
+  }
+
+  /** End the reads of `fetch` without an error, which makes their callers send plain requests. */
+  #fallBack() {
+    this.#transport.fallbackUntil = Date.now() + FALLBACK_MS;
+    for (const read of [...this.#reads.values()]) if (read instanceof StreamRead) read.end();
+  }
+
+  /**
+   * Pass the events of a response to their reads.
+   * @typedef {{deadline: number, unavailableSince: Map<string, number>}} Health
+   * @param {ReadableStream<Uint8Array>} body
+   * @param {Health} health
+   * @param {AbortSignal} signal
+   */
+  async #receive(body, health, signal) {
+    const reader = body.getReader();
+    const parse = createEventParser();
+    // A data event is held until its control event, so that the data and the offset advance together.
+    let payload = "";
+    let discarded = 0;
+    for (;;) {
+      health.deadline = Date.now() + SILENCE_TIMEOUT_MS;
+      const chunk = await reader.read();
+      if (chunk.done) return;
+      for (const { event, data, label } of parse(chunk.value)) {
+        if (signal.aborted) return;
+        const [id, streamUrl] = label.split(" ");
+        const read = this.#reads.get(id);
+        if (!read) {
+          discarded += data.length;
+          if (discarded > MAX_BUFFERED) return void this.#open();
+        } else if (event === "data") {
+          payload = data;
+        } else if (["open", "control", "started", "created", "changed", "deleted", "listed", "error"].includes(event)) {
+          const fields = JSON.parse(data);
+          const isUnavailable = event === "error" && fields.retrying && fields.status === 503;
+          if (!isUnavailable) health.unavailableSince.delete(label);
+          else if (!health.unavailableSince.has(label)) health.unavailableSince.set(label, Date.now());
+          this.#setState(health.unavailableSince.size > 0 ? "reconnecting" : "connected");
+          if (event === "error" && fields.retrying) this.#transport.onRetry(new ReadError(fields));
+          else if (event === "error" && this.#mayRenewFor(read, fields)) this.#renewToken(read);
+          else read.handle(event, fields, payload, streamUrl);
+          if (event === "open" || event === "listed") this.#forbiddenReads.delete(read);
+        }
+        if (event !== "data") payload = "";
+      }
+    }
+  }
+}

@@ -1,0 +1,151 @@
+// HTTP requests with credentials and failover.
+
+import { sendWithTimeouts } from "./timeouts.js";
+import { TokenCache } from "./token-cache.js";
+
+/** @import { ConnectionState, Options } from "./connect.js" */
+/** @import { ReadError } from "./errors.js" */
+/** @import { Multiplexer } from "./multiplexer.js" */
+
+/** The sender of HTTP requests. It chooses the server and adds the token. */
+export class Transport {
+  /** The time until which live reads use plain requests. */
+  fallbackUntil = 0;
+  hasMultiplexed = false;
+  /** The limit on the entries of one multiplexed request. It is lowered once a large request has been blocked. */
+  maxBodyBytes = Infinity;
+  /** @type {Set<Multiplexer>} */
+  multiplexers = new Set();
+  /** @type {ConnectionState} */
+  #reportedState = "idle";
+  #options;
+  #tokens;
+
+  /** @param {Options} options */
+  constructor(options) {
+    this.#options = options;
+    this.roots = [options.url].flat().map((url) => resolveUrl(url).replace(/\/?$/, "/"));
+    this.root = this.roots[0];
+    // Bound now, so that the application can replace the global function with the connection's.
+    this.fetch = (options.fetch ?? fetch).bind(globalThis);
+    this.onRetry = options.onRetry ?? console.warn;
+    this.#tokens = options.token && new TokenCache(options.token);
+  }
+
+  /** @returns {ConnectionState} */
+  get state() {
+    const states = Array.from(this.multiplexers, (multiplexer) => multiplexer.state);
+    if (states.length === 0) return this.#tokens?.isLoggedOut ? "logged-out" : "idle";
+    if (states.includes("reconnecting")) return "reconnecting";
+    return states.includes("connecting") ? "connecting" : "connected";
+  }
+
+  /** Tell the application if the state has changed. The call is deferred, so that an exception cannot stop a read. */
+  reportState() {
+    queueMicrotask(() => {
+      const { state } = this;
+      if (state === this.#reportedState) return;
+      this.#reportedState = state;
+      this.#options.onStateChange?.(state);
+    });
+  }
+
+  /**
+   * Return whether a request with these headers gets its credentials from the application's token function.
+   * @param {HeadersInit} [headers]
+   */
+  usesToken(headers) {
+    return Boolean(this.#tokens) && !new Headers(headers).has("authorization");
+  }
+
+  /**
+   * Return whether a read with these headers may succeed if it is repeated.
+   * @param {ReadError} error
+   * @param {HeadersInit} [headers]
+   */
+  isTransient({ status, code }, headers) {
+    // The token function may have returned an error page. Only `null` means that no better token will follow.
+    if (status === 401) return code !== "logged_out" && this.usesToken(headers);
+    return status === 408 || status === 429 || (status >= 500 && status !== 501);
+  }
+
+  /**
+   * Return a URL relative to the stream root, or undefined if it names neither a stream nor a Yjs document.
+   * @param {string | URL} url
+   */
+  toRelative(url) {
+    const href = resolveUrl(url).split("#")[0];
+    for (const root of this.roots) {
+      if (href.startsWith(root)) return href.slice(root.length);
+      const yjsRoot = root.replace(/\/v1\/stream\/$/, "/v1/yjs/");
+      if (href.startsWith(yjsRoot)) return `../yjs/${href.slice(yjsRoot.length)}`;
+    }
+  }
+
+  /** Ask for a token with the user's current permissions. If that fails, report it and keep the previous token. */
+  async renewToken() {
+    await this.#tokens?.renew().catch(this.onRetry);
+  }
+
+  /** @param {string} failedRoot Concurrent failures of one server advance only once. */
+  failOver(failedRoot) {
+    if (this.root === failedRoot) this.root = this.roots[(this.roots.indexOf(failedRoot) + 1) % this.roots.length];
+  }
+
+  /**
+   * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async sendWithFailover(url, init) {
+    const isRead = /^(GET|HEAD)$/i.test(init.method ?? "GET");
+    const isLive = new URL(this.root + url).searchParams.has("live");
+    for (let attemptsLeft = isRead ? this.roots.length - 1 : 0; ; attemptsLeft--) {
+      const root = this.root;
+      try {
+        const send = (/** @type {RequestInit} */ options) => this.send(root + url, options);
+        const response = await (isRead && !isLive ? sendWithTimeouts(send, init) : send(init));
+        if (![502, 503, 504].includes(response.status)) return response;
+        this.failOver(root);
+        if (attemptsLeft === 0) return response;
+        await response.body?.cancel();
+      } catch (error) {
+        if (init.signal?.aborted) throw error;
+        this.failOver(root);
+        if (attemptsLeft === 0) throw error;
+      }
+    }
+  }
+
+  /**
+   * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
+   * token.
+   * @param {string} href
+   * @param {RequestInit} init
+   */
+  async send(href, init) {
+    const url = new URL(href);
+    const headers = new Headers(init.headers);
+    const credentials = init.credentials ?? this.#options.credentials;
+    const tokens = this.usesToken(headers) && !url.searchParams.has("access_token") ? this.#tokens : undefined;
+    for (let mayRepeat = !(init.body instanceof ReadableStream); ; mayRepeat = false) {
+      const token = await tokens?.get();
+      this.reportState();
+      if (token === null) {
+        return Response.json({ error: { code: "logged_out", message: "the user is logged out" } }, { status: 401 });
+      }
+      if (token) headers.set("authorization", `Bearer ${token}`);
+      const response = await this.fetch(url.href, { ...init, headers, credentials });
+      if (!token || (response.status !== 401 && response.status !== 403)) return response;
+      if (response.status === 401) tokens?.discard(token);
+      if (!mayRepeat) return response;
+      if (response.status === 403) await this.renewToken();
+      await response.body?.cancel();
+    }
+  }
+}
+
+/** @param {string | URL} url */
+function resolveUrl(url) {
+  return new URL(url, globalThis.document?.baseURI ?? globalThis.location?.href).href;
+}

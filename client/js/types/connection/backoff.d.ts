@@ -1,0 +1,2 @@
+/** @param {number} failures The number of consecutive failures. */
+export declare function backoffMs(failures: number): number;

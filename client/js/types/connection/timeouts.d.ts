@@ -1,0 +1,8 @@
+/** How long a response may be silent. On a multiplexed read, the server sends a comment every 5 seconds. */
+export declare const SILENCE_TIMEOUT_MS = 13000;
+/**
+ * Send a read that is not live. It fails with a `TypeError`, as after any network error, if the server is silent.
+ * @param {(init: RequestInit) => Promise<Response>} send
+ * @param {RequestInit} init
+ */
+export declare function sendWithTimeouts(send: (init: RequestInit) => Promise<Response>, init: RequestInit): Promise<Response>;

@@ -1,0 +1,60 @@
+import type { ConnectionState, Options } from "./connect.js";
+import type { ReadError } from "./errors.js";
+import type { Multiplexer } from "./multiplexer.js";
+/** @import { ConnectionState, Options } from "./connect.js" */
+/** @import { ReadError } from "./errors.js" */
+/** @import { Multiplexer } from "./multiplexer.js" */
+/** The sender of HTTP requests. It chooses the server and adds the token. */
+export declare class Transport {
+    #private;
+    roots: string[];
+    root: string;
+    fetch: typeof fetch;
+    onRetry: (...data: any[]) => void;
+    /** The time until which live reads use plain requests. */
+    fallbackUntil: number;
+    hasMultiplexed: boolean;
+    /** The limit on the entries of one multiplexed request. It is lowered once a large request has been blocked. */
+    maxBodyBytes: number;
+    /** @type {Set<Multiplexer>} */
+    multiplexers: Set<Multiplexer>;
+    /** @param {Options} options */
+    constructor(options: Options);
+    /** @returns {ConnectionState} */
+    get state(): ConnectionState;
+    /** Tell the application if the state has changed. The call is deferred, so that an exception cannot stop a read. */
+    reportState(): void;
+    /**
+     * Return whether a request with these headers gets its credentials from the application's token function.
+     * @param {HeadersInit} [headers]
+     */
+    usesToken(headers?: HeadersInit): boolean;
+    /**
+     * Return whether a read with these headers may succeed if it is repeated.
+     * @param {ReadError} error
+     * @param {HeadersInit} [headers]
+     */
+    isTransient({ status, code }: ReadError, headers?: HeadersInit): boolean;
+    /**
+     * Return a URL relative to the stream root, or undefined if it names neither a stream nor a Yjs document.
+     * @param {string | URL} url
+     */
+    toRelative(url: string | URL): string | undefined;
+    /** Ask for a token with the user's current permissions. If that fails, report it and keep the previous token. */
+    renewToken(): Promise<void>;
+    /** @param {string} failedRoot Concurrent failures of one server advance only once. */
+    failOver(failedRoot: string): void;
+    /**
+     * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
+     * @param {string} url
+     * @param {RequestInit} init
+     */
+    sendWithFailover(url: string, init: RequestInit): Promise<Response>;
+    /**
+     * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
+     * token.
+     * @param {string} href
+     * @param {RequestInit} init
+     */
+    send(href: string, init: RequestInit): Promise<Response>;
+}

@@ -1,0 +1,61 @@
+"""Check or update the JavaScript sources: formatting, lint rules, types and generated files.
+
+The generated files are committed, because neither ``npm pack`` nor the Python build may depend on these tools.
+"""
+
+import argparse
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support import npm
+
+PACKAGE = Path("client/js")
+DECLARATIONS = PACKAGE / "types"
+BUNDLE = Path("cluster/durable_streams_cluster/http_api/durable-streams.js")
+BUNDLE_BANNER = "// Generated from client/js by `make js`; do not edit. SPDX-License-Identifier: Apache-2.0"
+
+
+def run_tool(name: str, *arguments: str | Path, directory: Path = npm.ROOT) -> None:
+    """Run a program from the pinned npm packages. Exit if it fails, after it has printed the cause."""
+    program = npm.packages() / "node_modules" / ".bin" / name
+    if subprocess.run([program, *arguments], cwd=directory, env=npm.environment(), check=False).returncode:
+        sys.exit(f"{name} failed; `make js` fixes formatting and simple lint errors")
+
+
+def generate(directory: Path) -> None:
+    """Check the types of a copy of the package, and write its generated files below ``directory``."""
+    shutil.copytree(npm.ROOT / PACKAGE, directory / PACKAGE, ignore=shutil.ignore_patterns(DECLARATIONS.name))
+    run_tool("tsc", "--project", PACKAGE, directory=directory)
+    options = ["--bundle", "--format=esm", "--log-level=warning", f"--banner:js={BUNDLE_BANNER}", f"--outfile={BUNDLE}"]
+    run_tool("esbuild", PACKAGE / "durable-streams.js", *options, directory=directory)
+
+
+def read_generated(root: Path) -> dict[Path, str]:
+    """Return the contents of the generated files by their paths relative to ``root``."""
+    paths = [root / BUNDLE, *(root / DECLARATIONS).rglob("*.d.ts")]
+    return {path.relative_to(root): path.read_text() for path in paths}
+
+
+def main() -> None:
+    """Run the command line."""
+    parser = argparse.ArgumentParser(prog="python -m tools.javascript", description=__doc__)
+    parser.add_argument("--check", action="store_true", help="fail instead of changing a file")
+    is_check = parser.parse_args().check
+    run_tool("biome", "check", "--error-on-warnings", *([] if is_check else ["--write"]))
+    # The compiler finds the types of the peer dependencies in the parent directory.
+    with tempfile.TemporaryDirectory(dir=npm.packages(), prefix="generate-") as folder:
+        directory = Path(folder)
+        generate(directory)
+        if not is_check:
+            shutil.rmtree(npm.ROOT / DECLARATIONS)
+            shutil.copytree(directory / DECLARATIONS, npm.ROOT / DECLARATIONS)
+            shutil.copy(directory / BUNDLE, npm.ROOT / BUNDLE)
+        elif read_generated(directory) != read_generated(npm.ROOT):
+            sys.exit(f"{DECLARATIONS} or {BUNDLE} is out of date; run `make js`")
+
+
+if __name__ == "__main__":
+    main()
