@@ -439,6 +439,7 @@ YJS_UPDATES = (
     b"\2\2\7\3\x0a\4\x87\5\1\3\1p\1\5\0\x28" + _ROOT_PARENT + b"\1k\2\x7d\x41\x76\1\1b\x77\1c\0",
     b"\1\4\5\0\7" + _ROOT_PARENT + b"\0\7\0\5\0\2\xc8\5\0\5\1\1\x7e\0\2\2\5\2\0\1\3\1\6\1\0\1",
     b"\1\5\1\0\5" + _ROOT_PARENT + b"\2{}\x86\1\0\1b\4true\x83\1\1\2ab\x82\1\2\1\x09undefined\x89\1\3\1g\x76\0\0",
+    b"\1\3\5\0\4" + _ROOT_PARENT + b"\1a\x0a\2\x84\5\2\1d\0",  # A gap between two items.
 )
 """Binary Yjs document updates."""
 YJS_UPDATE_TOKENS = (

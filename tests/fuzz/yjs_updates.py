@@ -21,14 +21,12 @@ def clock_ranges(updates: Iterable[bytes]) -> ClockRanges:
 
 
 def check_updates(data: bytes) -> None:
-    """Check that merging a valid update loses nothing and yields valid updates, whatever the size limit."""
+    """Check that merging a valid update loses nothing and yields a valid update."""
     try:
         validate_updates([data])
     except ValueError:
         return
-    baseline = merge([data], 1 << 20)
-    for merged in (baseline, merge([data], 8), merge([data, data], 1 << 20)):
-        assert clock_ranges(merged) == clock_ranges([data])
-        for update in merged:
-            validate_updates([update])
-        assert merge(merged, 1 << 20) == baseline
+    merged = merge([data])
+    assert clock_ranges([merged]) == clock_ranges([data])
+    validate_updates([merged])
+    assert merge([data, data]) == merge([merged]) == merged

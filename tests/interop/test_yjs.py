@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from durable_streams_cluster.features.yjs.merge import merge
+from durable_streams_cluster.features.yjs.merge import merge_into_segments
 from durable_streams_cluster.features.yjs.update_codec import validate_updates
 from tests.support import npm
 
@@ -46,7 +46,7 @@ def test_merging_preserves_content(tmp_path: Path) -> None:
         rest = updates
         while rest:  # Merge incrementally, as periodic compaction does.
             size = random.randrange(1, 100)
-            merged = merge([*merged, *rest[:size]], random.choice((100, 10_000)))
+            merged = merge_into_segments([*merged, *rest[:size]], random.choice((1_000, 10_000)))
             rest = rest[size:]
         sizes = [sizes[0] + sum(map(len, updates)), sizes[1] + sum(map(len, merged))]
         document["merged"] = [b64encode(item).decode() for item in merged]  # type: ignore[assignment]

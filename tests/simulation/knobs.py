@@ -9,7 +9,7 @@ from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.features.state import compactor as state_compactor
 from durable_streams_cluster.features.subscriptions import compactor, leases
 from durable_streams_cluster.features.subscriptions import model as subscriptions
-from durable_streams_cluster.features.yjs import merge_worker
+from durable_streams_cluster.features.yjs import compactor as yjs_compactor
 from durable_streams_cluster.raft import progress
 from durable_streams_cluster.replica import (
     conf_change,
@@ -55,7 +55,7 @@ KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (subscriptions, "MAX_LINKS_PER_RECORD", (1, 2_000)),
     (leases, "MAX_RETRY_DELAY_MS", (4_000,)),
     (leases, "MAX_REDELIVERY_DELAY_MS", (4_000,)),
-    (merge_worker, "TARGET_UPDATE_BYTES", (50, 1 << 20)),
+    (yjs_compactor, "YJS_SEGMENT_BYTES", (200, 1 << 20)),
     (stream_compaction, "TOMBSTONE_RETENTION_MS", (0, 2_000, 10**9)),
 )
 """Module, name and candidate values of each production constant that a seed may override."""

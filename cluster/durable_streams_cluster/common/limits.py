@@ -156,7 +156,7 @@ class MemoryShares:
 _DEFAULT_SHARES = MemoryShares.from_budget(DEFAULT_MEMORY_BUDGET)
 
 YJS_SEGMENT_BYTES = 16 * MIB
-"""Maximum size of the updates that one merge adds to a segment, and the size at which a segment is complete."""
+"""Maximum size of a merged Yjs update, and of the further updates that one merge adds to it."""
 
 RESERVED_PREFIX = "__ds/"
 """Path prefix of internal streams, which clients cannot access (PROTOCOL 6)."""

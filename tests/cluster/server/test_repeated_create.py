@@ -141,18 +141,22 @@ async def test_submits_no_write(server: str, tmp_path: Path, monkeypatch: pytest
         with monkeypatch.context() as patch:
             patch.setattr(deployment.apps[server]._streams, "submit", submitted.append)
             for target in TARGETS:
-                assert await tenant.http(f"PUT {target}", content=tenant.update) == OK
+                expected = "409" if target == DOCUMENT else OK  # A document never ignores an update.
+                assert await tenant.http(f"PUT {target}") == OK
+                assert await tenant.http(f"PUT {target}", content=tenant.update) == expected
                 assert await tenant.http(f"PUT {target}2", content=tenant.update) == "403"
         assert submitted == []
 
 
-@pytest.mark.parametrize("target", [STREAM, DOCUMENT])
-async def test_responds_without_receiving_the_body(server: str, target: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("target", "status_if_exists"), [(STREAM, b"200"), (DOCUMENT, b"409")])
+async def test_responds_without_receiving_the_body(
+    server: str, target: str, status_if_exists: bytes, tmp_path: Path
+) -> None:
     async with running_deployment(tmp_path) as deployment:
         tenant = deployment.new_tenant(server)
         assert await tenant.http(f"PUT {target}") == OK
         deployment.set_policy(auth_file(["read"]))
-        for suffix, status in (("", b"200"), ("2", b"403")):
+        for suffix, status in (("", status_if_exists), ("2", b"403")):
             async with start_upload(deployment.urls[server], tenant, target + suffix) as response:
                 assert (await response.readline()).split()[1] == status
 

@@ -5,8 +5,9 @@ The leader merges the updates in the prefix of a document's stream into one or a
 merged updates, which is harmless because Yjs updates are idempotent. As a result, readers never have to restart, a
 crash at any step loses no update, and deleting the document leaves no separate snapshot to clean up.
 
-A large document is merged in segments, so that memory use does not depend on its size. A deletion then frees the
-deleted content only if both are in the same segment.
+A large document is merged in segments, so that neither memory use nor the size of an update depends on its size. A
+segment consists of whole, consecutive updates and becomes exactly one update (``merge`` explains why). A deletion frees
+the deleted content only if both are in the same segment.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ class DocumentCompactor:
         self._merger = merger
         self._rewriter = PrefixRewriter(group)
         self._threshold_bytes = threshold_bytes
-        self._max_update_bytes = max_update_bytes
+        self._segment_bytes = min(YJS_SEGMENT_BYTES, max_update_bytes)
         self.queue = CompactionQueue("yjs-compaction", group, self._compact_if_due)
         self._last_write_s: OrderedDict[str, float] = OrderedDict()
         """Event loop time of the last write to each document, oldest first. Idle documents have no entry."""
@@ -134,37 +135,32 @@ class DocumentCompactor:
     async def _merge_records(self, ref: StreamRef, meta: StreamMeta, upto: int) -> AsyncIterator[CompactedRecord]:
         """Yield the records that replace the updates before byte position ``upto``.
 
-        The segments share the positions inside the last append in proportion to their unmerged sizes.
+        The records share the positions inside the last append in proportion to the unmerged sizes of their updates.
+
+        Raises:
+            ValueError: An update is invalid.
+            Unavailable: The merge process failed.
         """
         first_position = position = retention.append_start(self._view, ref, meta, upto)
         total_bytes = data_bytes_before(meta, upto)
         scanned_bytes = 0
-        segment = list[bytes]()
+        complete_segments = list[bytes]()
+        open_segment = b""
         unmerged = bytearray()
         async for _, body in scan_appends(self._group, ref, meta, 0, upto):
-            if unmerged and len(unmerged) + len(body) > YJS_SEGMENT_BYTES:
-                segment = await self._merge(segment, unmerged)
+            if unmerged and len(unmerged) + len(body) > self._segment_bytes:
+                *segments, open_segment = await self._merger.merge(open_segment + unmerged, self._segment_bytes)
+                complete_segments += segments
                 unmerged = bytearray()
-                segment_end = first_position + (upto - first_position) * scanned_bytes // total_bytes
-                if sum(map(len, segment)) > YJS_SEGMENT_BYTES and segment_end > position:
-                    async for record in pack_into_last_append(segment, position, segment_end):
+                share_end = first_position + (upto - first_position) * scanned_bytes // total_bytes
+                end = min(share_end, position + len(complete_segments))
+                if end > position:
+                    async for record in pack_into_last_append(complete_segments, position, end):
                         yield record
-                    segment = []
-                    position = segment_end
+                    complete_segments = []
+                    position = end
             unmerged += body
             scanned_bytes += len(body)
-        async for record in pack_into_last_append(await self._merge(segment, unmerged), position, upto):
+        complete_segments += await self._merger.merge(open_segment + unmerged, self._segment_bytes)
+        async for record in pack_into_last_append(complete_segments, position, upto):
             yield record
-
-    async def _merge(self, segment: list[bytes], unmerged: bytearray) -> list[bytes]:
-        """Merge more updates into a segment.
-
-        Raises:
-            ValueError: An update is invalid, or a merged update is too large.
-            Unavailable: The merge process failed.
-        """
-        merged = await self._merger.merge(b"".join([*segment, unmerged]))
-        size = max(map(len, merged))
-        if size > self._max_update_bytes:
-            raise ValueError(f"merged update of {size} bytes exceeds the limit of {self._max_update_bytes} bytes")
-        return merged

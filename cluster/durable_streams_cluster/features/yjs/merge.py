@@ -1,4 +1,4 @@
-"""Merging of many Yjs updates into a few equivalent, smaller ones, without I/O.
+"""Merging of consecutive Yjs updates into one equivalent, smaller update, without I/O.
 
 Applying the result yields the same document as applying the inputs in order. The result contains the items of the
 inputs, sorted by client and clock, with these reductions:
@@ -10,18 +10,22 @@ inputs, sorted by client and clock, with these reductions:
   there.
 
 Items whose dependencies are missing are kept, because the dependencies may arrive later.
+
+An update is never split, and a deletion never changes an earlier result. Editors react to each update that they apply,
+and repair what they consider invalid. For example, Tiptap deletes a table cell whose content is still missing, and
+sends that deletion to everyone. After each merged update, a reader must therefore have the state that it would have
+after one of the original updates.
 """
 
+import contextlib
 import sys
-from bisect import bisect_right
-from collections import deque
-from collections.abc import Iterable, Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from itertools import accumulate
 
-from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs.update_codec import (
     DELETED,
-    FORMAT,
     GC,
     LIST_KINDS,
     SKIP,
@@ -31,14 +35,9 @@ from durable_streams_cluster.features.yjs.update_codec import (
     Item,
     decode_update,
     encode_item,
-    parent_id,
 )
-from durable_streams_proto.lib0 import encode_varint
+from durable_streams_proto.lib0 import MAX_VARINT_BYTES, encode_varint
 
-MAX_JOINED_LENGTH = 64 * KIB
-"""Length beyond which items are not joined, so that the result can be split into several updates."""
-ITEM_OVERHEAD_BYTES = 16
-"""Estimated encoded size of an item without its content."""
 ENTRY_MEMORY_BYTES = 400
 ELEMENT_MEMORY_BYTES = 50
 CLIENT_MEMORY_BYTES = 1100
@@ -53,10 +52,36 @@ class MergeTooLargeError(Exception):
     """Updates that would take too much memory to merge at once."""
 
 
-def merge(updates: Iterable[bytes], max_bytes: int, max_memory_bytes: int = sys.maxsize) -> list[bytes]:
-    """Merge updates into one, or into several if the result exceeds about ``max_bytes``.
+def merge_into_segments(updates: Sequence[bytes], max_bytes: int, max_memory_bytes: int = sys.maxsize) -> list[bytes]:
+    """Divide updates into consecutive segments, and return one merged update for each segment.
 
-    The result is always a single update if the document contains formatted text.
+    There is only one segment unless its update would exceed ``max_bytes``, including a length prefix, or the merge
+    would take more than ``max_memory_bytes``. An update that exceeds a limit by itself is returned unchanged.
+
+    Raises:
+        ValueError: An update is malformed.
+    """
+    with contextlib.suppress(MergeTooLargeError):
+        merged = merge(updates, max_memory_bytes)
+        if MAX_VARINT_BYTES + len(merged) <= max_bytes:
+            return [merged]
+        del merged  # Free it before the halves are merged.
+    if len(updates) == 1:
+        return list(updates)
+    middle = _find_middle(updates)
+    first_half = merge_into_segments(updates[:middle], max_bytes, max_memory_bytes)
+    second_half = merge_into_segments(updates[middle:], max_bytes, max_memory_bytes)
+    return first_half + second_half
+
+
+def _find_middle(updates: Sequence[bytes]) -> int:
+    """Return the index that divides two or more updates into nonempty halves of a similar size in bytes."""
+    ends = list(accumulate(map(len, updates)))
+    return max(1, bisect_left(ends, ends[-1] // 2))
+
+
+def merge(updates: Iterable[bytes], max_memory_bytes: int = sys.maxsize) -> bytes:
+    """Merge updates into one.
 
     Raises:
         MergeTooLargeError: The decoded updates would take more than ``max_memory_bytes``.
@@ -81,21 +106,7 @@ def merge(updates: Iterable[bytes], max_bytes: int, max_memory_bytes: int = sys.
         client: list(_join_runs(_apply_deletions(items, delete_set.get(client, []))))
         for client, items in items_by_client.items()
     }
-    # Browser clients clean up formatting after each update that they apply. If the text between two formatting marks
-    # were in a later update, they would delete the marks and send that deletion to the other clients.
-    if any(item.kind == FORMAT for items in kept.values() for item in items):
-        max_bytes = sys.maxsize
-    parts = [dict[int, list[Item]]()]
-    size = 0
-    for item in _in_dependency_order(kept):
-        if size > max_bytes:
-            parts.append({})
-            size = 0
-        parts[-1].setdefault(item.client, []).append(item)
-        size += ITEM_OVERHEAD_BYTES + (
-            len(item.content) if isinstance(item.content, str) else sum(map(len, item.content))
-        )
-    return [*(_encode_update(part, {}) for part in parts[:-1]), _encode_update(parts[-1], delete_set)]
+    return _encode_update(kept, delete_set)
 
 
 def _encode_update(items_by_client: dict[int, list[Item]], delete_set: dict[int, list[tuple[int, int]]]) -> bytes:
@@ -123,36 +134,6 @@ def _fill_gaps(items: list[Item]) -> Iterator[Item]:
             yield Item(item.client, end, item.clock - end, SKIP)
         yield item
         end = item.end
-
-
-def _in_dependency_order(items_by_client: dict[int, list[Item]]) -> Iterator[Item]:
-    """Yield all items, each after its dependencies.
-
-    Otherwise, clients would have to buffer an item and retry it after every update.
-    """
-    queues = {client: deque(items) for client, items in items_by_client.items()}
-    for root_client, items in items_by_client.items():
-        stack = [(root_client, items[-1].clock)]
-        on_stack = {root_client}
-        """Pairs of a client and the clock up to which its items are needed. The top entry is processed first."""
-        while stack:
-            client, upto = stack[-1]
-            queue = queues[client]
-            if not queue or queue[0].clock > upto:
-                stack.pop()
-                on_stack.discard(client)
-                continue
-            for dependency_client, clock in filter(None, (queue[0].origin, queue[0].right_origin, parent_id(queue[0]))):
-                if (
-                    dependency_client not in on_stack
-                    and (dependency_queue := queues.get(dependency_client))
-                    and dependency_queue[0].clock <= clock
-                ):
-                    stack.append((dependency_client, clock))
-                    on_stack.add(dependency_client)
-                    break
-            else:
-                yield queue.popleft()
 
 
 def _insert_item(items: list[Item], new: Item) -> None:
@@ -239,7 +220,7 @@ def _join_runs(items: Iterable[Item]) -> Iterator[Item]:
     """Join runs of consecutive items into single items."""
     run: list[Item] = []
     for item in items:
-        if run and not (_can_join(run[-1], item) and item.end - run[0].clock < MAX_JOINED_LENGTH):
+        if run and not _can_join(run[-1], item):
             yield _join(run)
             run = []
         run.append(item)

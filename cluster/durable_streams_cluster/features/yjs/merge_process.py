@@ -30,14 +30,15 @@ class MergePool:
         self._queue = WorkQueue()
         self._processes = [_MergeProcess(merge_bytes) for _ in SIZE_CLASSES]
 
-    async def merge(self, updates: bytes) -> list[bytes]:
-        """Merge updates into a few equivalent ones. Every input and output update is length-prefixed.
+    async def merge(self, updates: bytes, max_bytes: int) -> list[bytes]:
+        """Run ``merge_into_segments`` in a subprocess. Every input and output update is length-prefixed.
 
         Raises:
             ValueError: An update is malformed.
             Unavailable: The subprocess failed or timed out.
         """
-        return list(map(lib0.frame, lib0.split(await self._call(MERGE, updates))))
+        merged = await self._call(MERGE, lib0.frame(b"%d" % max_bytes) + updates)
+        return list(map(lib0.frame, lib0.split(merged)))
 
     async def validate(self, updates: bytes) -> None:
         """Check that clients can decode the length-prefixed updates.
@@ -53,9 +54,9 @@ class MergePool:
         for process in self._processes:
             await process.aclose()
 
-    async def _call(self, kind: bytes, updates: bytes) -> bytes:
-        async with self._queue.permit(len(updates)):
-            return await self._processes[size_class(len(updates))].call(encode_message(kind, updates))
+    async def _call(self, kind: bytes, payload: bytes) -> bytes:
+        async with self._queue.permit(len(payload)):
+            return await self._processes[size_class(len(payload))].call(encode_message(kind, payload))
 
 
 class _MergeProcess:

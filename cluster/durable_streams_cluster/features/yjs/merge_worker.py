@@ -1,24 +1,22 @@
 """Entry point of the subprocess that merges and validates Yjs updates for ``merge_process``.
 
 Requests and responses consist of a kind byte, a four-byte big-endian length and a payload. The payload of a request is
-a sequence of length-prefixed updates. A response has the kind ``+`` with the result, or ``-`` with an error message.
+a sequence of length-prefixed updates. In a merge request, they follow the size limit of a merged update, which is a
+length-prefixed decimal number. A response has the kind ``+`` with the result, or ``-`` with an error message.
+
 The process handles one request at a time and exits at the end of its input. Its argument is the memory for decoded
 updates, in bytes.
 """
 
-import contextlib
 import os
 import sys
 from typing import BinaryIO
 
-from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.features.yjs import merge
+from durable_streams_cluster.features.yjs.merge import merge_into_segments
 from durable_streams_cluster.features.yjs.update_codec import validate_updates
 from durable_streams_proto import lib0
 
 NICE = 10
-TARGET_UPDATE_BYTES = 256 * KIB
-"""Target size of one merged update. Storing a larger one at once would delay writes to other streams."""
 MERGE = b"m"
 VALIDATE = b"c"
 OK = b"+"
@@ -36,21 +34,11 @@ def handle_request(kind: bytes, payload: bytes, merge_bytes: int = sys.maxsize) 
     Raises:
         ValueError: An update is invalid.
     """
-    updates = lib0.iter_updates(payload)
     if kind == MERGE:
-        return b"".join(map(lib0.frame, _merge_in_parts(list(updates), merge_bytes)))
-    validate_updates(updates)
+        max_bytes, *updates = lib0.split(payload)
+        return b"".join(map(lib0.frame, merge_into_segments(updates, int(max_bytes), merge_bytes)))
+    validate_updates(lib0.iter_updates(payload))
     return b""
-
-
-def _merge_in_parts(updates: list[bytes], merge_bytes: int) -> list[bytes]:
-    """Merge the updates. If the memory does not suffice, merge each half, or keep a single update as it is."""
-    with contextlib.suppress(merge.MergeTooLargeError):
-        return merge.merge(updates, TARGET_UPDATE_BYTES, merge_bytes)
-    if len(updates) == 1:
-        return updates
-    middle = len(updates) // 2
-    return _merge_in_parts(updates[:middle], merge_bytes) + _merge_in_parts(updates[middle:], merge_bytes)
 
 
 def main(stdin: BinaryIO, stdout: BinaryIO, merge_bytes: int) -> None:

@@ -53,6 +53,7 @@ SECTION = Section(
             request=f"PUT {_URL}",
             routes=_routes("put"),
             summary="Create a document or an awareness stream",
+            description="If the document already exists, a request with a body gets 409.",
             scopes="`create`, or `read` or `append` if it exists",
             parameters=[*_TARGET, *streams.SET_EXPIRY, streams.BODY_CODING],
             body=_UPDATES,

@@ -36,6 +36,7 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import Created, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto import lib0
 
@@ -107,16 +108,16 @@ class YjsApi:
         command = requests.decode_create(document.log_path, headers, body, None, None, principal.owner(), self._limits)
         # The browser client opens a document with one PUT. That must also work while the deployment is read-only.
         outcome = await confirm_existing(self._streams, command) or await self._streams.submit(command)
-        return responses.from_outcome(outcome, request.origin + request.path)
+        return _respond_to_create(request, outcome, has_updates=bool(body))
 
     async def _confirm_existing(self, request: Request, document: Document, principal: Principal) -> Response:
-        """Serve the PUT of a principal that may not create the document. An existing document ignores the body."""
+        """Serve the PUT of a principal that may not create the document. The body is never read."""
         headers = _to_create_headers(request.headers)
         command = requests.decode_create(document.log_path, headers, b"", None, None, None, self._limits)
         outcome = await confirm_existing(self._streams, command)
         if outcome is None:
             principal.deny("create", document.scope_path)
-        return responses.from_outcome(outcome, request.origin + request.path)
+        return _respond_to_create(request, outcome, has_updates=requests.has_body(request.headers))
 
     async def _delete(self, _request: Request, document: Document, _principal: Principal) -> Response:
         """Delete a document and then its awareness markers. A retry gets 404, but deletes the remaining markers."""
@@ -195,6 +196,14 @@ def _to_create_headers(headers: Headers) -> Headers:
         raise BadRequest("Content-Type", f"must be {BINARY}")
     kept = {name: value for name, value in headers.items() if not name.startswith((b"stream-closed", b"stream-lease"))}
     return {**kept, b"content-type": BINARY.encode()}
+
+
+def _respond_to_create(request: Request, outcome: Outcome, *, has_updates: bool) -> Response:
+    """Build the response to a PUT. An existing document does not store the body, so success would be misleading."""
+    if has_updates and isinstance(outcome, Created) and outcome.existed:
+        message = "the document already exists, so the updates in the body were not stored; send them with POST"
+        return responses.problem(409, "INVALID_REQUEST", message)
+    return responses.from_outcome(outcome, request.origin + request.path)
 
 
 def _extract_snapshot(first_page: Page) -> bytes | None:

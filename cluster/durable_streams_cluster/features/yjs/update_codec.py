@@ -76,7 +76,7 @@ class DeletedRange(NamedTuple):
 
 
 def validate_updates(updates: Iterable[bytes]) -> None:
-    """Check that a browser can decode and apply the updates of one request.
+    """Check that a browser can decode the updates of one request, and that it would ignore no part of them.
 
     Raises:
         ValueError: An update is invalid, or the updates together exceed ``MAX_ELEMENTS``.
@@ -96,7 +96,9 @@ def _validate_entries(entries: Iterable[Item | DeletedRange]) -> None:
         if not item.length:
             raise ValueError("item or deletion has length 0; pycrdt produces this for an insertion inside a character")
         if isinstance(item, Item):
-            parent = parent_id(item)
+            if item.end > MAX_SAFE_INTEGER:
+                raise ValueError("item ends after clock 2**53 - 1")
+            parent = _parent_id(item)
             for client, clock in filter(None, (item.origin, item.right_origin, parent)):
                 if client == item.client and clock >= item.clock:
                     raise ValueError("item refers to itself or to a later item of the same client")
@@ -112,7 +114,7 @@ def _validate_entries(entries: Iterable[Item | DeletedRange]) -> None:
                 depths[item.client, item.end - 1] = depth
 
 
-def parent_id(item: Item) -> ItemId | None:
+def _parent_id(item: Item) -> ItemId | None:
     """Return the ID of an item's parent, or None if the parent is implied or is a root type."""
     if item.parent_info[:1] != b"\0":
         return None
@@ -143,19 +145,27 @@ class _Reader:
         self.remaining_elements = max_elements
 
     def read_entries(self) -> Iterator[Item | DeletedRange]:
+        inserting_clients = set[int]()
         for _ in range(self._read_count()):
             count = self._read_count()
-            client = self._read_uint()
+            client = self._read_new_client(inserting_clients)
             clock = self._read_uint()
             for _ in range(count):
                 item = self._read_item(client, clock)
                 clock = item.end
                 if item.kind != SKIP:
                     yield item
+        deleted_clients = set[int]()
         for _ in range(self._read_count()):
-            client = self._read_uint()
+            client = self._read_new_client(deleted_clients)
             for _ in range(self._read_count()):
                 yield DeletedRange(client, self._read_uint(), self._read_uint())
+        # Clients ignore whatever follows the deletions. They read an update in format v2 as an empty one.
+        if self._position < len(self._update):
+            raise ValueError(
+                f"update ends at byte {self._position} of {len(self._update)}; "
+                "use update format v1, and give each update its own length prefix"
+            )
 
     def count_elements(self, count: int) -> None:
         self.remaining_elements -= count
@@ -168,6 +178,14 @@ class _Reader:
         count = self._read_uint()
         self.count_elements(count)
         return count
+
+    def _read_new_client(self, seen: set[int]) -> int:
+        """Read a client ID and add it to ``seen``. If an ID were repeated, clients would keep only its last entries."""
+        client = self._read_uint()
+        if client in seen:
+            raise ValueError(f"client {client} is listed twice; combine updates with Y.mergeUpdates")
+        seen.add(client)
+        return client
 
     def _read_uint(self) -> int:
         position = self._position
@@ -183,7 +201,7 @@ class _Reader:
     def _read_item(self, client: int, clock: int) -> Item:
         info = self._read_bytes(1)[0]
         kind = info & 0x1F
-        if kind in (GC, SKIP):
+        if info in (GC, SKIP):
             return Item(client, clock, self._read_uint(), kind)
         origin = (self._read_uint(), self._read_uint()) if info & HAS_ORIGIN else None
         right_origin = (self._read_uint(), self._read_uint()) if info & HAS_RIGHT_ORIGIN else None

@@ -1,7 +1,7 @@
 """Validation and storage of document updates (YJS-PROTOCOL 5.5).
 
-Yjs updates are idempotent and commutative, so the only requirement is that clients can decode them. The writer also
-accommodates three behaviours of the browser client:
+Yjs updates are idempotent and commutative, so the only requirement is that clients can decode all of their content. The
+writer also accommodates three behaviours of the browser client:
 
 * It sends each update only once. A rejected update is lost, along with all updates that depend on it. The writer
   therefore retries transient failures itself.

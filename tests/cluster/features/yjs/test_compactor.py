@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
@@ -13,14 +14,14 @@ import pytest
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.yjs import compactor
-from durable_streams_cluster.features.yjs import merge as merging
 from durable_streams_cluster.features.yjs.compactor import FOLLOWER_TRACKING_S, IDLE_AFTER_S, DocumentCompactor
 from durable_streams_cluster.features.yjs.paths import BINARY, EMPTY_UPDATE, LOG_PREFIX
 from durable_streams_cluster.service import local
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
+from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_proto import lib0 as frames
-from tests.client.yjs.writers import Writer, contents
+from tests.client.yjs.writers import Contents, Writer, contents
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.support.virtual_time_node import World, start_node
 
@@ -33,10 +34,10 @@ THRESHOLD_BYTES = 1500
 class DocumentWorld:
     """A node with a document compactor, and a client that edits one document."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, max_update_bytes: int, merge_bytes: int) -> None:
         self.world = world
-        self.merger = InlineMerger()
-        self.compactor = DocumentCompactor(world.driver.group, self.merger, THRESHOLD_BYTES, 1 << 20)
+        self.merger = InlineMerger(merge_bytes=merge_bytes)
+        self.compactor = DocumentCompactor(world.driver.group, self.merger, THRESHOLD_BYTES, max_update_bytes)
         self._updates = list[bytes]()
         self.writer = Writer(1, self._updates)
         self._random = Random(1)
@@ -70,8 +71,10 @@ class DocumentWorld:
 
 
 @asynccontextmanager
-async def running_compactor(prefixes: str = "") -> AsyncIterator[DocumentWorld]:
-    world = DocumentWorld(await start_node(prefixes=prefixes))
+async def running_compactor(
+    prefixes: str = "", max_update_bytes: int = 1 << 20, merge_bytes: int = sys.maxsize
+) -> AsyncIterator[DocumentWorld]:
+    world = DocumentWorld(await start_node(prefixes=prefixes), max_update_bytes, merge_bytes)
     task = asyncio.ensure_future(world.compactor.queue.run())
     await world.create()
     yield world
@@ -193,9 +196,9 @@ async def test_bounds_records_and_merges_if_last_append_is_tiny(
     async with running_compactor() as world:
         merged_sizes = list[int]()
 
-        async def merge_into_small_updates(updates: bytes) -> list[bytes]:
+        async def merge_into_small_updates(updates: bytes, _max_bytes: int) -> list[bytes]:
             merged_sizes.append(len(updates))
-            return list(map(frames.frame, merging.merge(frames.split(updates), 500)))
+            return await InlineMerger().merge(updates, 500)
 
         world.merger.merge = merge_into_small_updates  # type: ignore[method-assign]
         listeners = world.world.driver.group.notifier._listeners
@@ -219,14 +222,7 @@ async def test_bounds_records_and_merges_if_last_append_is_tiny(
 
 
 async def test_large_document_compacts_to_several_updates() -> None:
-    async with running_compactor() as world:
-        merge = world.merger.merge
-
-        async def merge_into_small_updates(updates: bytes) -> list[bytes]:
-            merged = frames.split(b"".join(await merge(updates)))
-            return list(map(frames.frame, merging.merge(merged, 500)))
-
-        world.merger.merge = merge_into_small_updates  # type: ignore[method-assign]
+    async with running_compactor(max_update_bytes=500) as world:
         await world.write(1200)
         offset = (await world.read()).next
         await world.write(THRESHOLD_BYTES)
@@ -241,6 +237,68 @@ async def test_large_document_compacts_to_several_updates() -> None:
         rest = await world.world.streams.read(PATH, first.next)
         assert isinstance(rest, Page)
         assert [*first.bodies, *rest.bodies] == page.bodies
+
+
+async def test_frees_deleted_content_of_several_segments() -> None:
+    async with running_compactor(max_update_bytes=5_000) as world:
+        await world.write(8_000)
+        await asyncio.sleep(5)
+        world.writer.text.clear()
+        await world.append(frames.frame(world._updates[-1]))
+        for _ in range(4):
+            await world.append(EMPTY_UPDATE * THRESHOLD_BYTES)
+            await asyncio.sleep(5)
+        assert len((await world.read()).content) < 2_000
+
+
+async def read_states(world: DocumentWorld, reader: Writer, offset: Offset) -> list[Contents]:
+    """Read to the tail, one record at a time, and return the reader's contents after each update."""
+    states = list[Contents]()
+    while True:
+        page = await world.world.streams.read(PATH, offset, 1)
+        assert isinstance(page, Page)
+        for update in frames.split(page.content):
+            reader.apply([update])
+            states.append(contents(reader.doc))
+        if page.up_to_date:
+            return states
+        offset = page.next
+
+
+async def test_reader_sees_only_states_of_the_original_updates(seed: int) -> None:
+    """Regression: a reader saw half of a transaction, and its editor deleted the incomplete table cell for everyone."""
+    rng = Random(seed)
+    max_update_bytes = rng.choice([200, 1_000, 4_000])
+    merge_bytes = rng.choice([20_000, 100_000, sys.maxsize])
+    updates = list[bytes]()
+    writers = [Writer(client_id, updates) for client_id in (1, 2, 3)]
+    live_reader = Writer(4, [])
+    history = [contents(live_reader.doc)]
+    """The contents after each number of original updates."""
+    resume_points = [(0, START)]
+    """Numbers of original updates, and the offsets after them."""
+    async with running_compactor(max_update_bytes=max_update_bytes, merge_bytes=merge_bytes) as world:
+        while world.meta.tail < 6 * THRESHOLD_BYTES:
+            writer = rng.choice(writers)
+            if rng.random() < 0.3:
+                writer.apply([live_reader.doc.get_update()])
+            with writer.doc.transaction():
+                writer.list.append(len(updates))  # No transaction is empty.
+                for _ in range(rng.choice([0, 3, 30])):
+                    writer.edit_randomly(rng)
+            live_reader.apply(updates[-1:])
+            history.append(contents(live_reader.doc))
+            await world.append(frames.frame(updates[-1]))
+            resume_points.append((len(updates), world.meta.tail_offset))
+            await asyncio.sleep(rng.choice([0, 0, 5]))
+            if rng.random() < 0.3:
+                count, offset = rng.choice([resume_points[0], rng.choice(resume_points[:-1])])
+                reader = Writer(5, [])
+                reader.apply(updates[:count])
+                states = await read_states(world, reader, offset)
+                assert [state for state in states if state not in history[count:]] == []
+                assert states[-1] == history[-1]
+        assert world.meta.compacted_prefix is not None
 
 
 async def test_skips_document_with_invalid_update(caplog: pytest.LogCaptureFixture) -> None:
@@ -258,10 +316,10 @@ async def test_recreated_document_does_not_inherit_merged_updates() -> None:
     async with running_compactor() as world:
         merge = world.merger.merge
 
-        async def recreate_then_merge(updates: bytes) -> list[bytes]:
+        async def recreate_then_merge(updates: bytes, max_bytes: int) -> list[bytes]:
             await world.world.streams.submit(Delete(PATH))
             await world.create()
-            return await merge(updates)
+            return await merge(updates, max_bytes)
 
         world.merger.merge = recreate_then_merge  # type: ignore[method-assign]
         await world.write(THRESHOLD_BYTES + 100)

@@ -1,22 +1,14 @@
 """Tests that merging any updates, in any order, preserves the document."""
 
-from collections.abc import Sequence
 from random import Random
-from typing import Any
 
 import pytest
-from pycrdt import Doc, get_update
 
 from durable_streams_client.yjs.updates import merge_all
-from durable_streams_cluster.features.yjs import merge as merging
+from durable_streams_cluster.features.yjs.merge import merge, merge_into_segments
 from durable_streams_cluster.features.yjs.update_codec import DELETED, TEXT, Item, decode_update
 from tests.client.yjs.test_updates import apply_batches
 from tests.client.yjs.writers import Writer, contents, generate_updates
-
-
-def merge(updates: Sequence[bytes]) -> bytes:
-    (merged,) = merging.merge(updates, 1 << 20)
-    return merged
 
 
 @pytest.mark.parametrize("rng_seed", range(40))
@@ -92,26 +84,23 @@ def test_does_not_join_values_of_map_key() -> None:
     assert [item.length for item in items] == [1, 1]
 
 
-@pytest.mark.parametrize("rng_seed", range(20))
-def test_split_updates_are_in_dependency_order(rng_seed: int) -> None:
-    updates, expected = generate_updates(rng_seed, 200)
-    parts = merging.merge(updates, 50)
-    doc: Doc[Any] = Doc()
-    for update in parts:
-        doc.apply_update(update)
-        assert get_update(update, doc.get_state())[0] == 0, "no item depends on a later update"
-    assert contents(doc) == expected
-    assert len(parts) > 1 or len(parts[0]) < 150
-    assert merge(parts) == merge(updates)
+def test_never_splits_an_update() -> None:
+    updates = list[bytes]()
+    writer = Writer(1, updates)
+    with writer.doc.transaction():
+        for _ in range(20):
+            writer.text.insert(0, "some more text")
+    assert merge_into_segments(updates, max_bytes=50) == updates
+    assert merge_into_segments(updates, max_bytes=1 << 20, max_memory_bytes=2_000) == updates
 
 
-def test_does_not_split_formatted_text() -> None:
-    """If it were split, a browser could see two marks without the text between them and delete them for all."""
+def test_size_limit_applies_to_the_merged_update() -> None:
     updates = list[bytes]()
     writer = Writer(1, updates)
     for _ in range(20):
-        writer.text.insert(0, "some more text")
-        writer.map["a"] = "some value"
-    assert len(merging.merge(updates, 50)) > 1
-    writer.text.format(3, 5, {"bold": True})
-    assert len(merging.merge(updates, 50)) == 1
+        writer.text.insert(0, "a" * 100)
+    segments = merge_into_segments(updates, max_bytes=500)
+    assert max(map(len, segments)) <= 500
+    writer.text.clear()
+    (merged,) = merge_into_segments([*segments, updates[-1]], max_bytes=500)
+    assert b"aaa" not in merged

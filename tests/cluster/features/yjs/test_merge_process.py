@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+from functools import partial
 
 import pytest
 
@@ -34,12 +35,12 @@ def decode_text(merged: list[bytes]) -> str:
 async def test_merges_and_validates_updates() -> None:
     merger = MergePool(64 * MIB)
     try:
-        assert decode_text(await merger.merge(BODY)) == "abc" * 3
+        assert decode_text(await merger.merge(BODY, MIB)) == "abc" * 3
         await merger.validate(BODY)
-        for call in (merger.validate, merger.merge):
+        for call in (merger.validate, partial(merger.merge, max_bytes=MIB)):
             with pytest.raises(ValueError, match=r"."):
                 await call(frames.frame(b"\xff"))
-        merged = await asyncio.gather(*(merger.merge(BODY) for _ in range(5)))
+        merged = await asyncio.gather(*(merger.merge(BODY, MIB) for _ in range(5)))
         assert all(result == merged[0] for result in merged)
     finally:
         await merger.aclose()
@@ -53,7 +54,7 @@ async def test_cancelled_request_does_not_corrupt_next_response() -> None:
         await settle()
         request.cancel()
         await asyncio.wait([request])
-        assert decode_text(await merger.merge(BODY)) == "abc" * 3
+        assert decode_text(await merger.merge(BODY, MIB)) == "abc" * 3
     finally:
         await merger.aclose()
 
@@ -70,7 +71,7 @@ async def test_restarts_after_crash() -> None:
         process.kill()
         with pytest.raises(Unavailable):
             await request
-        assert decode_text(await merger.merge(BODY)) == "abc" * 3
+        assert decode_text(await merger.merge(BODY, MIB)) == "abc" * 3
     finally:
         await merger.aclose()
 
@@ -113,8 +114,8 @@ async def test_merges_in_parts_if_the_memory_does_not_suffice(merge_bytes: int, 
     """Regression: a merge took 100 times the size of its input, outside every budget."""
     merger = MergePool(merge_bytes)
     try:
-        merged = await merger.merge(BODY)
+        merged = await merger.merge(BODY, MIB)
     finally:
         await merger.aclose()
     assert len(merged) == part_count
-    assert merge(frames.split(b"".join(merged)), MIB) == merge(UPDATES, MIB)
+    assert merge(frames.split(b"".join(merged))) == merge(UPDATES)

@@ -96,6 +96,16 @@ def test_create_is_idempotent(client: DocumentClient) -> None:
     assert client("HEAD", f"{name}?awareness=default").status == 200
 
 
+def test_create_acknowledges_updates_only_if_it_stores_them(client: DocumentClient) -> None:
+    name = next(_names)
+    updates = list[bytes]()
+    Writer(1, updates).text += "first"
+    Writer(2, updates).text += "second"
+    assert client("PUT", name, frames.frame(updates[0])).status == 201
+    assert_error(client("PUT", name, frames.frame(updates[1])), 409, "INVALID_REQUEST")
+    assert str(read(client, name).text) == "first"
+
+
 def test_missing_document_returns_404(client: DocumentClient) -> None:
     name = next(_names)
     for method, query in itertools.product(("GET", "POST", "DELETE"), ("", "?awareness=default", "?awareness=more")):
@@ -141,7 +151,7 @@ def test_catch_up_and_long_poll_return_updates(client: DocumentClient, doc: str)
     assert client("GET", f"{doc}?offset=now").body == b""
 
 
-@pytest.mark.parametrize("body", [b"", b"\1", b"\3\0\0", b"\1\xff", b"\2\0\0\5", b"\xff" * 12])
+@pytest.mark.parametrize("body", [b"", b"\1", b"\3\0\0", b"\1\xff", b"\2\0\0\5", b"\3\0\0\0", b"\xff" * 12])
 def test_malformed_updates_are_not_stored(client: DocumentClient, doc: str, body: bytes) -> None:
     assert_error(client("POST", doc, body), 400, "INVALID_REQUEST")
     assert client("HEAD", doc).next_offset == START

@@ -84,6 +84,25 @@ def test_rejects_invalid_structure(encoded: bytes) -> None:
         validate_updates([encoded])
 
 
+TEXT_ITEM = b"\4" + ROOT_PARENT + b"\1a"
+
+
+@pytest.mark.parametrize(
+    ("encoded", "message"),
+    [
+        pytest.param(make_update(TEXT_ITEM) + make_update(TEXT_ITEM, client=6), "own length prefix", id="two updates"),
+        pytest.param(bytes.fromhex("00000105000001040502616101000101000001010000"), "format v1", id="format v2"),
+        pytest.param(b"\2\1\5\0" + TEXT_ITEM + b"\1\5\1\x84\5\0\1b\0", "listed twice", id="repeated client"),
+        pytest.param(b"\0\2\5\1\0\1\5\1\2\1", "listed twice", id="repeated client in deletions"),
+        pytest.param(b"\1\1\5" + var_uint(MAX_SAFE_INTEGER) + TEXT_ITEM + b"\0", "after clock", id="clock overflow"),
+        pytest.param(make_update(b"\x2a\1", TEXT_ITEM), ".", id="omitted range with flags"),
+    ],
+)
+def test_rejects_update_that_clients_would_apply_only_in_part(encoded: bytes, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        validate_updates([encoded])
+
+
 def test_siblings_do_not_count_as_nesting() -> None:
     items = [
         b"\7" + ROOT_PARENT + b"\0",
