@@ -174,8 +174,8 @@ nightly-postgres: dev ## Postgres Sync against PostgreSQL 15 and 18: hard cases,
 nightly-bucket: node .cache/seaweedfs/.installed ## The cold tier against SeaweedFS: capacity, the official suite, faults and copies; needs micromamba
 	$(NIGHTLY)
 
-nightly-docs: node $(VENV)/.nightly ## Commands in README.md and docs/, example programs, shell completion
-	@$(REQUIRE) curl=curl jq=jq ip=iproute2 zsh=zsh fish=fish
+nightly-docs: node $(VENV)/.nightly ## Code blocks in README.md and docs/, example programs, shell completion
+	@$(REQUIRE) curl=curl jq=jq ip=iproute2 zsh=zsh fish=fish openssl=openssl promtool=prometheus redis-server=redis-server $(POSTGRES)
 	$(NIGHTLY) -n 2
 
 nightly-openapi: dev $(VENV)/.nightly ## Check /openapi.json against a live node with Schemathesis

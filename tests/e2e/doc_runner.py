@@ -1,36 +1,40 @@
-"""A runner for the commands in a Markdown page.
+"""A runner for the code blocks of a Markdown page. ``tests/README.md`` describes how to mark up a page.
 
-All commands of a page run in one bash process, in a scratch directory that stands in for a checkout: it has the
-Makefile and ``.venv``. The shell has its own network and PID namespaces. Commands therefore run exactly as documented,
-on the default ports, and no process outlives the page.
+All commands of a page run in one bash process, in a scratch directory that stands in for a checkout after
+``make serve``. Its ``.venv`` has only the server, so the page must install whatever else it needs. The shell has its
+own network, mount and PID namespaces. Commands therefore run exactly as documented, on the default ports, and no
+process outlives the page. ``doc_runner.sh`` defines the commands that markers can use.
 
-The runner executes two things and ignores the rest of the page:
-
-* In a ``console`` block, each line with a ``$`` prompt is a command, which a trailing backslash continues. The lines
-  after it are its expected output, including standard error. ``...`` in the expected output matches any text.
-* A line ``<!-- test: COMMAND -->`` is a command that readers do not see, and it must succeed. A ``text`` block on the
-  next line is its expected output. A block in another language is its standard input, as in ``cat > app.py``.
-
-``doc_runner.sh`` defines commands that start and stop servers. To test a page, add it to ``PAGES`` in ``test_docs.py``.
-``python -m tests.e2e.doc_runner PAGE...`` rewrites the outputs that no longer match.
+``python -m tests.e2e.doc_runner PAGE...`` runs pages, and rewrites the outputs that no longer match.
 """
 
 import contextlib
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
+import textwrap
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.server_process import READY_TIMEOUT_S, ROOT, clean_environment
+from tests.support import doc_blocks, npm
+from tests.support.doc_blocks import Step
+from tests.support.server_process import READY_TIMEOUT_S, ROOT
 
-_STEP = re.compile(
-    r"^<!-- test: (?P<hidden>[^\n]*) -->\n(?:```(?!console)(?P<language>\w+)[^\n]*\n(?P<block>.*?)^```$)?"
-    r"|^```console\n(?P<session>.*?)^```$",
-    re.DOTALL | re.MULTILINE,
+_CHECKOUT = (
+    "Makefile",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
+    "client",
+    "cluster",
+    "proto",
+    "examples",
+    "helm",
+    "tests",
 )
 _COMMAND = re.compile(r"^\$ (?P<command>(?:.*\\\n)*.*)\n(?P<output>(?:(?!\$ ).*\n)*)", re.MULTILINE)
 _VOLATILE = re.compile(r'(?<="streamCursor":")\d+|(?<=\bpid )\d+')
@@ -72,30 +76,38 @@ class Shell:
 @contextlib.contextmanager
 def open_shell(directory: Path) -> Iterator[Shell]:
     """Start an isolated shell in an empty directory. Leaving the block kills every process that the shell started."""
-    venv = directory / ".venv"
-    venv.mkdir()
-    (venv / "bin").symlink_to(Path(sys.executable).parent)
-    (venv / ".serve").write_text(f"{directory.resolve()}\n")  # Tells make that the server is already installed.
-    for name in ("Makefile", "pyproject.toml"):
+    for name in _CHECKOUT:
         (directory / name).symlink_to(ROOT / name)
+    (directory / "node_modules").mkdir()  # Otherwise npm looks for a project in the parent directories.
+    (directory / "path" / "to").mkdir(parents=True)
+    (directory / "path" / "to" / "clone").symlink_to(ROOT)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / ".venv"], check=True)
     # The page must put .venv/bin on PATH itself, as its reader does.
+    host_environment = npm.environment()
+    paths = [f"{sys.base_prefix}/bin", *os.get_exec_path(host_environment)]
     env = {name: os.environ[name] for name in ("HOME", "LANG") if name in os.environ} | {
-        "PATH": os.pathsep.join(path for path in os.get_exec_path() if Path(path) != Path(sys.executable).parent),
-        "PYTHONPATH": os.pathsep.join([clean_environment()["PYTHONPATH"], str(ROOT)]),
+        "PATH": os.pathsep.join(path for path in paths if Path(path) != Path(sys.executable).parent),
+        "TEST_PYTHON": sys.executable,
+        "NPM_COMMAND": shlex.join(npm.commands()[1]),
+        "HOST_ENVIRONMENT": shlex.join(f"{name}={value}" for name, value in host_environment.items()),
     }
-    user_namespace = [] if os.geteuid() == 0 else ["--map-root-user"]
-    command = ["unshare", *user_namespace, "--net", "--pid", "--mount-proc", "--kill-child", "bash"]
-    with subprocess.Popen(
-        command,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        cwd=directory,
-        env=env,
-        text=True,
-    ) as bash:
+    command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", "bash"]
+    with (
+        Path("/proc/self/ns/net").open("rb") as host_network,
+        subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            cwd=directory,
+            env=env | {"HOST_NETWORK_FD": str(host_network.fileno())},
+            pass_fds=[host_network.fileno()],
+            text=True,
+        ) as bash,
+    ):
         shell = Shell(bash)
         shell.run(f"source '{Path(__file__).with_suffix('.sh')}'", check=True)
+        shell.run("pip install --editable '.[cluster]' && pwd -P > .venv/.serve", check=True)
         yield shell
 
 
@@ -107,28 +119,42 @@ def output_matches(documented: str, actual: str) -> bool:
 
 def run_page(markdown: str, shell: Shell) -> str:
     """Run the commands of a page, and return the page with each outdated output replaced by the actual one."""
+    updates: list[tuple[Step, str]] = []
+    for step in doc_blocks.parse(markdown):
+        if step.is_for_runner:
+            try:
+                updates += _run_step(step, shell)
+            except AssertionError as error:
+                error.add_note(f"The step is on line {step.line} of the page.")
+                raise
+    shell.run("check_interpreters", check=True)
+    for block, code in reversed(updates):
+        start, end = block.span
+        markdown = markdown[:start] + textwrap.indent(code, block.indent) + markdown[end:]
+    return markdown
 
-    def update(match: re.Match[str], group: str, actual: str) -> str:
-        if output_matches(match[group], actual):
-            return match[0]
-        return _replace_group(match, group, actual)
+
+def _run_step(step: Step, shell: Shell) -> Iterator[tuple[Step, str]]:
+    """Run a step. If it has an expected output, yield that block with its up-to-date contents."""
 
     def run_command(match: re.Match[str]) -> str:
-        return update(match, "output", shell.run(match["command"]))
+        return f"$ {match['command']}\n{_update(match['output'], shell.run(match['command']))}"
 
-    def run_step(match: re.Match[str]) -> str:
-        if match["hidden"] is None:
-            return _replace_group(match, "session", _COMMAND.sub(run_command, match["session"]))
-        if match["language"] == "text":
-            return update(match, "block", shell.run(match["hidden"], check=True))
-        shell.run(match["hidden"], match["block"] or "", check=True)
-        return match[0]
+    if step.language == "console" and step.is_run:
+        output = "".join(shell.run(match["command"]) for match in _COMMAND.finditer(step.code))
+        assert re.search(step.command[1], output), f"the output does not match {step.command[1]!r}:\n{output}"
+    elif step.language == "console":
+        yield step, _COMMAND.sub(run_command, step.code)
+    elif step.language == "text":
+        yield step, _update(step.code, shell.run(step.argument, check=True))
+    else:
+        output = shell.run(f"export BLOCK_LANGUAGE={step.language}; {step.argument}", step.code, check=True)
+        if step.output:
+            yield step.output, _update(step.output.code, output)
 
-    return _STEP.sub(run_step, markdown)
 
-
-def _replace_group(match: re.Match[str], group: str, text: str) -> str:
-    return match.string[match.start() : match.start(group)] + text + match.string[match.end(group) : match.end()]
+def _update(documented: str, actual: str) -> str:
+    return documented if output_matches(documented, actual) else actual
 
 
 def main() -> None:

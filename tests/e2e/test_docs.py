@@ -1,36 +1,16 @@
-"""Tests that run the commands in README.md and ``docs/`` and compare their output with the documented output."""
+"""Tests that run the code blocks of the documentation and compare their output with the documented output."""
 
-import re
 from pathlib import Path
 
 import pytest
 
 from tests.e2e import doc_runner
+from tests.support import doc_blocks
 from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.nightly(part="docs")
 
-PAGES = [
-    "README.md",
-    "docs/guides/ai.md",
-    "docs/guides/cli.md",
-    "docs/guides/embedding.md",
-    "docs/guides/forks.md",
-    "docs/guides/metadata.md",
-    "docs/guides/proxy.md",
-    "docs/guides/reading.md",
-    "docs/guides/retention.md",
-    "docs/guides/subscriptions.md",
-    "docs/guides/testing.md",
-    "docs/guides/writer-leases.md",
-    "docs/operations/security.md",
-    "docs/tutorials/ai-chat.md",
-    "docs/tutorials/first-stream.md",
-    "docs/tutorials/three-nodes.md",
-]
-"""The pages whose commands are run. ``doc_runner`` describes how to mark up a page."""
-AI_TUTORIAL = ROOT / "docs" / "tutorials" / "ai-chat.md"
-PYTHON = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+PAGES = [page for page in doc_blocks.list_pages() if any(step.is_for_runner for step in doc_blocks.read_steps(page))]
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -54,6 +34,20 @@ def test_runner_fails_if_server_does_not_start(tmp_path: Path) -> None:
         doc_runner.run_page("<!-- test: start node -->\n```sh\necho no such port\n```\n", shell)
 
 
+@pytest.mark.parametrize(
+    ("language", "code", "error"),
+    [
+        ("sh", "ls missing\ntrue", "No such file"),
+        ("python", "import hypothesis", "No module named"),  # Only the tests' own environment has this package.
+        ("js", "await import('yjs')", "Cannot find package"),
+        ("js", "Promise.reject(new Error('in the background'))", "in the background"),
+    ],
+)
+def test_runner_fails_if_block_fails(language: str, code: str, error: str, tmp_path: Path) -> None:
+    with doc_runner.open_shell(tmp_path) as shell, pytest.raises(AssertionError, match=error):
+        doc_runner.run_page(f"<!-- test: run -->\n```{language}\n{code}\n```\n", shell)
+
+
 def test_ai_tutorial_has_at_most_40_lines_of_python_code() -> None:
-    (program,) = PYTHON.findall(AI_TUTORIAL.read_text())
+    program = doc_blocks.read_file("docs/tutorials/ai-chat.md", "app.py")
     assert len([line for line in program.splitlines() if line]) <= 40

@@ -13,7 +13,7 @@ import pytest
 from durable_streams_client.testing import RunningNode
 from tests.e2e.devtools import Browser, Tab, running_browser
 from tests.interop.failover.test_node_tutorial import ALERT, FINISH, PROJECT, ModelCall, click, running_model
-from tests.support import npm
+from tests.support import doc_blocks, npm
 from tests.support.server_process import (
     LOOPBACK,
     READY_TIMEOUT_S,
@@ -26,14 +26,8 @@ from tests.support.server_process import (
 
 pytestmark = pytest.mark.nightly(part="browser")
 
-TUTORIAL = (ROOT / "docs" / "tutorials" / "ai-chat.md").read_text()
+TUTORIAL = "docs/tutorials/ai-chat.md"
 MESSAGES = "[...document.querySelectorAll('.user, .assistant')].map((message) => message.textContent.trim()).join('|')"
-
-
-def find_code(language: str) -> str:
-    """Return the tutorial's only block in a language."""
-    (code,) = re.findall(rf"^```{language}\n(.*?)^```$", TUTORIAL, re.DOTALL | re.MULTILINE)
-    return str(code)
 
 
 class Application:
@@ -47,13 +41,16 @@ class Application:
             "OPENAI_BASE_URL": f"http://{LOOPBACK}:{self.model_port}",
             "OPENAI_API_KEY": "none",
         }
-        program = find_code("python").replace("localhost:4438", node.target).replace('Tls("secure/ca.crt")', "None")
+        program = doc_blocks.read_file(TUTORIAL, "app.py")
+        program = program.replace("localhost:4438", node.target).replace('Tls("secure/ca.crt")', "None")
         (folder / "app.py").write_text(program)
         web = folder / "web"
         web.mkdir()
-        (web / "page.jsx").write_text(find_code("jsx"))
+        (web / "page.jsx").write_text(doc_blocks.read_file(TUTORIAL, "web/page.jsx"))
         (web / "node_modules").symlink_to(npm.packages(PROJECT) / "node_modules")
-        (build,) = re.findall(r"^web/node_modules/\.bin/esbuild .*\n.*index\.html$", TUTORIAL, re.MULTILINE)
+        (build,) = re.findall(
+            r"^web/node_modules/\.bin/esbuild .*\n.*index\.html$", (ROOT / TUTORIAL).read_text(), re.MULTILINE
+        )
         subprocess.run(["sh", "-ec", build], cwd=folder, env=npm.environment(), check=True)
         self.start()
 

@@ -9,6 +9,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from tests.helm.rendering import MINIMAL_VALUES, find_one, render
 from tests.kubernetes import guide
+from tests.support import doc_blocks
 
 pytestmark = pytest.mark.integration
 
@@ -16,7 +17,8 @@ ENVIRONMENT = {"DURABLE_STREAMS_ADVERTISE": "node.test", "DURABLE_STREAMS_PROXY_
 
 
 def test_documented_values_are_valid(tmp_path: Path) -> None:
-    blocks = [block for section in guide.read_blocks("yaml").values() for block in section]
+    blocks = [block for section in guide.VALUES.values() for block in section]
+    blocks += [block.code for block in doc_blocks.read_inputs("docs/operations/postgres.md", "values")]
     for number, block in enumerate(blocks):
         values = tmp_path / f"{number}.yaml"
         values.write_text(block)
@@ -32,7 +34,7 @@ def test_documented_values_are_valid(tmp_path: Path) -> None:
 
 def test_commands_do_not_wait_for_the_deletion_of_node_pods() -> None:
     """kubectl can mistake a StatefulSet's new pod for the deleted one, and wait forever (Kubernetes issue 135562)."""
-    commands = re.findall(r"kubectl .*delete pod .*", guide.PAGE.read_text())
+    commands = re.findall(r"kubectl .*delete pod .*", (doc_blocks.ROOT / "docs/operations/kubernetes.md").read_text())
     node_commands = [command for command in commands if "component=debug" not in command]
     assert node_commands
     assert [command for command in node_commands if "--wait=false" not in command] == []

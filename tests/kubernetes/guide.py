@@ -1,22 +1,14 @@
-"""The code blocks of ``docs/operations/kubernetes.md``, by section heading."""
+"""The code blocks of ``docs/operations/kubernetes.md``, by section heading and in page order."""
 
-import re
-from collections import defaultdict
-
-from tests.support.server_process import ROOT
-
-PAGE = ROOT / "docs" / "operations" / "kubernetes.md"
-_HEADING_OR_BLOCK = re.compile(
-    r"^#+ (?P<heading>[^\n]+)$|^```(?P<language>\w+)\n(?P<code>.*?)^```$", re.DOTALL | re.MULTILINE
-)
+from tests.support import doc_blocks
 
 
-def read_blocks(language: str) -> dict[str, list[str]]:
-    """Return the blocks in one language, in page order, by the heading that precedes them."""
-    blocks: defaultdict[str, list[str]] = defaultdict(list)
-    heading = ""
-    for match in _HEADING_OR_BLOCK.finditer(PAGE.read_text()):
-        heading = match["heading"] or heading
-        if match["language"] == language:
-            blocks[heading].append(match["code"])
-    return dict(blocks)
+def _group_by_heading(blocks: list[doc_blocks.Step]) -> dict[str, list[str]]:
+    sections: dict[str, list[str]] = {}
+    for block in blocks:
+        sections.setdefault(block.heading, []).append(block.code)
+    return sections
+
+
+COMMANDS = _group_by_heading(doc_blocks.read_inputs("docs/operations/kubernetes.md", "commands"))
+VALUES = _group_by_heading(doc_blocks.read_inputs("docs/operations/kubernetes.md", "values"))

@@ -37,7 +37,7 @@ class Release:
     def __init__(self, kubernetes: Kubernetes) -> None:
         self.kubernetes = kubernetes
         self.acknowledged: dict[str, int] = {}
-        self.commands = guide.read_blocks("sh")
+        self.commands = guide.COMMANDS
         self.unused_commands = {(heading, i) for heading, blocks in self.commands.items() for i in range(len(blocks))}
         self._values: dict[str, Any] = {}
         (kubernetes.directory / "helm").symlink_to(CHART.parent)
@@ -74,7 +74,7 @@ class Release:
 
     def set_documented_values(self, heading: str) -> None:
         """Merge the first YAML block of a section into ``values.yaml``."""
-        self.set_values(yaml.safe_load(guide.read_blocks("yaml")[heading][0]))
+        self.set_values(yaml.safe_load(guide.VALUES[heading][0]))
 
     def apply(self) -> None:
         """Apply ``values.yaml`` and wait for the rollout."""

@@ -379,7 +379,7 @@ def test_documented_operations_lose_no_acknowledged_append(tmp_path: Path) -> No
     )
     release = _run_steps(tmp_path, steps)
     # These need a registry, and a storage driver that can expand volumes.
-    assert release.unused_commands - SHARD_COMMANDS == {("Build the image", 0), ("Enlarge the volumes", 0)}
+    assert release.unused_commands <= SHARD_COMMANDS
 
 
 @pytest.mark.nightly(part="kubernetes-sharding")

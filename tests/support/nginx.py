@@ -10,9 +10,9 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.support.server_process import LOOPBACK, ROOT, free_ports, wait_until
+from tests.support import doc_blocks
+from tests.support.server_process import LOOPBACK, free_ports, wait_until
 
-DEPLOYMENT_GUIDE = ROOT / "docs" / "operations" / "deployment.md"
 UPSTREAM_SERVERS = re.compile(r"(?:\s*server \S+:4537(?P<options>[^;]*);)+")
 HOSTNAME = "streams.example.com"
 SUBJECT = ["-subj", f"/CN={HOSTNAME}", "-addext", f"subjectAltName=DNS:{HOSTNAME},IP:{LOOPBACK}"]
@@ -28,7 +28,8 @@ def find_program(name: str, package: str) -> str:
 
 def render_nginx_config(directory: Path, port: int, gateway_ports: Sequence[int], *, has_cache: bool) -> str:
     """Return the documented nginx configuration with test ports and a test certificate, as a standalone file."""
-    text, cache_zone, cache_directives = re.findall(r"```nginx\n(.*?)```", DEPLOYMENT_GUIDE.read_text(), re.DOTALL)
+    blocks = doc_blocks.read_inputs("docs/operations/deployment.md", "nginx")
+    text, cache_zone, cache_directives = (block.code for block in blocks)
     if has_cache:
         text = cache_zone + re.sub(r"proxy_buffering off;.*", lambda _: cache_directives, text)
     certificate = f"ssl_certificate {directory}/{CERTIFICATE}; ssl_certificate_key {directory}/key.pem;"

@@ -1,7 +1,6 @@
 """The entry point ``durable-streams-cluster/server``: tokens, tenants and the protected AI helpers."""
 
 import json
-import re
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -53,15 +52,3 @@ def test_protected_helpers_survive_faults(tmp_path: Path) -> None:
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n[tenants.overrides]\nsmall = {{ stored-bytes = "50KiB" }}\n')
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
         npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], timeout_s=120, project=PROJECT)
-
-
-@pytest.mark.nightly(part="interop")
-@pytest.mark.parametrize("guide", ["state.md", "writer-leases.md"])
-def test_example_in_guide_runs(guide: str, tmp_path: Path) -> None:
-    (code,) = re.findall(
-        r"^```js\n(.*?)^```$", (ROOT / "docs" / "guides" / guide).read_text(), re.DOTALL | re.MULTILINE
-    )
-    script = tmp_path / "example.mjs"
-    with running_server("--in-memory") as node:
-        script.write_text(code.replace("http://127.0.0.1:4437", node.url))
-        npm.run_script(script, [], project=PROJECT)

@@ -1,7 +1,6 @@
 """The tutorial's project, which is built from the page, and the users who visit it."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -11,11 +10,10 @@ from pathlib import Path
 import httpx
 
 from durable_streams_client.testing import RunningNode
-from tests.support.server_process import READY_TIMEOUT_S, ROOT, clean_environment, wait_until
+from tests.support import doc_blocks
+from tests.support.server_process import READY_TIMEOUT_S, clean_environment, wait_until
 
-TUTORIAL = (ROOT / "docs" / "tutorials" / "django.md").read_text()
-FILE_BLOCK = re.compile(r"(Save this as|Append this to) `([^`]+)`.*?^```\w+\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+STEPS = doc_blocks.read_steps("docs/tutorials/django.md")
 PASSWORD = "tutorial"
 
 ADDITIONS = {
@@ -40,12 +38,13 @@ class Project:
         self.node = node
         self.redis_port = redis_port
         self.environment = {"SIGNING_KEY": node.signing_key}
-        _, create_project, create_users, *_ = SHELL_BLOCK.findall(TUTORIAL)
+        _, create_project, create_users, *_ = (step.code for step in STEPS if step.language == "sh")
         self.run_shell(create_project)
-        for verb, name, block in FILE_BLOCK.findall(TUTORIAL):
-            code = block.replace("http://127.0.0.1:4437", node.url).replace(":6379", f":{redis_port}")
-            with (folder / name).open("w" if verb == "Save this as" else "a") as file:
-                file.write(code + ADDITIONS.get(name, ""))
+        for step in STEPS:
+            if name := step.saved_file:
+                code = step.code.replace("http://127.0.0.1:4437", node.url).replace(":6379", f":{redis_port}")
+                with (folder / name).open("a" if ">>" in step.command else "w") as file:
+                    file.write(code + ADDITIONS.get(name, ""))
         with (folder / "mysite/wsgi.py").open("a") as file:
             file.write(ADDITIONS["mysite/wsgi.py"])
         shutil.copy(Path(__file__).with_name("gated_model.py"), folder / "runs")

@@ -17,23 +17,18 @@ from tests.e2e.devtools import Browser, Tab, running_browser
 from tests.interop.failover import faults
 from tests.interop.failover.deployment import Deployment, running_deployment
 from tests.interop.failover.test_own_connection import count_pending_proposals
-from tests.support import fake_llm, npm
+from tests.support import doc_blocks, fake_llm, npm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, ROOT, Process, free_ports, wait_until
 
 pytestmark = pytest.mark.nightly(part="failover")
 
-TUTORIAL = (ROOT / "docs" / "tutorials" / "node.md").read_text()
+TUTORIAL = "docs/tutorials/node.md"
 PROJECT = Path(__file__).with_name("node_tutorial")
 SILENCE_S = 30
 ANSWER = "[...document.querySelectorAll('.assistant')].at(-1)?.textContent"
 ALERT = "document.querySelector('[role=alert]')?.textContent"
 FINISH = b'data: {"choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]}\n\n' + fake_llm.END
-
-
-def find_code(language: str) -> str:
-    """Return the tutorial's first block in a language."""
-    return str(re.findall(rf"^```{language}\n(.*?)^```$", TUTORIAL, re.DOTALL | re.MULTILINE)[0])
 
 
 class ModelCall:
@@ -103,8 +98,9 @@ class Application:
         self.url = f"http://{LOOPBACK}:{port}/"
 
         directory = stack.enter_context(npm.workspace(project=PROJECT))
-        for name, language in (("server.js", "js"), ("page.jsx", "jsx")):
-            code = find_code(language).replace("8000", str(port)).replace("http://127.0.0.1:4437", nginx_url)
+        for name in ("server.js", "page.jsx"):
+            code = doc_blocks.read_file(TUTORIAL, name)
+            code = code.replace("8000", str(port)).replace("http://127.0.0.1:4437", nginx_url)
             (directory / name).write_text(code)
         env = npm.environment() | {
             "SIGNING_KEY": key,
@@ -112,7 +108,7 @@ class Application:
             "OPENAI_API_KEY": "none",
             "NODE_EXTRA_CA_CERTS": str(self.deployment.certificate),
         }
-        (build,) = re.findall(r"^npx (esbuild .*\n.*index\.html)$", TUTORIAL, re.MULTILINE)
+        (build,) = re.findall(r"^npx (esbuild .*\n.*index\.html)$", (ROOT / TUTORIAL).read_text(), re.MULTILINE)
         subprocess.run(["sh", "-ec", f"../node_modules/.bin/{build}"], cwd=directory, env=env, check=True)
         self.backend = Process([*npm.commands()[0], "server.js"], env, directory, folder / "backend.log")
         stack.callback(self.backend.kill)
@@ -161,7 +157,7 @@ async def check_logout(browser: Browser, tab: Tab, url: str, calls: asyncio.Queu
 
 
 def test_backend_has_at_most_60_lines() -> None:
-    assert len(find_code("js").splitlines()) <= 60
+    assert len(doc_blocks.read_file(TUTORIAL, "server.js").splitlines()) <= 60
 
 
 async def test_answers_stay_exact_or_show_an_error(application: Application, tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """The JavaScript worker: its compatibility with the Python worker, crashes, failover, and the guides' examples."""
 
 import asyncio
-import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -13,7 +12,7 @@ from durable_streams_client import Client, RetryPolicy, WorkItem, sync, tokens
 from tests.support import npm
 from tests.support.cluster_process import running_cluster
 from tests.support.load_balancer import running_load_balancer
-from tests.support.server_process import LOOPBACK, ROOT, Server, running_server
+from tests.support.server_process import LOOPBACK, Server, running_server
 
 pytestmark = [pytest.mark.nightly(part="interop"), pytest.mark.loop("asyncio", timeout_s=120)]
 
@@ -122,35 +121,3 @@ def test_processes_each_message_once_across_a_failover() -> None:
             client.subscription("jobs").create("jobs/*")
             client.stream("jobs/a").create(content_type=JSON, body=f"[{','.join(messages)}]".encode())
         assert run_worker(balancer.url, "jobs", key="") == messages
-
-
-def test_examples_of_the_guides(server: Server, tmp_path: Path) -> None:
-    pages = "".join((ROOT / "docs" / "guides" / name).read_text() for name in ("subscriptions.md", "prefixes.md"))
-    examples = "".join(re.findall(r"^```js\n(.*?)^```$", pages, re.DOTALL | re.MULTILINE))
-    script = tmp_path / "guides.mjs"
-    script.write_text(
-        f"""
-        process.env.SIGNING_KEY = "{KEY}"
-        const app = {{ post: (_path, route) => (app.route = route) }}
-        {examples.replace(f"http://{LOOPBACK}:4437", server.url)}
-        console.log((await app.route({{ req: {{ raw: new Request("http://localhost/") }} }})).status)
-        """
-    )
-    # The worker runs until a signal arrives, so a module that is loaded first supplies one message and then the signal.
-    driver = tmp_path / "driver.mjs"
-    driver.write_text(
-        """
-        const { fetch, console: { log } } = globalThis
-        globalThis.fetch = async (url, init) => {
-          if (url.searchParams.has("live")) {
-            const headers = { Authorization: init.headers.get("authorization"), "Content-Type": "application/json" }
-            await fetch(new URL("/v1/stream/orders/1", url), { method: "PUT", headers, body: '{"total": 30}' })
-          }
-          return fetch(url, init)
-        }
-        console.log = (...values) => (log(...values), process.emit("SIGTERM"))
-        await import("./guides.mjs")
-        """
-    )
-    output = npm.run_script(driver, [], imports=[script])
-    assert output.splitlines() == ["billed 30", "{ streams: 0, storedBytes: 0 }", "401"]
