@@ -79,10 +79,62 @@ class WriteBacklog:
 
     def add(self, write: WaitingWrite) -> None:
         """Queue a write."""
-        arrival = next(self._arrivals)
+        self._enqueue(write, _Turn(self._next_finish_time(write), next(self._arrivals)))
+
+    def advance(self, now_ms: int) -> None:
+        """Release as many writes as the next stage has space for, and shed load if the backlog is standing."""
+        if self.release_writes() and self._shedder.should_shed(now_ms, self._oldest_wait_ms(now_ms)):
+            self.fail_if(
+                lambda write: is_sheddable(write.command, now_ms - write.since_ms),
+                lambda: Overloaded(Limit.WRITE_QUEUE, _OVERLOADED),
+            )
+
+    def release_writes(self) -> bool:
+        """Like ``advance``, but shed no load. Return whether any write has left the backlog."""
+        has_advanced = False
+        while self._turns and self._has_space(self.writes[self._turns[0].arrival]):
+            has_advanced = True
+            write = self._pop()
+            if write.future.is_abandoned:
+                self._fail(write, Unavailable(ABANDONED))
+            else:
+                self._release(write)
+        if not self.writes:
+            self._shedder.reset()
+        return has_advanced
+
+    def expire(self, before_ms: int, message: str) -> None:
+        """Drop the abandoned writes, and fail those that arrived before ``before_ms`` with ``Unavailable(message)``."""
+        self.fail_if(lambda write: write.future.is_abandoned, lambda: Unavailable(ABANDONED))
+        self.fail_if(lambda write: write.since_ms < before_ms, lambda: Unavailable(message))
+
+    def fail_if(self, predicate: Callable[[WaitingWrite], bool], make_error: Callable[[], Exception]) -> None:
+        """Remove and fail the writes that match ``predicate``. This visits every write, so do not call it per write."""
+        failed = [self.writes.pop(arrival) for arrival, write in list(self.writes.items()) if predicate(write)]
+        if not failed:
+            return
+        # Queue the others again, so that no flow is charged for the removed writes. No turn may become later, or a
+        # large write would start its wait again at each removal.
+        old_turns = {turn.arrival: turn for turn in self._turns}
+        remaining = list(self.writes.items())
+        self.writes.clear()
+        self._turns.clear()
+        self._last_turns.clear()
+        for arrival, write in remaining:
+            new_turn = _Turn(self._next_finish_time(write), arrival)
+            self._enqueue(write, min(new_turn, old_turns[arrival]))
+        if not remaining:
+            self._shedder.reset()
+        for write in failed:
+            self._fail(write, make_error())
+
+    def _next_finish_time(self, write: WaitingWrite) -> int:
         last_of_flow = self._last_turns.get(write.flow)
         start_time = self._virtual_time if last_of_flow is None else last_of_flow.finish_time
-        turn = _Turn(start_time + write.size, arrival)
+        return start_time + write.size
+
+    def _enqueue(self, write: WaitingWrite, turn: _Turn) -> None:
+        arrival = turn.arrival
         self._last_turns[write.flow] = turn
         paths = ordered_paths(write.command)
         for path in paths:
@@ -93,44 +145,6 @@ class WriteBacklog:
             self._last_turns[path] = turn
         self.writes[arrival] = write
         heapq.heappush(self._turns, turn)
-
-    def advance(self, now_ms: int) -> None:
-        """Release as many writes as the next stage has space for, and shed load if the backlog is standing."""
-        has_advanced = False
-        while self._turns and self._has_space(self.writes[self._turns[0].arrival]):
-            has_advanced = True
-            write = self._pop()
-            if write.future.is_abandoned:
-                self._fail(write, Unavailable(ABANDONED))
-            else:
-                self._release(write)
-        if has_advanced and self._shedder.should_shed(now_ms, self._oldest_wait_ms(now_ms)):
-            self.fail_if(
-                lambda write: is_sheddable(write.command, now_ms - write.since_ms),
-                lambda: Overloaded(Limit.WRITE_QUEUE, _OVERLOADED),
-            )
-
-    def expire(self, before_ms: int, message: str) -> None:
-        """Drop the abandoned writes, and fail those that arrived before ``before_ms`` with ``Unavailable(message)``."""
-        self.fail_if(lambda write: write.future.is_abandoned, lambda: Unavailable(ABANDONED))
-        self.fail_if(lambda write: write.since_ms < before_ms, lambda: Unavailable(message))
-
-    def fail_if(self, predicate: Callable[[WaitingWrite], bool], make_error: Callable[[], Exception]) -> None:
-        """Remove and fail the writes that match ``predicate``."""
-        failed = [self.writes.pop(arrival) for arrival, write in list(self.writes.items()) if predicate(write)]
-        if not failed:
-            return
-        # Queue the others again, so that no flow is charged for the removed writes.
-        remaining = list(self.writes.values())
-        self.writes.clear()
-        self._turns.clear()
-        self._last_turns.clear()
-        for write in remaining:
-            self.add(write)
-        if not remaining:
-            self._shedder.reset()
-        for write in failed:
-            self._fail(write, make_error())
 
     def _pop(self) -> WaitingWrite:
         turn = heapq.heappop(self._turns)

@@ -80,6 +80,18 @@ class WriteFuture(msgspec.Struct, eq=False):
             del self  # See ``unwrap_result``.
 
 
+class ClientOf:
+    """The client of another future, for a stage that wraps a write before the caller has set its client."""
+
+    def __init__(self, future: WriteFuture) -> None:
+        self._future = future
+
+    @property
+    def disconnected(self) -> bool:
+        """Whether that future is abandoned."""
+        return self._future.is_abandoned
+
+
 class _Caller:
     disconnected = False
 

@@ -221,7 +221,8 @@ class ReadyLoop:
             self._stalled.completions.clear()
         self._admission.abandon(abandoned, reason)
         self._admission.backlog.expire(writes_before_ms, reason)
-        self._advance_backlog()
+        if self._admission.backlog.release_writes():  # No commit has made this space, so it is no sign of overload.
+            self.schedule_proposals()
         self._notify_if_idle()
 
     # Storage maintenance

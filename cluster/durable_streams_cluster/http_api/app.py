@@ -425,7 +425,7 @@ class HttpApp:
             body = await self._read_body(request, principal, reservation)
             args = path, headers, body, self._limits
             try:
-                command = await self._decode(requests.decode_append, reservation, body, *args)
+                command = await self._decode(requests.decode_append, request, reservation, body, *args)
             except BadRequest as error:
                 rejection = await check_json_append(self._streams, path) if error.code == INVALID_JSON else None
                 if rejection is None:
@@ -471,7 +471,7 @@ class HttpApp:
             if fork is not None and requests.has_data(headers, body):
                 source_type = await resolve_fork_content_type(self._streams, path, fork.source)
             args = path, headers, body, fork, source_type, principal.owner(), self._limits
-            command = await self._decode(requests.decode_create, reservation, body, *args)
+            command = await self._decode(requests.decode_create, request, reservation, body, *args)
             final_message = command.lease.final_message if command.lease is not None else b""
             self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
             return _respond_to_create(request, await self._submit(request, command))
@@ -505,11 +505,14 @@ class HttpApp:
     async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
         return responses.from_outcome(await self._submit(request, Delete(path)))
 
-    async def _decode(self, decode: Callable[..., T], reservation: BodyReservation, body: bytes, *args: object) -> T:
+    async def _decode(
+        self, decode: Callable[..., T], request: Request, reservation: BodyReservation, body: bytes, *args: object
+    ) -> T:
         """Decode a small body inline and a large one in a thread, so that it does not block other requests."""
         if len(body) <= INLINE_DECODE_BYTES:
             return decode(*args)
-        reservation.grow_to(len(body))  # Bodies can queue up for a thread.
+        # Bodies can queue up for a thread. One that arrived in one piece or was compressed has no space yet.
+        await self.holder.reserve(partial(reservation.grow_to, len(body)), request.headers, body_bytes=len(body))
         return await self._decode_queue.run_in_thread(len(body), partial(decode, *args))
 
     def _reserve_body(self, principal: Principal) -> BodyReservation:
@@ -585,7 +588,7 @@ class HttpApp:
         mark_live_read(request.scope)
         with self._reserve_body(principal) as reservation:
             body = await self._receive_body(request, reservation)
-            decoded = await self._decode(multiplex_request.decode, reservation, body, body, self._limits)
+            decoded = await self._decode(multiplex_request.decode, request, reservation, body, body, self._limits)
         del body
         if decoded.prefixes:
             self._reject_foreign_page(request)

@@ -9,6 +9,7 @@ from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitGroup, LimitRegistry
 from durable_streams_cluster.http_api.headers import Headers
+from durable_streams_cluster.http_api.requests import has_body
 
 MIN_DELAY_S = 0.02
 MAX_DELAY_S = 0.5
@@ -65,16 +66,16 @@ class RequestHolder:
             await self._wait(delay_s, headers, body_bytes)
             delay_s = min(2 * delay_s, MAX_DELAY_S)
 
-    async def reserve(self, reserve: Callable[[], None], headers: Headers) -> None:
+    async def reserve(self, reserve: Callable[[], None], headers: Headers, *, body_bytes: int = 0) -> None:
         """Like ``retry``, for a step that only takes space in a limit."""
 
         async def step() -> None:
             reserve()
 
-        await self.retry(step, headers)
+        await self.retry(step, headers, body_bytes=body_bytes)
 
     async def _wait(self, delay_s: float, headers: Headers, body_bytes: int) -> None:
-        content_length = int(headers.get(b"content-length", MAX_BUFFERED_BODY_BYTES))
+        content_length = int(headers.get(b"content-length", MAX_BUFFERED_BODY_BYTES)) if has_body(headers) else 0
         size = REQUEST_BYTES + max(body_bytes, min(content_length, MAX_BUFFERED_BODY_BYTES))
         if not _is_producer(headers) and 2 * self._held_bytes.used >= self._held_bytes.capacity:
             raise Overloaded(Limit.HELD_REQUEST_BYTES)

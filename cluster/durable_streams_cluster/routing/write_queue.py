@@ -79,6 +79,8 @@ class _PendingWrite(WriteFuture, eq=False, kw_only=True):
     """The link on which the write awaits its reply, if any."""
     binding: asyncio.Task[None] | None = None
     """The task that binds the write, until it has done so."""
+    has_binding_failed: bool = False
+    """Whether the binding failed while the write was in the backlog. The write has its result, and is never sent."""
     is_rejected: bool = False
     """Whether the shard has rejected the copy that was sent last, because its session had ended."""
     was_unknown: bool = False
@@ -225,7 +227,11 @@ class WriteQueue:
         return self._link is not None and self._link.has_capacity(waiting.size, waiting.command.path)
 
     def _release_waiting(self, waiting: WaitingWrite) -> None:
-        self._send_or_queue(cast("_PendingWrite", waiting.future))
+        write = cast("_PendingWrite", waiting.future)
+        if write.has_binding_failed:
+            self.inflight_bytes -= write.size
+        else:
+            self._send_or_queue(write)
 
     def _send_or_queue(self, write: _PendingWrite) -> None:
         link = self._link
@@ -252,7 +258,7 @@ class WriteQueue:
             write.command = await bind()
         except Exception as error:
             write.binding = None
-            self._fail_unsent(write, error)
+            self._fail_unbound(write, error)
         else:
             write.binding = None
         self._schedule_dispatch()
@@ -354,11 +360,13 @@ class WriteQueue:
         else:
             self._complete(write_id, OutcomeUnknown(f"{problem}; the write may or may not have been stored"))
 
-    def _fail_unsent(self, write: _PendingWrite, error: Exception) -> None:
+    def _fail_unbound(self, write: _PendingWrite, error: Exception) -> None:
         if write in self._queued:
             self._fail_queued(write, error)
         else:
-            self._backlog.fail_if(lambda waiting: waiting.future is write, lambda: error)
+            # Leave it in the backlog. An outage fails all bindings at once, so removing each would take quadratic time.
+            write.has_binding_failed = True
+            write.fail(error)
 
     def _fail_waiting(self, waiting: WaitingWrite, error: Exception) -> None:
         self._discard(cast("_PendingWrite", waiting.future), error)

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from durable_streams_cluster.api.future import WriteFuture, WriteResult
+from durable_streams_cluster.api.future import ClientOf, WriteFuture, WriteResult
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -30,6 +30,7 @@ class UnpinOutbox:
         The client then finds the source as it would on one shard, unless the source's shard is unavailable.
         """
         future = WriteFuture()
+        deletion.client = ClientOf(future)
 
         def on_result(result: WriteResult) -> None:
             if not isinstance(result, UnpinQueued):

@@ -109,3 +109,14 @@ def test_backlog_that_drains_after_a_stall_rejects_nothing() -> None:
     for now_ms in (10_000, 10_500, 11_000):
         stage.take(1, now_ms)
     assert len(stage.released) == 3
+
+
+def test_removals_do_not_starve_a_large_write() -> None:
+    stage = NextStage()
+    large = stage.add("upload", size=MIB)
+    for _ in range(20):
+        for _ in range(11):
+            stage.add("chat", size=MIB // 100)
+        stage.take(9)
+        stage.backlog.fail_if(lambda write: write is not large, lambda: Unavailable("removed"))
+    assert large in stage.released

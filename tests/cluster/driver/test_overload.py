@@ -12,7 +12,7 @@ from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.driver.admission import MIN_WINDOW_BYTES
-from durable_streams_cluster.streams.commands import Append, CloseSession, Purge, Touch
+from durable_streams_cluster.streams.commands import Append, CloseSession, Delete, Purge, Touch
 from durable_streams_cluster.streams.outcomes import Appended
 from tests.support.virtual_time_node import World, append, content, create, start_node
 
@@ -135,3 +135,32 @@ async def test_drops_waiting_write_whose_client_has_gone() -> None:
         await abandoned
     await kept
     assert await content(world, "s") == b"2"
+
+
+async def test_drops_waiting_delete_whose_client_has_gone() -> None:
+    world = await start_node()
+    for path in ("s", "other"):
+        await world.streams.submit(create(path))
+    await world.streams.submit(append("s", b"1"))
+    world.disk.hold = True
+    world.streams.submit(append("other", bytes(MIN_WINDOW_BYTES)))
+    abandoned = world.streams.submit(Delete("s"))
+    abandoned.client = GoneClient()
+    world.disk.release()
+    with pytest.raises(Unavailable, match="client disconnected"):
+        await abandoned
+    assert await content(world, "s") == b"1"
+
+
+async def test_timeouts_during_a_hung_sync_cause_no_shedding() -> None:
+    world = await start_node()
+    await world.streams.submit(create("s"))
+    world.disk.hold = True
+    results: list[WriteResult] = []
+    for _ in range(25):
+        world.streams.submit(append("s", bytes(MIN_WINDOW_BYTES // 4))).add_done_callback(results.append)
+        await asyncio.sleep(1)
+        world.driver.fail_overdue_requests()
+    world.disk.release()
+    await world.streams.submit(append("s"))
+    assert not [result for result in results if isinstance(result, Overloaded)]

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.http_api.bodies import BodyReservation
 from tests.cluster.http_api.test_app import APPEND, PRODUCER, send_request
 from tests.support import asgi
 from tests.support.virtual_time_node import World, append, content, create, settle, start_node
@@ -52,3 +53,25 @@ async def test_held_requests_leave_memory_for_producers() -> None:
     world.disk.release()
     await producer.finish()
     assert await content(world, "s") == b"13"
+
+
+@pytest.mark.loop("asyncio")  # A thread decodes the body.
+async def test_large_body_in_one_piece_waits_for_the_body_budget() -> None:
+    world = await start_node()
+    await world.streams.submit(create("s"))
+    budget = world.app._bodies
+    with BodyReservation(budget) as within_limit, BodyReservation(budget) as over_limit:
+        within_limit.grow_to(budget.capacity)
+        over_limit.grow_to(1)
+        request = asyncio.create_task(send_request(world, APPEND + PRODUCER + "\n" + "x" * 300 * KIB))
+        await settle()
+    assert (await request).status == 200
+
+
+async def test_many_requests_without_a_body_can_be_held() -> None:
+    world = await start_full_node()
+    requests = [asyncio.create_task(send_request(world, f"PUT /v1/stream/new{number}\n\n")) for number in range(150)]
+    await settle()
+    assert not any(request.done() for request in requests)
+    world.disk.release()
+    await asyncio.gather(*requests)

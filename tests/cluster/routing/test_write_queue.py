@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import heapq
 from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
-from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.replica import sessions
 from durable_streams_cluster.routing.endpoint import WINDOW_BYTES
@@ -370,3 +371,21 @@ async def test_sheds_writes_that_queue_for_a_saturated_link() -> None:
             await asyncio.sleep(0.1)
         await asyncio.sleep(10)
         assert acknowledged_in_time > 0.7 * duration_s * capacity_per_s
+
+
+async def test_failed_bindings_in_the_backlog_take_linear_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each failure rebuilt the backlog, which took quadratic time."""
+
+    async def fail_to_read(*_: object) -> int:
+        raise Unavailable("no leader")
+
+    async with running_link() as link:
+        monkeypatch.setattr(link.client, "_query", fail_to_read)
+        uploads = submit_appends(link.client, *[bytes(MIB)] * 4)
+        deletes = [link.client.submit(Delete("s")) for _ in range(100)]
+        with patch.object(heapq, "heappush", wraps=heapq.heappush) as heappush:
+            errors = await asyncio.gather(*deletes, return_exceptions=True)
+        assert heappush.call_count < len(deletes)
+        assert {type(error) for error in errors} == {Unavailable}
+        await asyncio.gather(*uploads, link.client.submit(append("s", b"1")))
+        assert isinstance(await link.world.streams.head("s"), StreamInfo), "a delete was sent without its binding"

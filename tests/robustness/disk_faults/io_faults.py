@@ -19,7 +19,7 @@ EXITED = (
 STARTED = "started despite the error; no acknowledged write lost"
 COMPACTION_RETRIED = "compaction ran out of disk space and is retried later; no acknowledged write lost"
 START_FAILED = "failed to start, exit 1; no acknowledged write lost after the next start"
-STALLED = "429 during the stall; event loop lag below 0.5 s; no acknowledged write lost"
+STALLED = "no 429 during the stall; event loop lag below 0.5 s; no acknowledged write lost"
 LOCKED = "exit 2, names the lock holder; the first process is unaffected"
 
 TARGET_FILES: Final = {
@@ -101,7 +101,7 @@ def fail_call_at_start(folder: Path, seed: str) -> str:
 
 
 def stall_writes(folder: Path, seed: str) -> str:
-    """Slow down SST writes until RocksDB stalls. The node must reject writes without blocking its event loop."""
+    """Slow down SST writes until RocksDB stalls. The node must delay writes without blocking its event loop."""
     server = FaultServer(folder, flush_bytes=16 << 10)
     harness = FaultHarness(server, server.data_dir, seed)
     try:
@@ -121,18 +121,22 @@ def stall_writes(folder: Path, seed: str) -> str:
 
 
 async def _check_responsive(server: Server, harness: FaultHarness, first_op: int) -> None:
-    """Poll the metrics until 50 operations have been rejected, then check the event loop lag."""
-    rejected = 0
-    while rejected < 50:
+    """Wait for a write stall and five more samples of the event loop lag. Check the lag, and that no write got 429."""
+    counts: Counter[str] = Counter()
+    samples_before_stall = 0
+    while counts["+Inf"] < samples_before_stall + 5:
         await asyncio.sleep(0.05)
         if not harness._is_running():
             raise ViolationError(f"node exited during the write stall: {harness.wait_for_error()}")
         metrics = await asyncio.to_thread(_fetch_metrics, server)
-        rejected = sum(op.status in (429, 503) for op in harness.history.ops[first_op:])
-    lag_buckets = re.findall(r'event_loop_lag_seconds_bucket\{le="([^"]+)"\} ([0-9.]+)', metrics)
-    counts = Counter({bound: float(count) for bound, count in lag_buckets})
+        lag_buckets = re.findall(r'event_loop_lag_seconds_bucket\{le="([^"]+)"\} ([0-9.]+)', metrics)
+        counts = Counter({bound: int(float(count)) for bound, count in lag_buckets})
+        if "write stall" not in harness.process.stderr:
+            samples_before_stall = counts["+Inf"]
+    if any(op.status == 429 for op in harness.history.ops[first_op:]):
+        raise ViolationError("a write got 429 during the write stall")
     if counts["+Inf"] - counts["0.5"] > 1:  # Allow one outlier, because the host itself may have stalled.
-        raise ViolationError(f"event loop lag exceeded 0.5 s: {lag_buckets}")
+        raise ViolationError(f"event loop lag exceeded 0.5 s: {dict(counts)}")
 
 
 def _fetch_metrics(server: Server) -> str:
