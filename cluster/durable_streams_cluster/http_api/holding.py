@@ -84,4 +84,4 @@ class RequestHolder:
 
 
 def _is_producer(headers: Headers) -> bool:
-    return b"producer-id" in headers
+    return b"producer-seq" in headers  # Lease requests have the other producer headers too, and their clients retry.

@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
+from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.bodies import BodyReservation
+from durable_streams_cluster.http_api.holding import should_hold
 from tests.cluster.http_api.test_app import APPEND, PRODUCER, send_request
 from tests.support import asgi
 from tests.support.virtual_time_node import World, append, content, create, settle, start_node
@@ -75,3 +78,10 @@ async def test_many_requests_without_a_body_can_be_held() -> None:
     assert not any(request.done() for request in requests)
     world.disk.release()
     await asyncio.gather(*requests)
+
+
+def test_rate_limit_holds_the_appends_of_a_producer_but_not_its_lease_requests() -> None:
+    error = Overloaded(Limit.APPEND_RATE)
+    lease_headers = {b"producer-id": b"p", b"producer-epoch": b"0"}
+    assert should_hold(error, {**lease_headers, b"producer-seq": b"0"})
+    assert not should_hold(error, lease_headers)
