@@ -7,7 +7,7 @@ import { Multiplexer } from "./multiplexer.js";
 import { PrefixRead } from "./prefix.js";
 import { iterate } from "./read.js";
 import { EventRead } from "./stream.js";
-import { Transport } from "./transport.js";
+import { TRANSPORT, Transport } from "./transport.js";
 
 /** @import { FollowJobOptions, JobState } from "./job.js" */
 /** @import { FollowNewestOptions, ListOptions, ListedStream, Listing } from "./listing.js" */
@@ -93,7 +93,8 @@ export function connect(options) {
   }
 
   const { getMultiplexer } = groupBy(new Headers());
-  return {
+  /** @type {Connection} */
+  const connection = {
     fetch: multiplexedFetch,
     follow: (prefix, { include = "data", offset, signal } = {}) =>
       iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
@@ -107,4 +108,5 @@ export function connect(options) {
       return transport.state;
     },
   };
+  return Object.assign(connection, { [TRANSPORT]: transport });
 }

@@ -3,9 +3,12 @@
 import { sendWithTimeouts } from "./timeouts.js";
 import { TokenCache } from "./token-cache.js";
 
-/** @import { ConnectionState, Options } from "./connect.js" */
+/** @import { Connection, ConnectionState, Options } from "./connect.js" */
 /** @import { ReadError } from "./errors.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
+
+/** The key of a connection's transport. It is global, because the connection may come from the bundle on a node. */
+export const TRANSPORT = Symbol.for("durable-streams-cluster.transport");
 
 /** The sender of HTTP requests. It chooses the server and adds the token. */
 export class Transport {
@@ -18,6 +21,8 @@ export class Transport {
   multiplexers = new Set();
   /** @type {ConnectionState} */
   #reportedState = "idle";
+  /** @type {Set<(state: ConnectionState) => void>} */
+  #stateListeners = new Set();
   #options;
   #tokens;
 
@@ -46,8 +51,19 @@ export class Transport {
       const { state } = this;
       if (state === this.#reportedState) return;
       this.#reportedState = state;
+      for (const listener of this.#stateListeners) listener(state);
       this.#options.onStateChange?.(state);
     });
+  }
+
+  /**
+   * Pass each new state to another part of this package, until `signal` is aborted.
+   * @param {(state: ConnectionState) => void} listener
+   * @param {AbortSignal} signal
+   */
+  watchState(listener, signal) {
+    this.#stateListeners.add(listener);
+    signal.addEventListener("abort", () => this.#stateListeners.delete(listener));
   }
 
   /**
@@ -143,6 +159,16 @@ export class Transport {
       await response.body?.cancel();
     }
   }
+}
+
+/**
+ * @param {Connection} connection
+ * @returns {Transport}
+ */
+export function getTransport(connection) {
+  const transport = /** @type {any} */ (connection)?.[TRANSPORT];
+  if (!transport) throw new TypeError("connection must be the result of connect()");
+  return transport;
 }
 
 /** @param {string | URL} url */

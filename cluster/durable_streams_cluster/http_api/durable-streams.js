@@ -989,6 +989,7 @@ var TokenCache = class {
 };
 
 // client/js/connection/transport.js
+var TRANSPORT = /* @__PURE__ */ Symbol.for("durable-streams-cluster.transport");
 var Transport = class {
   /** The time until which live reads use plain requests. */
   fallbackUntil = 0;
@@ -999,6 +1000,8 @@ var Transport = class {
   multiplexers = /* @__PURE__ */ new Set();
   /** @type {ConnectionState} */
   #reportedState = "idle";
+  /** @type {Set<(state: ConnectionState) => void>} */
+  #stateListeners = /* @__PURE__ */ new Set();
   #options;
   #tokens;
   /** @param {Options} options */
@@ -1023,8 +1026,18 @@ var Transport = class {
       const { state } = this;
       if (state === this.#reportedState) return;
       this.#reportedState = state;
+      for (const listener of this.#stateListeners) listener(state);
       this.#options.onStateChange?.(state);
     });
+  }
+  /**
+   * Pass each new state to another part of this package, until `signal` is aborted.
+   * @param {(state: ConnectionState) => void} listener
+   * @param {AbortSignal} signal
+   */
+  watchState(listener, signal) {
+    this.#stateListeners.add(listener);
+    signal.addEventListener("abort", () => this.#stateListeners.delete(listener));
   }
   /**
    * Return whether a request with these headers gets its credentials from the application's token function.
@@ -1143,7 +1156,7 @@ function connect(options) {
     return response ?? transport.sendWithFailover(url, init);
   }
   const { getMultiplexer } = groupBy(new Headers());
-  return {
+  const connection = {
     fetch: multiplexedFetch,
     follow: (prefix, { include = "data", offset, signal } = {}) => iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
     followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
@@ -1154,6 +1167,7 @@ function connect(options) {
       return transport.state;
     }
   };
+  return Object.assign(connection, { [TRANSPORT]: transport });
 }
 export {
   ReadError,

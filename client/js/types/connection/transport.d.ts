@@ -1,9 +1,11 @@
-import type { ConnectionState, Options } from "./connect.js";
+import type { Connection, ConnectionState, Options } from "./connect.js";
 import type { ReadError } from "./errors.js";
 import type { Multiplexer } from "./multiplexer.js";
-/** @import { ConnectionState, Options } from "./connect.js" */
+/** @import { Connection, ConnectionState, Options } from "./connect.js" */
 /** @import { ReadError } from "./errors.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
+/** The key of a connection's transport. It is global, because the connection may come from the bundle on a node. */
+export declare const TRANSPORT: unique symbol;
 /** The sender of HTTP requests. It chooses the server and adds the token. */
 export declare class Transport {
     #private;
@@ -24,6 +26,12 @@ export declare class Transport {
     get state(): ConnectionState;
     /** Tell the application if the state has changed. The call is deferred, so that an exception cannot stop a read. */
     reportState(): void;
+    /**
+     * Pass each new state to another part of this package, until `signal` is aborted.
+     * @param {(state: ConnectionState) => void} listener
+     * @param {AbortSignal} signal
+     */
+    watchState(listener: (state: ConnectionState) => void, signal: AbortSignal): void;
     /**
      * Return whether a request with these headers gets its credentials from the application's token function.
      * @param {HeadersInit} [headers]
@@ -58,3 +66,8 @@ export declare class Transport {
      */
     send(href: string, init: RequestInit): Promise<Response>;
 }
+/**
+ * @param {Connection} connection
+ * @returns {Transport}
+ */
+export declare function getTransport(connection: Connection): Transport;

@@ -1,0 +1,24 @@
+// The error of a request that the server has refused.
+
+/** @type {Record<number, string>} By status. */
+const HINTS = {
+  403: " (a viewer needs the option `readOnly: true`)",
+  404: " (if it is not meant to stay deleted, connect again with the option `create: true`)",
+  410: " (it was recreated or restored; connect again with a new Y.Doc, or with this one to merge its content)",
+};
+
+/** An error that the server reported for a Yjs document. */
+export class DocumentError extends Error {
+  /**
+   * @param {string} operation What failed, such as `save document demo/plan`.
+   * @param {{status: number, code?: string, message?: string}} fields
+   */
+  constructor(operation, { status, code = "http_error", message = `the server responded with status ${status}` }) {
+    super(`cannot ${operation}: ${message}${HINTS[status] ?? ""}`);
+    this.name = "DocumentError";
+    /** The HTTP status, such as 404 if the document was deleted. */
+    this.status = status;
+    /** The server's error code, in lower case. */
+    this.code = code.toLowerCase();
+  }
+}

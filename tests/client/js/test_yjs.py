@@ -1,0 +1,39 @@
+"""The entry point ``durable-streams-cluster/yjs``.
+
+``YJS_SEED`` sets the first seed of the generated test, and ``YJS_SEEDS`` the number of seeds.
+"""
+
+import os
+from pathlib import Path
+
+import jwt
+import pytest
+
+from durable_streams_client import tokens
+from tests.support import npm
+from tests.support.server_process import running_server
+
+HERE = Path(__file__).parent
+EDITS = HERE / "yjs_edits.mjs"
+KEY = "k" * 40
+SEEDS = [os.environ.get("YJS_SEED", "1"), os.environ.get("YJS_SEEDS", "5")]
+
+
+def mint_expired_token() -> str:
+    claims = jwt.decode(tokens.mint(KEY, all="*"), options={"verify_signature": False})
+    return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3600}, KEY)
+
+
+@pytest.mark.integration
+def test_divides_large_updates() -> None:
+    npm.run_script(HERE / "yjs_updates.test.mjs", [], imports=[EDITS])
+
+
+@pytest.mark.nightly(part="interop")
+def test_sessions_survive_faults(tmp_path: Path) -> None:
+    auth_file = tmp_path / "auth.toml"
+    auth_file.touch(0o600)
+    auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
+    with running_server("--in-memory", auth_file=str(auth_file)) as node:
+        arguments = [node.url, KEY, mint_expired_token(), *SEEDS]
+        npm.run_script(HERE / "yjs.test.mjs", arguments, timeout_s=600, imports=[EDITS])

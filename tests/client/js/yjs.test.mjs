@@ -1,0 +1,406 @@
+// `connectYjs` against a real node, through a network that the tests break.
+import assert from "node:assert/strict";
+import { afterEach, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "durable-streams-cluster";
+import { mint } from "durable-streams-cluster/server";
+import { connectYjs } from "durable-streams-cluster/yjs";
+import { Awareness } from "y-protocols/awareness";
+import * as Y from "yjs";
+import { createRandom, describe, editRandomly } from "./yjs_edits.mjs";
+
+const [origin, key, expiredToken, firstSeed, seedCount] = process.argv.slice(2);
+const MIB = 1024 * 1024;
+const plainFetch = globalThis.fetch;
+const adminToken = await mint(key, { all: "*" });
+const pages = [];
+
+/** A document with its own connection, token and network. */
+class Page {
+  /** One of `up`, `down`, `dead` (requests hang), `lossy` (responses to writes are lost) and `portal`. */
+  network = "up";
+  states = [];
+  /** The writes to the document that reached the server. */
+  writes = [];
+  requestCount = 0;
+  tokenCount = 0;
+  #minValidToken = 1;
+  #responses = new AbortController();
+
+  constructor(name, { doc = new Y.Doc(), network = "up", grant = { all: "*" }, url = origin, ...options } = {}) {
+    this.doc = doc;
+    this.text = doc.getText("text");
+    this.network = network;
+    this.grant = grant;
+    this.connection = connect({
+      url: [url].flat().map((each) => `${each}/v1/stream/`),
+      fetch: (href, init) => this.#send(href, init),
+      token: async () => this.grant && `${++this.tokenCount}:${await mint(key, this.grant)}`,
+      onRetry() {},
+    });
+    const onStateChange = (state) => this.states.push(state);
+    this.session = connectYjs({ connection: this.connection, service: "test", name, doc, onStateChange, ...options });
+    pages.push(this);
+  }
+
+  breakResponses() {
+    this.#responses.abort(new TypeError("the connection was reset"));
+    this.#responses = new AbortController();
+  }
+
+  goOffline() {
+    this.network = "down";
+    this.breakResponses();
+  }
+
+  expireToken() {
+    this.#minValidToken = this.tokenCount + 1;
+    this.breakResponses();
+  }
+
+  reaches(state) {
+    return until(() => this.session.state === state);
+  }
+
+  async #send(url, init) {
+    this.requestCount++;
+    init.signal?.throwIfAborted();
+    if (this.network === "down") throw new TypeError("the network is down");
+    if (this.network === "portal") return new Response("<h1>Log in</h1>");
+    if (this.network === "dead" || url.startsWith("http://dead.")) {
+      await new Promise((_, reject) => init.signal.addEventListener("abort", () => reject(init.signal.reason)));
+    }
+    const headers = new Headers(init.headers);
+    const [number, token] = headers.get("authorization").slice("Bearer ".length).split(":");
+    headers.set("authorization", `Bearer ${number < this.#minValidToken ? expiredToken : token}`);
+    const isWrite = /^(PUT|POST)$/.test(init.method) && !url.includes("?");
+    if (isWrite) this.writes.push({ method: init.method, bytes: init.body?.length ?? 0 });
+
+    const request = new AbortController();
+    for (const signal of [init.signal, this.#responses.signal]) {
+      signal?.addEventListener("abort", () => request.abort(signal.reason));
+    }
+    const response = await plainFetch(url, { ...init, headers, signal: request.signal });
+    if (isWrite && this.network === "lossy") throw new TypeError("the response was lost");
+    return response;
+  }
+}
+
+async function open(name, options) {
+  const page = new Page(name, options);
+  await page.session.whenSynced();
+  return page;
+}
+
+/** Poll a condition. The deadline only guards against hangs. */
+async function until(condition) {
+  const deadline = Date.now() + 60_000;
+  while (!condition()) {
+    assert.ok(Date.now() < deadline, `timed out: ${condition}`);
+    await sleep(5);
+  }
+}
+
+async function administer(method, name) {
+  const headers = { authorization: `Bearer ${adminToken}` };
+  return (await plainFetch(`${origin}/v1/yjs/test/docs/${name}`, { method, headers })).status;
+}
+
+function copy(doc) {
+  const result = new Y.Doc();
+  Y.applyUpdate(result, Y.encodeStateAsUpdate(doc));
+  return result;
+}
+
+async function closePages() {
+  for (const page of pages.splice(0)) {
+    await page.session.close().catch(() => {});
+    page.doc.destroy();
+  }
+}
+
+afterEach(closePages);
+
+test("reports each state of an edit, and sends the edit once", async () => {
+  const page = await open("states");
+  page.text.insert(0, "a");
+  assert.equal(page.session.state, "saving");
+  assert.ok(page.session.hasUnsavedChanges);
+  await page.session.whenSynced();
+  await page.session.close();
+  assert.deepEqual(page.states, ["synced", "saving", "synced", "closed"]);
+  assert.deepEqual(
+    page.writes.map(({ method }) => method),
+    ["PUT", "POST"],
+  );
+  await assert.rejects(page.session.whenSynced(), /is closed/);
+});
+
+test("sends the edits from before the first connection and from an outage", async () => {
+  const page = new Page("offline", { network: "down" });
+  page.text.insert(0, "a");
+  await page.reaches("reconnecting");
+  page.network = "up";
+  await page.reaches("synced");
+  const reader = await open("offline");
+  await until(() => page.connection.state === "connected");
+  page.goOffline();
+  await page.reaches("reconnecting");
+  page.text.insert(1, "b");
+  page.network = "up";
+  await until(() => `${reader.text}` === "ab");
+  await page.reaches("synced");
+});
+
+test("sends only what the server lacks from a stored copy", async () => {
+  const author = await open("copy");
+  author.text.insert(0, "a".repeat(100_000));
+  for (let index = 0; index < 1000; index++) author.text.delete(index, 1);
+  await author.session.whenSynced();
+  assert.deepEqual((await open("copy", { doc: copy(author.doc) })).writes, []);
+
+  const doc = copy(author.doc);
+  doc.getText("text").delete(0, 1);
+  const page = await open("copy", { doc });
+  assert.ok(page.writes.length === 1 && page.writes[0].bytes < 30);
+  await until(() => author.text.length === 98_999);
+});
+
+test("uploads and loads a document that exceeds the size of a request, as one change", async () => {
+  const reader = await open("large");
+  const lengths = [];
+  reader.doc.on("update", () => lengths.push(reader.doc.getArray("list").length));
+  const doc = new Y.Doc();
+  for (let index = 0; index < 20; index++) doc.getArray("list").push([String(index % 10).repeat(MIB)]);
+  await open("large", { doc });
+  await until(() => lengths.length > 0);
+  assert.deepEqual(lengths, [20]);
+  assert.deepEqual(describe((await open("large")).doc), describe(doc));
+});
+
+test("divides an update that has too many values", async () => {
+  const page = await open("values");
+  page.doc.transact(() => {
+    for (let index = 0; index < 21; index++) page.doc.getArray("list").push([new Array(100_000).fill(1)]);
+  });
+  await page.session.whenSynced();
+  assert.equal((await open("values")).doc.getArray("list").length, 21);
+});
+
+test("fails if a single value exceeds the size of a request", async () => {
+  const page = await open("image");
+  page.doc.getArray("list").push([new Uint8Array(17 * MIB)]);
+  await assert.rejects(page.session.whenSynced(), { name: "DocumentError", status: 413 });
+  assert.ok(page.session.hasUnsavedChanges);
+});
+
+test("does not bring a deleted document back", async () => {
+  const online = await open("deleted");
+  const offline = await open("deleted");
+  offline.goOffline();
+  offline.text.insert(0, "private");
+  await administer("DELETE", "deleted");
+  offline.network = "up";
+  for (const page of [online, offline]) {
+    await page.reaches("failed");
+    assert.equal(page.session.error.status, 404);
+  }
+  for (const doc of [offline.doc, copy(offline.doc)]) await assert.rejects(open("deleted", { doc }), { status: 404 });
+  await assert.rejects(open("deleted", { create: false }), { status: 404 });
+  assert.equal(await administer("HEAD", "deleted"), 404);
+
+  await open("deleted", { doc: offline.doc, create: true });
+  assert.equal(`${(await open("deleted")).text}`, "private");
+});
+
+test("does not write to a recreated document", async () => {
+  const writer = await open("recreated");
+  writer.text.insert(0, "old");
+  await writer.session.whenSynced();
+  const reader = await open("recreated");
+  for (const page of [writer, reader]) page.goOffline();
+  writer.text.insert(0, "private");
+  await administer("DELETE", "recreated");
+  await administer("PUT", "recreated");
+  for (const page of [writer, reader]) {
+    page.network = "up";
+    await page.reaches("failed");
+  }
+  assert.equal(`${(await open("recreated")).text}`, "");
+});
+
+test("stops after a forbidden write", async () => {
+  await open("forbidden");
+  const page = await open("forbidden", { grant: { read: "yjs/test/" } });
+  page.text.insert(0, "a");
+  await assert.rejects(page.session.whenSynced(), { status: 403, message: /readOnly/ });
+  await until(() => page.connection.state === "idle");
+  assert.equal(page.states.at(-1), "failed");
+});
+
+test("a read-only session follows the document and writes nothing", async () => {
+  const author = await open("viewer");
+  const viewer = await open("viewer", { grant: { read: "yjs/test/" }, readOnly: true });
+  viewer.doc.getMap("map").set("local", 1);
+  author.text.insert(0, "a");
+  await until(() => `${viewer.text}` === "a");
+  assert.deepEqual(viewer.writes, []);
+});
+
+test("renews an expired token, and fails after a logout", async () => {
+  const page = await open("tokens");
+  page.expireToken();
+  page.text.insert(0, "a");
+  await page.session.whenSynced();
+  assert.equal(page.tokenCount, 2);
+  page.grant = null;
+  page.expireToken();
+  await page.reaches("failed");
+  assert.equal(page.session.error.code, "logged_out");
+});
+
+test("does not take the response of a captive portal for an acknowledgement", async () => {
+  const page = await open("portal");
+  page.network = "portal";
+  page.text.insert(0, "a");
+  await page.reaches("reconnecting");
+  assert.ok(page.session.hasUnsavedChanges);
+  page.network = "up";
+  await page.session.whenSynced();
+  assert.equal(`${(await open("portal")).text}`, "a");
+});
+
+test("repeats a write that hangs, on the next server", async () => {
+  const page = new Page("hang", { url: ["http://dead.invalid", origin] });
+  page.text.insert(0, "a");
+  await page.session.whenSynced();
+  assert.equal(page.states[0], "reconnecting");
+});
+
+test("repeats a write that hangs once the live read has recovered", async () => {
+  const page = await open("recovery");
+  await until(() => page.connection.state === "connected");
+  page.network = "dead";
+  const { requestCount } = page;
+  // The timeout for this size exceeds the deadline of `until`.
+  page.text.insert(0, "a".repeat(3 * MIB));
+  await until(() => page.requestCount > requestCount);
+  page.network = "up";
+  page.breakResponses();
+  await page.reaches("synced");
+});
+
+test("shows who is present on arrival, after an outage and after a departure", async () => {
+  const join = (name) => {
+    const doc = new Y.Doc();
+    const awareness = new Awareness(doc);
+    awareness.setLocalState({ name });
+    return open("awareness", { doc, awareness });
+  };
+  const sees = (page, other) => page.session.awareness.getStates().has(other.doc.clientID);
+  const ann = await join("Ann");
+  const bob = await join("Bob");
+  await until(() => sees(ann, bob) && sees(bob, ann));
+
+  ann.goOffline();
+  await ann.reaches("reconnecting");
+  bob.session.awareness.states.delete(ann.doc.clientID); // As after 30 seconds of silence.
+  ann.network = "up";
+  await until(() => sees(bob, ann));
+
+  await ann.session.close();
+  await until(() => !sees(bob, ann));
+  assert.deepEqual(ann.session.awareness.getLocalState(), { name: "Ann" });
+});
+
+test("an observer's exception loses no update", async (context) => {
+  const logged = context.mock.method(console, "error", () => {});
+  const author = await open("observer");
+  const reader = await open("observer");
+  reader.text.observe(() => assert.fail("a bug in the application"));
+  for (const letter of "abc") author.text.insert(author.text.length, letter);
+  await until(() => `${reader.text}` === "abc");
+  assert.equal(logged.mock.callCount(), 3);
+});
+
+test("close stores the last edit, or rejects", async () => {
+  const page = await open("close");
+  page.text.insert(0, "a");
+  await page.session.close();
+  const offline = await open("close");
+  assert.equal(`${offline.text}`, "a");
+  offline.goOffline();
+  offline.text.insert(0, "b");
+  await assert.rejects(offline.session.close(), /unsaved changes/);
+  assert.equal(offline.session.state, "closed");
+});
+
+test("leaves other requests alone, and restores the global fetch", async () => {
+  await until(() => globalThis.fetch === plainFetch);
+  const author = await open("global");
+  const reader = await open("global");
+  assert.equal((await fetch(`${origin}/v1/yjs/test/docs/global`)).status, 401);
+
+  globalThis.fetch = plainFetch; // An application replaces the function, and does not call the previous one.
+  for (const expected of ["a", "aa", "aaa"]) {
+    author.text.insert(0, "a");
+    await until(() => `${reader.text}` === expected);
+  }
+  await closePages();
+  await until(() => globalThis.fetch === plainFetch);
+});
+
+test("rejects invalid options", () => {
+  const options = { connection: connect({ url: `${origin}/v1/stream/` }), service: "a", name: "b", doc: new Y.Doc() };
+  assert.throws(() => connectYjs({ ...options, service: ".." }), /service must/);
+  assert.throws(() => connectYjs({ ...options, name: "b?c" }), /name must/);
+  assert.throws(() => connectYjs({ ...options, doc: {} }), /doc must/);
+  assert.throws(() => connectYjs({ ...options, connection: undefined }), /connection must/);
+  assert.throws(() => connectYjs({ ...options, connection: connect({ url: `${origin}/a/` }) }), /must end with/);
+});
+
+for (let seed = Number(firstSeed); seed < Number(firstSeed) + Number(seedCount); seed++) {
+  test(`editors converge after generated edits, outages, token expiry and reloads (seed ${seed})`, async () => {
+    const random = createRandom(seed);
+    const name = `generated/${seed}`;
+    await administer("PUT", name);
+    const editors = [new Page(name), new Page(name), new Page(name, { network: "down" })];
+    const watcher = await open(name);
+    let editCount = 0;
+
+    for (let step = 0; step < 200; step++) {
+      const index = random(editors.length);
+      const page = editors[index];
+      const action = random(30);
+      if (action < 18) {
+        editRandomly(page.doc, random);
+        page.doc.getArray("edits").push([editCount++]);
+      } else if (action < 20) {
+        page.goOffline();
+      } else if (action < 21) {
+        page.network = "lossy";
+      } else if (action < 22) {
+        page.expireToken();
+      } else if (action < 23) {
+        // The page is reloaded from a stored copy. Its unsent updates never leave the old session.
+        page.goOffline();
+        page.session.close().catch(() => {});
+        editors[index] = new Page(name, { doc: copy(page.doc) });
+      } else if (action < 26) {
+        page.network = "up";
+      } else {
+        // Whatever a session reports as synced is on the server.
+        const edits = page.session.state === "synced" ? page.doc.getArray("edits").toArray() : [];
+        await until(() => edits.every((edit) => watcher.doc.getArray("edits").toArray().includes(edit)));
+      }
+      await sleep(random(5)); // Vary the interleaving with the requests.
+    }
+
+    for (const page of editors) page.network = "up";
+    const isComplete = ({ doc, session }) => session.state === "synced" && doc.getArray("edits").length === editCount;
+    const hasConverged = ({ doc }) => Y.equalSnapshots(Y.snapshot(doc), Y.snapshot(watcher.doc));
+    await until(() => editors.every((page) => isComplete(page) && hasConverged(page)));
+    const newcomer = await open(name);
+    for (const page of editors) assert.deepEqual(describe(page.doc), describe(newcomer.doc));
+  });
+}
