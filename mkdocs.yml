@@ -121,6 +121,7 @@ nav:
       - reference/ai-providers.md
       - reference/tanstack-ai.md
       - reference/javascript-server.md
+      - reference/stream-db.md
       - reference/postgres-types.md
       - Python SDK:
           - reference/sdk.md

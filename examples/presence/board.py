@@ -100,7 +100,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
             team_stream = client.stream(f"presence/org/{org}/team", content_type="application/json")
             tasks_stream = client.stream(f"presence/org/{org}/tasks", content_type="application/json")
             await team_stream.create()
-            await tasks_stream.create()  # The connector creates it only when it writes the tenant's first row.
+            await tasks_stream.create()  # The agents need it before the connector writes the tenant's first row.
             team = await stack.enter_async_context(StreamDB(team_stream, Team))
             tables = await stack.enter_async_context(StreamDB(tasks_stream, Tables))
             app.state.team_streams[org] = team_stream
@@ -159,7 +159,7 @@ def remove_task(org: Org, task_id: str) -> dict[str, str]:
 async def write_members(org: Org, request: Request) -> None:
     """Append a page's events. The page has applied them optimistically, and waits to read them back."""
     events = await request.body()
-    # Validate the events, because a malformed one would stop the JavaScript library in every other browser.
+    # Validate the events, because every reader would have to skip a malformed one.
     try:
         errors = [event.reason for event in parse_events(events) if isinstance(event, Malformed)]
     except ValueError as error:

@@ -98,7 +98,8 @@ export function connect(options) {
     fetch: multiplexedFetch,
     follow: (prefix, { include = "data", offset, signal } = {}) =>
       iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
-    followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
+    followStream: (path, { offset, reportUpToDate, signal } = {}) =>
+      iterate(new EventRead(getMultiplexer, path, offset, reportUpToDate), signal),
     followJob: (path, { resume, signal } = {}) =>
       toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
     list: (prefix, listOptions) => list(transport, prefix, listOptions),

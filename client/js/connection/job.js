@@ -29,6 +29,7 @@ export async function* toJobStates(events, state = { status: "pending", attempt:
       if (state.status !== "completed" && state.status !== "failed") yield { ...state, status: "cancelled" };
       return;
     }
+    if (event.type !== "data") continue;
     if (!Array.isArray(event.data)) throw new TypeError(`cannot follow the job ${event.path}: it is not a JSON stream`);
     state = { ...state, messages: [...state.messages], offset: event.offset };
     for (const message of /** @type {any[]} */ (event.data)) {

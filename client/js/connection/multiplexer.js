@@ -189,7 +189,9 @@ export class Multiplexer {
     }
     const problem = await response.json().catch(() => null);
     signal.throwIfAborted();
-    const error = new ReadError({ ...problem?.error, status });
+    // A 404 for the whole request must not look like that of a missing stream.
+    const wrongRoot = { message: `${root} is not the stream root of a server with multiplexed reads` };
+    const error = new ReadError({ ...(status === 404 ? wrongRoot : problem?.error), status });
     if (this.#transport.isTransient(error, this.#init.headers)) throw error;
     if (status !== 401 && error.code !== "bad_request" && this.#isLarge(body)) throw this.#limitBodies(body, error);
     const newReads = [...this.#reads].filter(

@@ -129,5 +129,10 @@ export async function* iterate(read, signal) {
  * @param {string} path
  */
 export function toEntryUrl(path) {
-  return `${path.split("/").map(encodeURIComponent).join("/")}?data_encoding=base64`;
+  return `${encodePath(path)}?data_encoding=base64`;
+}
+
+/** @param {string} path */
+export function encodePath(path) {
+  return path.split("/").map(encodeURIComponent).join("/");
 }

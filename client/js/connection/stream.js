@@ -10,12 +10,14 @@ import { decodePayload } from "./sse.js";
 /**
  * @typedef {object} FollowStreamOptions
  * @property {string} [offset] Where to start: `-1` (the default), `now`, or the `offset` of an earlier event.
+ * @property {boolean} [reportUpToDate] Whether to yield an `up-to-date` event whenever the read has reached the tail.
  * @property {AbortSignal} [signal] Ends the iteration.
  */
 
 /**
  * An event of a stream. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
  * @typedef {{type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
+ *   | {type: "up-to-date", path: string, offset: string}
  *   | {type: "closed", path: string}} StreamEvent
  */
 
@@ -23,6 +25,7 @@ import { decodePayload } from "./sse.js";
 export class PageDecoder {
   /** @type {StreamRead["format"]} */
   format = { contentType: "" };
+  reportsUpToDate = false;
   /** @type {TextDecoder | undefined} */
   #textDecoder;
 
@@ -42,7 +45,7 @@ export class PageDecoder {
    * @param {string} payload
    * @param {Control} control
    */
-  decode(payload, { streamNextOffset: offset, streamClosed }) {
+  decode(payload, { streamNextOffset: offset, upToDate, streamClosed }) {
     const { path, format } = this;
     if (payload) {
       const isJson = /^application\/json\s*(;|$)/i.test(format.contentType);
@@ -54,6 +57,7 @@ export class PageDecoder {
       this.emit({ type: "data", path, data, offset }, payload.length);
     }
     this.offset = offset;
+    if (upToDate && this.reportsUpToDate) this.emit({ type: "up-to-date", path, offset });
     if (streamClosed) this.emit({ type: "closed", path });
   }
 }
@@ -70,9 +74,10 @@ export class EventRead extends Read {
    * @param {string} path
    * @param {string} [offset]
    */
-  constructor(getMultiplexer, path, offset) {
+  constructor(getMultiplexer, path, offset, reportsUpToDate = false) {
     super(getMultiplexer);
     this.#decoder = new PageDecoder(path, offset, this.push.bind(this));
+    this.#decoder.reportsUpToDate = reportsUpToDate;
   }
 
   toEntry() {

@@ -102,7 +102,10 @@ async function* iterate(read, signal) {
   }
 }
 function toEntryUrl(path) {
-  return `${path.split("/").map(encodeURIComponent).join("/")}?data_encoding=base64`;
+  return `${encodePath(path)}?data_encoding=base64`;
+}
+function encodePath(path) {
+  return path.split("/").map(encodeURIComponent).join("/");
 }
 
 // client/js/connection/sse.js
@@ -294,6 +297,7 @@ async function* toJobStates(events, state = { status: "pending", attempt: 0, mes
       if (state.status !== "completed" && state.status !== "failed") yield { ...state, status: "cancelled" };
       return;
     }
+    if (event.type !== "data") continue;
     if (!Array.isArray(event.data)) throw new TypeError(`cannot follow the job ${event.path}: it is not a JSON stream`);
     state = { ...state, messages: [...state.messages], offset: event.offset };
     for (
@@ -326,6 +330,7 @@ function backoffMs(failures) {
 var PageDecoder = class {
   /** @type {StreamRead["format"]} */
   format = { contentType: "" };
+  reportsUpToDate = false;
   /** @type {TextDecoder | undefined} */
   #textDecoder;
   /**
@@ -343,7 +348,7 @@ var PageDecoder = class {
    * @param {string} payload
    * @param {Control} control
    */
-  decode(payload, { streamNextOffset: offset, streamClosed }) {
+  decode(payload, { streamNextOffset: offset, upToDate, streamClosed }) {
     const { path, format } = this;
     if (payload) {
       const isJson = /^application\/json\s*(;|$)/i.test(format.contentType);
@@ -355,6 +360,7 @@ var PageDecoder = class {
       this.emit({ type: "data", path, data, offset }, payload.length);
     }
     this.offset = offset;
+    if (upToDate && this.reportsUpToDate) this.emit({ type: "up-to-date", path, offset });
     if (streamClosed) this.emit({ type: "closed", path });
   }
 };
@@ -365,9 +371,10 @@ var EventRead = class extends Read {
    * @param {string} path
    * @param {string} [offset]
    */
-  constructor(getMultiplexer, path, offset) {
+  constructor(getMultiplexer, path, offset, reportsUpToDate = false) {
     super(getMultiplexer);
     this.#decoder = new PageDecoder(path, offset, this.push.bind(this));
+    this.#decoder.reportsUpToDate = reportsUpToDate;
   }
   toEntry() {
     return { url: toEntryUrl(this.#decoder.path), offset: this.#decoder.offset };
@@ -803,7 +810,8 @@ var Multiplexer = class {
     }
     const problem = await response.json().catch(() => null);
     signal.throwIfAborted();
-    const error = new ReadError({ ...problem?.error, status });
+    const wrongRoot = { message: `${root} is not the stream root of a server with multiplexed reads` };
+    const error = new ReadError({ ...status === 404 ? wrongRoot : problem?.error, status });
     if (this.#transport.isTransient(error, this.#init.headers)) throw error;
     if (status !== 401 && error.code !== "bad_request" && this.#isLarge(body)) throw this.#limitBodies(body, error);
     const newReads = [...this.#reads].filter(
@@ -1159,7 +1167,7 @@ function connect(options) {
   const connection = {
     fetch: multiplexedFetch,
     follow: (prefix, { include = "data", offset, signal } = {}) => iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
-    followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
+    followStream: (path, { offset, reportUpToDate, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset, reportUpToDate), signal),
     followJob: (path, { resume, signal } = {}) => toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
     list: (prefix, listOptions) => list(transport, prefix, listOptions),
     followNewest: (prefix, { limit = 50, signal } = {}) => followNewest(transport, new ChangeTracker(getMultiplexer, prefix), limit, signal),

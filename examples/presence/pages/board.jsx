@@ -7,7 +7,7 @@ import { createRoot } from "react-dom/client"
 import { me, org, orgs, postgres, team } from "./db.js"
 
 function Board() {
-  const { data: rows } = useLiveQuery((query) =>
+  const { data: rows, isError } = useLiveQuery((query) =>
     query
       .from({ task: postgres.collections.tasks })
       .leftJoin({ member: team.collections.members }, ({ task, member }) => eq(task.id, member.task))
@@ -71,11 +71,12 @@ function Board() {
           <input name="title" placeholder="Add a task. Postgres rejects a duplicate title." autoComplete="off" required />
           <button>Add</button>
         </form>
+        {isError && <p role="alert">The board has stopped: {(postgres.error ?? team.error)?.message}</p>}
         {error && <p role="alert">{error}</p>}
       </main>
     </>
   )
 }
 
-await Promise.all([postgres.preload(), team.preload()])
+await Promise.allSettled([postgres.preload(), team.preload()])
 createRoot(document.querySelector("#root")).render(<Board />)

@@ -2,37 +2,34 @@
 // Every action is optimistic. The page applies it immediately, keeps it until its transaction ID arrives in the stream,
 // and rolls it back if the server rejects it.
 
-import { createStateSchema, createStreamDB } from "@durable-streams/state/db"
+import { createStateSchema } from "@durable-streams/state/db"
+import { connect } from "durable-streams-cluster"
+import { connectStreamDB } from "durable-streams-cluster/stream-db"
 
 export const orgs = { acme: "Acme", globex: "Globex" }
 export const org = new URLSearchParams(location.search).get("org") ?? "acme"
-const authorization = `Bearer demo-${org}` // A real page would get its token when the user logs in.
+const token = `demo-${org}` // A real page would get its token when the user logs in.
 
 const schema = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } } // Accepts any row.
-const stream = (name) => ({
-  url: `${location.origin}/streams/presence/org/${org}/${name}`,
-  contentType: "application/json",
-  headers: { authorization },
-})
+const connection = connect({ url: "/streams/", token: () => token })
 
 async function request(method, path, body) {
-  const headers = { authorization, "content-type": "application/json" }
+  const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" }
   const response = await fetch(`/api/${path}`, { method, headers, body: JSON.stringify(body), keepalive: true })
   if (response.ok) return response.json()
   const { detail = response.statusText } = await response.json().catch(() => ({}))
   throw new Error(`Rolled back: ${detail}`)
 }
 
-export const postgres = createStreamDB({
-  streamOptions: stream("tasks"),
+export const postgres = connectStreamDB({
+  connection,
+  path: `presence/org/${org}/tasks`,
   // The library overwrites the `primaryKey` field with a string, so that field is not a column.
   state: createStateSchema({ tasks: { schema, type: "tasks", primaryKey: "_key" } }),
   actions: ({ db }) => {
     const commit = (method) => async ({ id, ...columns }) => {
       const { txid } = await request(method, `tasks/${encodeURIComponent(id)}`, columns)
-      await db.utils.awaitTxId(txid, 30_000).catch(() => {
-        throw new Error("The change is saved, and will appear when the connector catches up.")
-      })
+      await db.utils.awaitTxId(txid)
     }
     const { tasks } = db.collections
     return {
@@ -45,8 +42,9 @@ export const postgres = createStreamDB({
 
 const teamState = createStateSchema({ members: { schema, type: "member", primaryKey: "id" } })
 
-export const team = createStreamDB({
-  streamOptions: stream("team"),
+export const team = connectStreamDB({
+  connection,
+  path: `presence/org/${org}/team`,
   state: teamState,
   actions: ({ db }) => ({
     assign: {

@@ -65,3 +65,5 @@ export declare function iterate<Item>(read: Read<Item>, signal?: AbortSignal): A
  * @param {string} path
  */
 export declare function toEntryUrl(path: string): string;
+/** @param {string} path */
+export declare function encodePath(path: string): string;

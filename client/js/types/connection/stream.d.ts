@@ -7,6 +7,10 @@ export type FollowStreamOptions = {
      */
     offset?: string;
     /**
+     * Whether to yield an `up-to-date` event whenever the read has reached the tail.
+     */
+    reportUpToDate?: boolean;
+    /**
      * Ends the iteration.
      */
     signal?: AbortSignal;
@@ -17,6 +21,10 @@ export type StreamEvent = {
     data: unknown[] | string | Uint8Array;
     offset: string;
 } | {
+    type: "up-to-date";
+    path: string;
+    offset: string;
+} | {
     type: "closed";
     path: string;
 };
@@ -25,11 +33,13 @@ export type StreamEvent = {
 /**
  * @typedef {object} FollowStreamOptions
  * @property {string} [offset] Where to start: `-1` (the default), `now`, or the `offset` of an earlier event.
+ * @property {boolean} [reportUpToDate] Whether to yield an `up-to-date` event whenever the read has reached the tail.
  * @property {AbortSignal} [signal] Ends the iteration.
  */
 /**
  * An event of a stream. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
  * @typedef {{type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
+ *   | {type: "up-to-date", path: string, offset: string}
  *   | {type: "closed", path: string}} StreamEvent
  */
 /** The position in one stream, and the decoder of its pages. */
@@ -40,6 +50,7 @@ export declare class PageDecoder {
     emit: (event: StreamEvent, dataSize?: number) => void;
     /** @type {StreamRead["format"]} */
     format: StreamRead["format"];
+    reportsUpToDate: boolean;
     /**
      * @param {string} path
      * @param {string | undefined} offset
@@ -51,7 +62,7 @@ export declare class PageDecoder {
      * @param {string} payload
      * @param {Control} control
      */
-    decode(payload: string, { streamNextOffset: offset, streamClosed }: Control): void;
+    decode(payload: string, { streamNextOffset: offset, upToDate, streamClosed }: Control): void;
 }
 /**
  * The read of one stream for `followStream`.
@@ -64,7 +75,7 @@ export declare class EventRead extends Read<StreamEvent> {
      * @param {string} path
      * @param {string} [offset]
      */
-    constructor(getMultiplexer: (entryBytes: number) => Multiplexer, path: string, offset?: string);
+    constructor(getMultiplexer: (entryBytes: number) => Multiplexer, path: string, offset?: string, reportsUpToDate?: boolean);
     toEntry(): {
         url: string;
         offset: string | undefined;

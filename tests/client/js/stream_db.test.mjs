@@ -1,0 +1,274 @@
+// Usage: node stream_db.test.mjs STREAM_ROOT SIGNING_KEY
+// `connectStreamDB` against a real node.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { createLiveQueryCollection, createStateSchema } from "@durable-streams/state/db";
+import { connect } from "durable-streams-cluster";
+import { Cluster, mint } from "durable-streams-cluster/server";
+import { connectStreamDB } from "durable-streams-cluster/stream-db";
+
+const [root, signingKey] = process.argv.slice(2);
+const cluster = new Cluster({ url: root, signingKey });
+const schema = { "~standard": { version: 1, vendor: "tests", validate: (value) => ({ value }) } };
+const state = createStateSchema({ rows: { schema, type: "row", primaryKey: "id" } });
+const JSON_TYPE = { "content-type": "application/json" };
+
+const upsert = (key, value, txid) => ({ type: "row", key, value, headers: { operation: "upsert", txid } });
+
+async function until(condition) {
+  const deadline = Date.now() + 30_000;
+  while (!condition()) {
+    assert.ok(Date.now() < deadline, `timed out: ${condition}`);
+    await sleep(5);
+  }
+}
+
+/** A page with a database and a live query, on a stream of its own. */
+class Page {
+  path = `dbs/a b/${crypto.randomUUID()}`;
+  errors = [];
+  getToken = () => mint(signingKey, { read: this.path, append: this.path, subject: this.path.slice(-36) });
+  #network = new AbortController();
+
+  open(t, { url = root, actions } = {}) {
+    const send = (input, init) => {
+      const signals = [this.#network.signal, init.signal].filter(Boolean);
+      return fetch(input, { ...init, signal: AbortSignal.any(signals) });
+    };
+    const connection = connect({ url, token: () => this.getToken(), fetch: send, onRetry() {} });
+    const onError = (error) => this.errors.push(error);
+    this.db = connectStreamDB({ connection, path: this.path, state, actions, onError });
+    this.rows = this.db.collections.rows;
+    this.query = createLiveQueryCollection((query) => query.from({ row: this.rows }));
+    const subscription = this.query.subscribeChanges(() => {});
+    t.after(async () => {
+      subscription.unsubscribe();
+      await this.query.cleanup();
+      this.db.close();
+    });
+    return this.db.preload();
+  }
+
+  create(...events) {
+    return cluster.request("PUT", this.path, { headers: JSON_TYPE, body: JSON.stringify(events) });
+  }
+
+  append(...events) {
+    return cluster.request("POST", this.path, { headers: JSON_TYPE, body: JSON.stringify(events) });
+  }
+
+  async recreate(...events) {
+    await cluster.request("DELETE", this.path);
+    await this.create(...events);
+  }
+
+  async whileOffline(change) {
+    this.#network.abort(new TypeError("offline"));
+    await change();
+    this.#network = new AbortController();
+  }
+
+  /** Wait until the live query has exactly these values of `n`, by key. */
+  async expect(expected) {
+    const read = () => Object.fromEntries(this.query.toArray.map((row) => [row.id, row.n]).sort());
+    await until(() => JSON.stringify(read()) === JSON.stringify(expected)).catch(() => {});
+    assert.deepEqual(read(), expected);
+    assert.deepEqual([this.rows.status, this.query.status, this.errors], ["ready", "ready", []]);
+  }
+
+  async expectStopped() {
+    await until(() => this.errors.length > 0);
+    assert.deepEqual([this.rows.status, this.query.status, this.errors], ["error", "error", [this.db.error]]);
+    await assert.rejects(this.db.preload(), this.db.error);
+  }
+}
+
+/** Open a page with the rows `a` and `b`. Its action `set` commits with the function `send`, which returns the ID. */
+async function openPage(t) {
+  const page = new Page();
+  await page.create(upsert("a", { n: 1, old: true }), upsert("b", { n: 1 }));
+  const actions = ({ db, stream }) => ({
+    set: {
+      onMutate({ id, n }) {
+        if (db.collections.rows.has(id)) db.collections.rows.update(id, (row) => Object.assign(row, { n }));
+        else db.collections.rows.insert({ id, n });
+      },
+      mutationFn: async ({ send, timeoutMs }) => db.utils.awaitTxId(await send(stream), timeoutMs),
+    },
+  });
+  await page.open(t, { actions });
+  return page;
+}
+
+describe("connectStreamDB", { concurrency: true }, () => {
+  test("has all rows of a stream of many pages after preload", async (t) => {
+    const page = new Page();
+    await page.create();
+    for (let n = 0; n < 30; n++) await page.append(upsert(`${n}`, { text: "x".repeat(60_000) }));
+    await page.open(t);
+    assert.equal(page.rows.size, 30);
+  });
+
+  test("rejects invalid options", () => {
+    const options = { connection: connect({ url: root }), path: "a", state };
+    assert.throws(() => connectStreamDB({ ...options, connection: {} }), /connection must be/);
+    assert.throws(() => connectStreamDB({ ...options, path: `${root}a` }), /path must be/);
+    assert.throws(() => connectStreamDB({ ...options, state: undefined }), /state must be/);
+  });
+
+  test("follows the successor of an empty stream", async (t) => {
+    const page = new Page();
+    await page.create();
+    await page.open(t);
+    await page.expect({});
+    await page.whileOffline(() => page.recreate(upsert("a", { n: 1 })));
+    await page.expect({ a: 1 });
+  });
+
+  test("has no rows while the stream does not exist", async (t) => {
+    const page = new Page();
+    await page.open(t);
+    await page.expect({});
+    await page.create(upsert("a", { n: 1 }));
+    await page.expect({ a: 1 });
+    await cluster.request("DELETE", page.path);
+    await page.expect({});
+    await page.create(upsert("b", { n: 2 }));
+    await page.expect({ b: 2 });
+  });
+
+  test("replaces rows and fields in one step after a 410", async (t) => {
+    const page = await openPage(t);
+    const sizes = [];
+    page.rows.subscribeChanges(() => sizes.push(page.rows.size), { includeInitialState: false });
+    await page.whileOffline(() => page.recreate(upsert("a", { n: 2 }), upsert("c", { n: 2 })));
+    await page.expect({ a: 2, c: 2 });
+    assert.equal(page.query.get("a").old, undefined);
+    assert.deepEqual(sizes, [2]);
+    await page.append(upsert("b", { n: 3 }));
+    await page.expect({ a: 2, b: 3, c: 2 });
+  });
+
+  test("follows the successor of a closed stream", async (t) => {
+    const page = await openPage(t);
+    const headers = { ...JSON_TYPE, "stream-closed": "true" };
+    await cluster.request("POST", page.path, { headers, body: JSON.stringify(upsert("a", { n: 2 })) });
+    await page.expect({ a: 2, b: 1 });
+    await page.recreate(upsert("c", { n: 3 }));
+    await page.expect({ c: 3 });
+  });
+
+  test("continues after a reset and after malformed messages", async (t) => {
+    const page = await openPage(t);
+    await page.append(upsert("c", { n: 1 }), { headers: { control: "reset" } }, upsert("b", { n: 2 }));
+    await page.expect({ b: 2 });
+    await page.append(null, 7, {}, { headers: 1 }, upsert("x", 1), upsert(1, {}), upsert("d", { n: 3 }));
+    await page.expect({ b: 2, d: 3 });
+  });
+
+  test("stops after a logout", async (t) => {
+    const page = await openPage(t);
+    const transaction = page.db.actions.set({ id: "a", n: 2, send: () => "late" });
+    page.getToken = () => null;
+    await cluster.logout(page.path.slice(-36));
+    await page.expectStopped();
+    assert.equal(page.db.error.status, 401);
+    await transaction.isPersisted.promise;
+    assert.equal(await page.db.utils.awaitTxId("late"), false);
+  });
+
+  test("stops if the stream is forbidden", async (t) => {
+    const page = new Page();
+    page.getToken = () => mint(signingKey, { read: "other" });
+    await assert.rejects(page.open(t), { status: 403 });
+    await page.expectStopped();
+  });
+
+  test("does not take a wrong root for a missing stream", async (t) => {
+    const page = new Page();
+    await assert.rejects(page.open(t, { url: new URL("/v1/wrong/", root) }), /stream root/);
+    await page.expectStopped();
+  });
+
+  test("stops if the stream is not JSON", async (t) => {
+    const page = new Page();
+    await cluster.request("PUT", page.path, { headers: { "content-type": "text/plain" }, body: "text" });
+    await assert.rejects(page.open(t), /application\/json/);
+    await page.expectStopped();
+  });
+
+  test("stops if StreamDB cannot apply a change", async (t) => {
+    const page = await openPage(t);
+    const subscription = page.rows.subscribeChanges(() => {
+      subscription.unsubscribe();
+      throw new Error("a bug in a listener");
+    });
+    await page.append(upsert("c", { n: 1 }));
+    await page.expectStopped();
+  });
+
+  test("is not ready after a listener has closed it during the first load", async (t) => {
+    const page = new Page();
+    await page.create(upsert("a", { n: 1 }));
+    const loaded = page.open(t);
+    page.rows.subscribeChanges(() => page.db.close(), { includeInitialState: false });
+    await assert.rejects(loaded, /was closed/);
+    await until(() => page.rows.status === "error");
+    assert.deepEqual(page.errors, []);
+  });
+
+  test("shows a write until it arrives, and other changes meanwhile", async (t) => {
+    const page = await openPage(t);
+    const transaction = page.db.actions.set({ id: "c", n: 2, send: () => "7" });
+    await page.append(upsert("b", { n: 3 }));
+    await page.expect({ a: 1, b: 3, c: 2 });
+    await page.whileOffline(() => page.recreate(upsert("a", { n: 4 })));
+    await page.expect({ a: 4, c: 2 });
+    assert.equal(page.query.get("c").$synced, false);
+    await page.append(upsert("c", { n: 5 }, "7"));
+    await transaction.isPersisted.promise;
+    await page.expect({ a: 4, c: 5 });
+    assert.equal(page.query.get("c").$synced, true);
+  });
+
+  test("rolls back only the write that has failed", async (t) => {
+    const page = await openPage(t);
+    const failed = page.db.actions.set({ id: "a", n: 2, send: () => Promise.reject(new Error("refused")) });
+    const committed = page.db.actions.set({ id: "a", n: 3, send: () => "8" });
+    await assert.rejects(failed.isPersisted.promise, /refused/);
+    await page.expect({ a: 3, b: 1 });
+    await page.append(upsert("a", { n: 3 }, "8"));
+    await committed.isPersisted.promise;
+  });
+
+  test("shows the stream's row if the ID of a committed write never arrives", async (t) => {
+    const page = await openPage(t);
+    await page.db.actions.set({ id: "a", n: 2, send: () => "9", timeoutMs: 1 }).isPersisted.promise;
+    await page.expect({ a: 1, b: 1 });
+    await assert.rejects(page.db.utils.awaitTxId(9), /must be a string/);
+  });
+
+  test("appends with the connection's token", async (t) => {
+    const page = await openPage(t);
+    async function send(stream) {
+      await stream.append(JSON.stringify(upsert("a", { n: 2 }, "10")));
+      return "10";
+    }
+    await page.db.actions.set({ id: "a", n: 2, send }).isPersisted.promise;
+    await page.expect({ a: 2, b: 1 });
+    assert.equal(await page.db.utils.awaitTxId("10"), true);
+  });
+});
+
+test("keeps a write visible for more than a minute", async (t) => {
+  const page = await openPage(t);
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const transaction = page.db.actions.set({ id: "a", n: 2, send: () => "11" });
+  await new Promise(setImmediate);
+  t.mock.timers.tick(240_000);
+  await new Promise(setImmediate);
+  t.mock.timers.reset();
+  assert.deepEqual([transaction.state, page.query.get("a").n], ["pending", 2]);
+});
