@@ -14,6 +14,7 @@ from tests.support import npm
 
 PACKAGE = Path("client/js")
 DECLARATIONS = PACKAGE / "types"
+CONSOLE = Path("cluster/durable_streams_cluster/features/console")
 BUNDLE = Path("cluster/durable_streams_cluster/http_api/durable-streams.js")
 BUNDLE_BANNER = "// Generated from client/js by `make js`; do not edit. SPDX-License-Identifier: Apache-2.0"
 
@@ -55,6 +56,7 @@ def main() -> None:
             shutil.copy(directory / BUNDLE, npm.ROOT / BUNDLE)
         elif read_generated(directory) != read_generated(npm.ROOT):
             sys.exit(f"{DECLARATIONS} or {BUNDLE} is out of date; run `make js`")
+    run_tool("tsc", "--project", CONSOLE)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,8 @@ function show(create) {
   screen = new AbortController();
   closeDialogs();
   replace(document.getElementById("app"), create(screen.signal));
-  document.querySelector("[autofocus]")?.focus();
+  const autofocused = document.querySelector("[autofocus]");
+  if (autofocused instanceof HTMLElement) autofocused.focus();
 }
 
 async function start() {
@@ -36,7 +37,8 @@ async function start() {
 
 function showConsole() {
   show((signal) => {
-    apiEvents.addEventListener("unauthorized", (event) => showSignIn(event.detail), { signal });
+    const onUnauthorized = (event) => showSignIn(event.detail);
+    apiEvents.addEventListener("unauthorized", onUnauthorized, { signal });
     return createLayout({ signal, onSignIn: () => showSignIn(null, start), onSignOut: signOut });
   });
 }

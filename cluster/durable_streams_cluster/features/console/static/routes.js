@@ -15,9 +15,12 @@ import * as streamView from "./views/stream/index.js";
 import * as streamsView from "./views/streams/index.js";
 import * as subscriptionsView from "./views/subscriptions/index.js";
 
+/** @typedef {{root: HTMLElement, path: string, query: URLSearchParams, signal: AbortSignal}} ViewContext */
+/** @typedef {{render: (context: ViewContext) => Promise<void>}} View */
+
 /**
  * @type {{id: string, label: string, keys: string, requirement: string, isAllowed: () => boolean,
- *   view: (path: string) => object}[]}
+ *   view: (path: string) => View}[]}
  */
 export const SECTIONS = [
   {

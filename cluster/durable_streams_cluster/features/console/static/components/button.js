@@ -3,10 +3,12 @@
 import { h } from "../lib/dom.js";
 import { icon as createIcon } from "./icon.js";
 
+/** @typedef {"primary" | "danger" | "ghost"} Variant */
+
 /**
  * Create a button. Further options, such as `onclick` and `disabled`, go to the element.
  *
- * @param {{label: string, icon?: string, variant?: "primary" | "danger" | "ghost", isIconOnly?: boolean}} options
+ * @param {{label: string, icon?: string, variant?: Variant, isIconOnly?: boolean, [name: string]: unknown}} options
  */
 export function button({ label, icon, variant, isIconOnly = false, class: extraClass, ...props }) {
   const classes = ["button", variant && `button-${variant}`, isIconOnly && "button-icon", extraClass];

@@ -13,8 +13,8 @@ const CONFIRMATION_MS = 1500;
  * @param {string | (() => string)} text The text, or a function that returns it at the time of the click.
  */
 export function copyButton(text, { label = "Copy", isIconOnly = false } = {}) {
-  const element = button({ label, icon: "copy", isIconOnly, variant: isIconOnly ? "ghost" : null, onclick: copy });
-  const showIcon = (name) => element.querySelector(".icon").replaceWith(icon(name));
+  const element = button({ label, icon: "copy", isIconOnly, variant: isIconOnly ? "ghost" : undefined, onclick: copy });
+  const showIcon = (name) => element.querySelector(".icon")?.replaceWith(icon(name));
 
   async function copy() {
     if (!(await writeClipboard(typeof text === "function" ? text() : text, element))) {

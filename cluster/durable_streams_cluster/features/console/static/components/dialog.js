@@ -5,16 +5,19 @@ import { button } from "./button.js";
 import { field } from "./form.js";
 import { banner } from "./states.js";
 
+/** @import { Child } from "../lib/dom.js" */
+
 /**
  * Show a dialog with a form.
  *
  * @param {object} options
  * @param {string} options.title
- * @param {Node | Node[]} options.body
+ * @param {Child} options.body
  * @param {string} [options.submitLabel] Without it, the dialog has only a Close button.
  * @param {boolean} [options.isDanger] Whether submitting destroys data.
  * @param {boolean} [options.isWide]
- * @param {(data: FormData) => any} [options.onSubmit] If it throws, the dialog stays open and shows the error.
+ * @param {(values: Record<string, string>) => any} [options.onSubmit] Receives the values of the named controls. If it
+ *   throws, the dialog stays open and shows the error.
  * @returns {Promise<any>} The result of `onSubmit` (true if it has none), or null if the user cancelled.
  */
 export function openDialog({ title, body, submitLabel, isDanger = false, isWide = false, onSubmit = () => {} }) {
@@ -22,7 +25,7 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
   const failure = h("div", { class: "dialog-error" });
   const cancel = button({ label: submitLabel ? "Cancel" : "Close", onclick: () => dialog.close() });
   const variant = isDanger ? "danger" : "primary";
-  const submit = submitLabel && button({ label: submitLabel, type: "submit", variant });
+  const submit = submitLabel ? button({ label: submitLabel, type: "submit", variant }) : null;
   const form = h(
     "form",
     { onsubmit },
@@ -41,7 +44,7 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
     setPending(true);
     replace(failure);
     try {
-      result = (await onSubmit(new FormData(form))) ?? true;
+      result = (await onSubmit(readValues(form))) ?? true;
       dialog.close();
     } catch (error) {
       replace(failure, banner("danger", error.message));
@@ -56,8 +59,9 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
   }
 
   function setPending(value) {
-    isPending = cancel.disabled = value;
-    submit.ariaDisabled = value; // Unlike `disabled`, this keeps the focus.
+    isPending = value;
+    cancel.disabled = value;
+    if (submit) submit.ariaDisabled = String(value); // Unlike `disabled`, this keeps the focus.
   }
 
   document.body.append(dialog);
@@ -74,6 +78,9 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
  * Ask the user to confirm an action that cannot be undone.
  *
  * @param {object} options
+ * @param {string} options.title
+ * @param {Child} options.message
+ * @param {string} options.confirmLabel
  * @param {string} [options.typeToConfirm] A text that the user must type, such as the name of the stream.
  * @param {() => Promise<any>} [options.onConfirm] Performs the action while the dialog is still open.
  * @returns {Promise<boolean>} Whether the user confirmed and `onConfirm` succeeded.
@@ -85,7 +92,12 @@ export async function confirmAction({ title, message, confirmLabel, typeToConfir
 
 /** Close all dialogs, as if the user had cancelled them. */
 export function closeDialogs() {
-  for (const dialog of document.querySelectorAll("dialog[open]")) dialog.close();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+}
+
+/** @param {HTMLFormElement} form */
+function readValues(form) {
+  return Object.fromEntries(Array.from(new FormData(form), ([name, value]) => [name, String(value)]));
 }
 
 function confirmationField(expected) {

@@ -2,7 +2,13 @@
 
 import { h, uniqueId } from "../lib/dom.js";
 
-/** Give an input, select or textarea a label and an optional hint. */
+/** @import { Child } from "../lib/dom.js" */
+
+/**
+ * Give an input, select or textarea a label and an optional hint.
+ * @param {{label: Child, hint?: string}} options
+ * @param {HTMLElement} control
+ */
 export function field({ label, hint }, control) {
   control.id ||= uniqueId("field");
   const hintId = `${control.id}-hint`;

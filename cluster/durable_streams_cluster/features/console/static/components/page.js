@@ -2,11 +2,15 @@
 
 import { h } from "../lib/dom.js";
 
+/** @import { Child } from "../lib/dom.js" */
+
+/** @typedef {"neutral" | "accent" | "success" | "warning" | "danger"} Tone */
+
 /**
  * Create the heading of a view, and set the title of the browser tab.
  *
- * @param {{title: string | Node, subtitle?: any, breadcrumbs?: {label: string, href: string}[],
- *   badges?: any, actions?: any}} options
+ * @param {{title: string | Node, subtitle?: Child, breadcrumbs?: {label: string, href: string}[],
+ *   badges?: Child, actions?: Child}} options
  */
 export function pageHeader({ title, subtitle, breadcrumbs = [], badges, actions }) {
   const heading = h("h1", title);
@@ -27,7 +31,11 @@ export function pageHeader({ title, subtitle, breadcrumbs = [], badges, actions 
   );
 }
 
-/** Create a bordered section. With `isFlush`, its content has no padding, as a table needs. */
+/**
+ * Create a bordered section. With `isFlush`, its content has no padding, as a table needs.
+ * @param {{title?: string, actions?: Child, isFlush?: boolean}} options
+ * @param {...Child} children
+ */
 export function card({ title, actions, isFlush = false }, ...children) {
   return h(
     "section",
@@ -40,7 +48,8 @@ export function card({ title, actions, isFlush = false }, ...children) {
 /**
  * Create a short status label.
  *
- * @param {"neutral" | "accent" | "success" | "warning" | "danger"} tone
+ * @param {string} text
+ * @param {Tone} tone
  */
 export function badge(text, tone = "neutral") {
   return h("span", { class: ["badge", `tone-${tone}`] }, text);

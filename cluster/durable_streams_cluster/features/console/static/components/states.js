@@ -4,12 +4,19 @@ import { h } from "../lib/dom.js";
 import { button } from "./button.js";
 import { icon as createIcon } from "./icon.js";
 
+/** @import { Child } from "../lib/dom.js" */
+/** @import { Tone } from "./page.js" */
+
 /** Create a spinner. It fades in after a moment, so that a fast response causes no flicker. */
 export function loadingState(label = "Loading…") {
   return h("div", { class: "state state-loading", role: "status" }, h("span", { class: "spinner" }), label);
 }
 
-/** Create a notice that there is nothing to show. The children say what to do next. */
+/**
+ * Create a notice that there is nothing to show. The children say what to do next.
+ * @param {{icon?: string, title: string, message?: string}} options
+ * @param {...Child} children
+ */
 export function emptyState({ icon = "info", title, message }, ...children) {
   return h(
     "div",
@@ -21,7 +28,11 @@ export function emptyState({ icon = "info", title, message }, ...children) {
   );
 }
 
-/** Create the description of an error, with a button that calls `onRetry` unless permission was denied. */
+/**
+ * Create the description of an error, with a button that calls `onRetry` unless permission was denied.
+ * @param {Error & {status?: number}} error
+ * @param {{onRetry?: () => void}} [options]
+ */
 export function errorState(error, { onRetry } = {}) {
   const isDenied = error.status === 401 || error.status === 403;
   const retry = onRetry && !isDenied ? button({ label: "Try again", icon: "refresh", onclick: onRetry }) : null;
@@ -35,7 +46,8 @@ export function errorState(error, { onRetry } = {}) {
 /**
  * Create a message that spans its container.
  *
- * @param {"neutral" | "accent" | "success" | "warning" | "danger"} tone
+ * @param {Tone} tone
+ * @param {...Child} children
  */
 export function banner(tone, ...children) {
   return h(

@@ -3,6 +3,10 @@
 import { h } from "../lib/dom.js";
 import { patch } from "../lib/patch.js";
 
+/** @import { Child } from "../lib/dom.js" */
+
+/** @typedef {{header: string, cell: (row: any) => Child, align?: "end", class?: string}} Column */
+
 const STEPS = { ArrowUp: -1, ArrowDown: 1 };
 
 /**
@@ -13,9 +17,9 @@ const STEPS = { ArrowUp: -1, ArrowDown: 1 };
  *
  * @param {object} options
  * @param {string} options.label The accessible name.
- * @param {{header: any, cell: (row: any) => any, align?: "end", class?: string}[]} options.columns
+ * @param {Column[]} options.columns
  * @param {(row: any) => string | null} [options.rowHref] The address that a row opens. Its first cell becomes a link.
- * @param {(row: any) => any} [options.rowKey] The identity of a row. Defaults to its position.
+ * @param {(row: any, index: number) => unknown} [options.rowKey] The identity of a row. Defaults to its position.
  * @param {boolean} [options.stacksOnPhone] Show each row as a list of labeled values on a narrow screen.
  * @returns {{element: HTMLElement, setRows: (rows: any[]) => void}}
  */
@@ -51,7 +55,7 @@ export function table({ label, columns, rowHref, rowKey = (_row, index) => index
     }
     let next = body.firstChild;
     for (const element of rowsByKey.values()) {
-      if (element === next) next = next.nextSibling;
+      if (element === next) next = element.nextSibling;
       else body.insertBefore(element, next);
     }
   }
@@ -68,7 +72,7 @@ export function moveRowFocus(container, step) {
 }
 
 function openRow(event) {
-  if (event.target.closest("a, button, input") || !getSelection().isCollapsed) return;
+  if (event.target.closest("a, button, input") || getSelection()?.isCollapsed === false) return;
   event.target.closest("tr")?.querySelector(".row-link")?.click();
 }
 

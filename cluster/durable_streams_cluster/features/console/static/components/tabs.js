@@ -7,8 +7,8 @@ const STEPS = { ArrowLeft: -1, ArrowRight: 1 };
 /**
  * Create a tab list. The arrow keys move the selection.
  *
- * @param {{label: string, items: {id: string, label: string}[], selected: string,
- *   onSelect: (id: string) => void}} options
+ * @template {string} Id
+ * @param {{label: string, items: {id: Id, label: string}[], selected: Id, onSelect: (id: Id) => void}} options
  */
 export function tabs({ label, items, selected, onSelect }) {
   const buttons = items.map((item, index) =>
@@ -17,7 +17,7 @@ export function tabs({ label, items, selected, onSelect }) {
 
   function mark(selectedIndex) {
     buttons.forEach((tab, index) => {
-      tab.ariaSelected = index === selectedIndex;
+      tab.ariaSelected = String(index === selectedIndex);
       tab.tabIndex = index === selectedIndex ? 0 : -1;
     });
   }
@@ -35,6 +35,11 @@ export function tabs({ label, items, selected, onSelect }) {
     select(index);
   }
 
-  mark(Math.max(items.findIndex((item) => item.id === selected), 0));
+  mark(
+    Math.max(
+      items.findIndex((item) => item.id === selected),
+      0,
+    ),
+  );
   return h("div", { class: "tabs", role: "tablist", "aria-label": label, onkeydown }, buttons);
 }

@@ -14,6 +14,6 @@ const DURATION_MS = 5000;
 export function toast(message, tone = "success") {
   const symbol = icon(tone === "success" ? "check" : "alert");
   const element = h("div", { class: ["toast", `tone-${tone}`] }, symbol, h("span", message));
-  document.getElementById("toasts").append(element);
+  document.getElementById("toasts")?.append(element);
   setTimeout(() => element.remove(), DURATION_MS);
 }

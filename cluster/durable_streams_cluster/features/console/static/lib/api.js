@@ -19,9 +19,14 @@ export const apiEvents = new EventTarget();
 
 /** A failed request. `status` is 0 if there was no response, and `field` names the offending parameter, if any. */
 export class ApiError extends Error {
+  /** @param {{status: number, code?: string, message: string, field?: ?string, headers?: Headers}} fields */
   constructor({ status, code, message, field = null, headers = new Headers() }) {
     super(message);
-    Object.assign(this, { name: "ApiError", status, code, field, headers });
+    this.name = "ApiError";
+    this.status = status;
+    this.code = code;
+    this.field = field;
+    this.headers = headers;
   }
 
   /** Whether a read may succeed if it is repeated. A write may already have been applied. */
@@ -60,12 +65,13 @@ function invalidPath(message) {
  * Send one request. It is never retried.
  *
  * @param {string} route
- * @param {{method?: string, query?: object, headers?: object, body?: BodyInit, json?: any,
+ * @param {{method?: string, query?: object, headers?: HeadersInit, body?: BodyInit, json?: any,
  *   signal?: AbortSignal}} options
  * @returns {Promise<Response>} A response with a 2xx status.
  * @throws {ApiError}
  */
 export async function request(route, { method = "GET", query, headers, body, json, signal } = {}) {
+  /** @satisfies {RequestInit} */
   const init = { method, headers: new Headers(headers), body, signal, cache: "no-store" };
   if (token.get()) init.headers.set("Authorization", `Bearer ${token.get()}`);
   if (json !== undefined) {
@@ -102,7 +108,12 @@ export function backOff(error, failures, signal) {
   return sleep(requestedMs || backoffMs, signal);
 }
 
-/** Resolve after a delay, or reject as soon as `signal` aborts. */
+/**
+ * Resolve after a delay, or reject as soon as `signal` aborts.
+ * @param {number} delayMs
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<void>}
+ */
 export function sleep(delayMs, signal) {
   return new Promise((resolve, reject) => {
     signal?.throwIfAborted();
@@ -112,7 +123,7 @@ export function sleep(delayMs, signal) {
     }, delayMs);
     function abort() {
       clearTimeout(timer);
-      reject(signal.reason);
+      reject(signal?.reason);
     }
     signal?.addEventListener("abort", abort, { once: true });
   });

@@ -3,6 +3,8 @@
 const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 const PROPERTIES = new Set(["value", "checked"]);
 
+/** @typedef {Node | string | number | false | null | undefined | Child[]} Child */
+
 let lastId = 0;
 
 /**
@@ -12,8 +14,9 @@ let lastId = 0;
  * objects, and `onclick` and the like are listeners. Children are nodes, strings, numbers or arrays of them.
  * Attributes and children that are null, undefined or false are omitted.
  *
- * @param {string} tag
- * @returns {HTMLElement}
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @returns {HTMLElementTagNameMap[Tag]}
  */
 export function h(tag, ...content) {
   return populate(document.createElement(tag), content);

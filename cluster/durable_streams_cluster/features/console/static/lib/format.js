@@ -1,6 +1,7 @@
 /** Formatting of quantities and times. Times are Unix milliseconds or RFC 3339 strings. */
 
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+/** @type {[name: string, durationMs: number][]} */
 const DURATION_UNITS = [
   ["d", 86_400_000],
   ["h", 3_600_000],
@@ -40,12 +41,12 @@ export function formatTime(time) {
 /** Format a time in the user's time zone with milliseconds, such as "2030-01-31 14:05:09.120". */
 export function formatPreciseTime(time) {
   const date = new Date(time);
-  return new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, -1).replace("T", " ");
+  return new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, -1).replace("T", " ");
 }
 
 /** Format a time relative to now, such as "5 min ago" or "in 2 h". */
 export function formatRelativeTime(time) {
-  const aheadMs = new Date(time) - Date.now();
+  const aheadMs = new Date(time).getTime() - Date.now();
   const unit = DURATION_UNITS.find(([, unitMs]) => Math.abs(aheadMs) >= unitMs);
   if (!unit) return "just now";
   const distance = `${formatCount(Math.floor(Math.abs(aheadMs) / unit[1]))} ${unit[0]}`;

@@ -16,7 +16,7 @@ const TIMEOUT_MS = 10_000;
  *
  * If a later request fails, the view keeps its last data, and the returned element says how old the data is.
  * @param {string} route
- * @param {(resource: object) => void} update
+ * @param {(resource: any) => void} update
  * @param {AbortSignal} signal Stops the loop.
  * @returns {Promise<HTMLElement>} Resolves after the first update, and rejects if the first request fails.
  */

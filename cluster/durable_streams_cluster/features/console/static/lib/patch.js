@@ -9,9 +9,12 @@
  * @param {...(Node | null | false)} children
  */
 export function patch(parent, ...children) {
-  const wanted = children.filter(Boolean);
+  const wanted = children.filter((child) => child instanceof Node);
   const existing = [...parent.childNodes];
-  wanted.forEach((node, index) => (existing[index] ? patchNode(existing[index], node) : parent.append(node)));
+  for (const [index, node] of wanted.entries()) {
+    if (existing[index]) patchNode(existing[index], node);
+    else parent.append(node);
+  }
   for (const node of existing.slice(wanted.length)) node.remove();
 }
 

@@ -10,6 +10,8 @@ const MIN_INTERVAL_MS = 300;
  *
  * A `change` event of the EventTarget `changes` shortens the wait. Polling pauses while the tab is hidden. An error
  * goes to `onError` and does not stop it.
+ * @param {() => Promise<unknown>} update
+ * @param {{intervalMs: number, signal: AbortSignal, changes?: EventTarget, onError?: (error: Error) => void}} options
  */
 export async function poll(update, { intervalMs, signal, changes, onError = reportError }) {
   let changed;

@@ -25,7 +25,7 @@ export function href(section, path = "", query = {}) {
 
 /** @returns {{section: string, path: string, query: URLSearchParams}} The parts of the current address. */
 export function currentRoute() {
-  const [, section, path, query] = /^#?\/?([^/?]*)\/?([^?]*)(.*)$/s.exec(location.hash);
+  const [, section, path, query] = /^#?\/?([^/?]*)\/?([^?]*)(.*)$/s.exec(location.hash) ?? [];
   return { section, path: decodePath(path), query: new URLSearchParams(query) };
 }
 

@@ -1,9 +1,21 @@
 /** The caller's permissions. Views use them to hide what is not allowed; only the server enforces them. */
 
-import { RESERVED_PREFIX, getJson } from "./api.js";
+import { getJson, RESERVED_PREFIX } from "./api.js";
 
-/** The last response of `GET /v1/whoami`. */
-let caller = null;
+/**
+ * @typedef {object} Caller A response of `GET /v1/whoami`.
+ * @property {boolean} authEnabled
+ * @property {boolean} anonymous
+ * @property {?string} name
+ * @property {boolean} admin
+ * @property {string[]} scopes
+ * @property {?string} expiresAt
+ * @property {{kind: "node" | "gateway", version: string}} server
+ * @property {Record<string, string[]>} grants The paths and prefixes on which each operation is allowed.
+ */
+
+/** @type {Caller} The last response. No view is rendered before the first one has arrived. */
+let caller;
 
 /** Fetch the permissions of the current token. */
 export async function loadSession(signal) {

@@ -2,12 +2,12 @@
 
 import { storedValue } from "./storage.js";
 
-const THEMES = ["system", "light", "dark"];
+const THEMES = /** @type {const} */ (["system", "light", "dark"]);
 const preference = storedValue("localStorage", "theme");
 
 /** @returns {"system" | "light" | "dark"} */
 export function currentTheme() {
-  return THEMES.includes(preference.get()) ? preference.get() : "system";
+  return THEMES.find((theme) => theme === preference.get()) ?? "system";
 }
 
 /** Switch to the next theme and remember it. */

@@ -11,7 +11,10 @@ import { areShortcutsEnabled, enableShortcuts, listShortcuts } from "../lib/shor
 export function showShortcuts() {
   const rows = listShortcuts().map(({ keys, description }) => [
     h("dt", description),
-    h("dd", keys.split(" ").map((key, index) => [index > 0 && " then ", h("kbd", key)])),
+    h(
+      "dd",
+      keys.split(" ").map((key, index) => [index > 0 && " then ", h("kbd", key)]),
+    ),
   ]);
   const onchange = (event) => enableShortcuts(event.target.checked);
   const toggle = h("input", { type: "checkbox", checked: areShortcutsEnabled(), onchange });

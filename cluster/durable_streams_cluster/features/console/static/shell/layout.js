@@ -18,14 +18,10 @@ export function createLayout({ signal, onSignIn, onSignOut }) {
   const outlet = createOutlet(signal);
   const navigation = createNavigation(signal);
   const theme = createThemeButton();
-  for (const [keys, description, run] of [
-    ["j", "Next row", () => moveRowFocus(outlet, 1)],
-    ["k", "Previous row", () => moveRowFocus(outlet, -1)],
-    ["t", "Switch the theme", () => theme.click()],
-    ["?", "Show keyboard shortcuts", showShortcuts],
-  ]) {
-    addShortcut({ keys, description, run, signal });
-  }
+  addShortcut({ keys: "j", description: "Next row", run: () => moveRowFocus(outlet, 1), signal });
+  addShortcut({ keys: "k", description: "Previous row", run: () => moveRowFocus(outlet, -1), signal });
+  addShortcut({ keys: "t", description: "Switch the theme", run: () => theme.click(), signal });
+  addShortcut({ keys: "?", description: "Show keyboard shortcuts", run: showShortcuts, signal });
   const sidebar = h(
     "header",
     { class: "sidebar" },
@@ -63,7 +59,7 @@ function createNavigation(signal) {
 
   function markCurrent() {
     const { section } = currentRoute();
-    links.forEach((link, index) => (link.ariaCurrent = sections[index].id === section ? "page" : null));
+    for (const [index, link] of links.entries()) link.ariaCurrent = sections[index].id === section ? "page" : null;
   }
 
   markCurrent();

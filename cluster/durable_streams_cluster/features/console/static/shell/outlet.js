@@ -6,7 +6,7 @@ import { errorState, loadingState } from "../components/states.js";
 import { ApiError } from "../lib/api.js";
 import { h, replace } from "../lib/dom.js";
 import { currentRoute, href, onNavigate, refresh } from "../lib/router.js";
-import { SECTIONS, allowedSections } from "../routes.js";
+import { allowedSections, SECTIONS } from "../routes.js";
 
 /** Create the main area. It follows the address until `signal` aborts. */
 export function createOutlet(signal) {

@@ -6,7 +6,11 @@ import { formatBytes, formatCount } from "../../lib/format.js";
 import { assessBucket } from "./health.js";
 import { healthCell, UNKNOWN } from "./members.js";
 
+/** @import { Column } from "../../components/table.js" */
+/** @import { ShardStatus } from "./status.js" */
+
 const SHARD_COLUMN = { header: "Shard", cell: ({ id }) => String(id) };
+/** @type {Column[]} */
 const COLUMNS = [
   { header: "URL", class: "mono", cell: ({ bucket }) => bucket.url },
   { header: "Prefix", class: "mono", cell: ({ bucket }) => bucket.prefix || UNKNOWN },
@@ -18,7 +22,7 @@ const COLUMNS = [
 
 /**
  * Create the card, which is hidden unless a shard has a bucket. `update` takes `shards` of the status.
- * @returns {{element: HTMLElement, update: (shards: object[]) => void}}
+ * @returns {{element: HTMLElement, update: (shards: ShardStatus[]) => void}}
  */
 export function bucketCard({ isSharded }) {
   const buckets = table({ label: "Bucket", columns: isSharded ? [SHARD_COLUMN, ...COLUMNS] : COLUMNS });

@@ -85,8 +85,8 @@ export function lineChart({ title, series, format, minTop, unitBase = 1000 }) {
       verticalLines("chart-leader-change", points.filter((point) => point.newLeaders.length > 0).map(x)),
       verticalLines("chart-cursor", cursor ? [x(cursor)] : []),
     );
-    plot.ariaValueMax = points.length - 1;
-    plot.ariaValueNow = points.indexOf(shown);
+    plot.ariaValueMax = String(points.length - 1);
+    plot.ariaValueNow = String(points.indexOf(shown));
     plot.ariaValueText = [caption || "Now", ...readings.map((reading) => reading.join(" "))].join(", ");
   }
 
@@ -116,10 +116,11 @@ function roundUp(value, unitBase) {
 
 /** Return the coordinates of each run of known values. An unknown value is a gap, not a zero. */
 function segments(points, key, x, y) {
+  /** @type {[x: number, y: number][][]} */
   const runs = [[]];
   for (const point of points) {
     if (point[key] == null) runs.push([]);
-    else runs.at(-1).push([x(point), y(point[key])]);
+    else runs.at(-1)?.push([x(point), y(point[key])]);
   }
   return runs.filter((run) => run.length > 0);
 }
@@ -140,6 +141,10 @@ function verticalLines(className, positions) {
   return svg("path", { class: className, d: positions.map((position) => `M${position},0V${SIZE}`).join("") });
 }
 
+/**
+ * @param {string[]} reading
+ * @param {number} index
+ */
 function legendEntry([label, value], index) {
   return h("div", { class: `chart-series-${index}` }, h("dt", {}, label), h("dd", {}, value));
 }

@@ -1,8 +1,13 @@
 /** Health verdicts for the cluster and its nodes. */
 
-/** @typedef {{label: string, tone: string, detail?: string}} Health The label and tone of a badge, and the reason. */
+/** @import { Tone } from "../../components/page.js" */
+/** @import { BucketStatus, NodeStatus, ShardStatus, Status } from "./status.js" */
 
+/** @typedef {{label: string, tone: Tone, detail?: ?string}} Health The label and tone of a badge, and the reason. */
+
+/** @type {Health} */
 const REJECTING_APPENDS = { label: "Rejecting appends", tone: "danger" };
+/** @type {Record<string, Health>} */
 const WRITE_MODES = {
   sealed: {
     label: "Sealed",
@@ -25,7 +30,7 @@ export function omitExpectedRejections(status) {
 
 /**
  * Return the health of the cluster.
- * @param {object} status A response of `GET /v1/admin/status`.
+ * @param {Status} status
  * @returns {Health}
  */
 export function assessHealth({ shards, nodes }) {
@@ -37,8 +42,8 @@ export function assessHealth({ shards, nodes }) {
 
 /**
  * Return the health of one of several shards.
- * @param {object} shard An entry of `shards` in the status.
- * @param {object[]} nodes The entries of `nodes` that belong to the shard.
+ * @param {ShardStatus} shard
+ * @param {NodeStatus[]} nodes The entries of `nodes` that belong to the shard.
  * @returns {Health}
  */
 export function assessShard(shard, nodes) {
@@ -53,7 +58,7 @@ export function isAvailable({ leader, leaderConfirmed }) {
 
 /**
  * Return the health of a shard's bucket.
- * @param {object} bucket The `bucket` of an entry of `shards` in the status.
+ * @param {BucketStatus} bucket
  * @returns {Health}
  */
 export function assessBucket({ lostObjects, readFailing, uploadFailing, sweepFailing, inheritedObjects }) {
@@ -67,7 +72,7 @@ export function assessBucket({ lostObjects, readFailing, uploadFailing, sweepFai
 
 /**
  * Return a sentence for each restricted write mode and for each failing node.
- * @param {object} status A response of `GET /v1/admin/status`.
+ * @param {Status} status
  */
 export function listProblems({ shards, nodes }) {
   const problems = [];
@@ -90,6 +95,7 @@ export function listProblems({ shards, nodes }) {
   return problems;
 }
 
+/** @returns {Health} */
 function assessAvailable(shards, nodes) {
   const restricted = shards.find((shard) => shard.writeMode in WRITE_MODES);
   if (restricted) return { ...WRITE_MODES[restricted.writeMode], detail: undefined };
@@ -101,7 +107,7 @@ function assessAvailable(shards, nodes) {
 
 /**
  * Return the health of a node.
- * @param {object} node An entry of `nodes` in the status.
+ * @param {NodeStatus} node
  * @returns {Health}
  */
 export function assessNode({ reachable, error, draining, appendRejection, notReady }) {

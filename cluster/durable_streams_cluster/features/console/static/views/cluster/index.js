@@ -9,8 +9,8 @@ import { assessHealth, isAvailable, omitExpectedRejections } from "./health.js";
 import { membersCard } from "./members.js";
 import { showProblems } from "./problems.js";
 import { countReachable, shardsCard } from "./shards.js";
-import { trafficCharts } from "./traffic-charts.js";
 import { TrafficHistory } from "./traffic.js";
+import { trafficCharts } from "./traffic-charts.js";
 
 await loadStyles(new URL("./cluster.css", import.meta.url));
 

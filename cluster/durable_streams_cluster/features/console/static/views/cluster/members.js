@@ -8,11 +8,16 @@ import { formatBytes, formatCount } from "../../lib/format.js";
 import { assessNode } from "./health.js";
 import { openTransferDialog } from "./transfer.js";
 
+/** @import { Column } from "../../components/table.js" */
+/** @import { Health } from "./health.js" */
+/** @import { NodeStatus, ShardStatus } from "./status.js" */
+
 export const UNKNOWN = "–";
 
 /** The used fraction of a disk from which its meter has the warning color. */
 const DISK_WARNING_FRACTION = 0.9;
 
+/** @type {Column[]} */
 const COLUMNS = [
   { header: "Node", cell: ({ member }) => h("strong", {}, member.node) },
   { header: "Role", cell: ({ member }) => roleCell(member) },
@@ -27,7 +32,7 @@ const COLUMNS = [
 /**
  * Create the card. `update` takes an entry of `shards` and its `nodes`.
  * @param {?number} shardId Null if the deployment has one shard.
- * @returns {{element: HTMLElement, update: (shard: object, nodes: object[]) => void}}
+ * @returns {{element: HTMLElement, update: (shard: ShardStatus, nodes: NodeStatus[]) => void}}
  */
 export function membersCard(shardId) {
   const title = shardId === null ? "Members" : `Members of shard ${shardId}`;
@@ -57,7 +62,10 @@ function roleCell({ role, voter }) {
   return role === "follower" ? badge("Follower", "neutral") : UNKNOWN;
 }
 
-/** Return the content of a table cell for a `Health`. */
+/**
+ * Return the content of a table cell.
+ * @param {Health} health
+ */
 export function healthCell({ label, tone, detail }) {
   return [badge(label, tone), detail ? h("div", { class: "member-detail muted" }, detail) : null];
 }

@@ -7,6 +7,10 @@ import { formatCount } from "../../lib/format.js";
 import { assessShard } from "./health.js";
 import { healthCell, UNKNOWN } from "./members.js";
 
+/** @import { Column } from "../../components/table.js" */
+/** @import { NodeStatus, ShardStatus } from "./status.js" */
+
+/** @type {Column[]} */
 const COLUMNS = [
   { header: "Shard", cell: ({ shard }) => h("strong", {}, String(shard.id)) },
   { header: "Status", cell: ({ shard, nodes }) => healthCell(assessShard(shard, nodes)) },
@@ -18,7 +22,7 @@ const COLUMNS = [
 
 /**
  * Create the card. `setRows` takes each entry of `shards` in the status with its `nodes`.
- * @returns {{element: HTMLElement, setRows: (rows: {shard: object, nodes: object[]}[]) => void}}
+ * @returns {{element: HTMLElement, setRows: (rows: {shard: ShardStatus, nodes: NodeStatus[]}[]) => void}}
  */
 export function shardsCard() {
   const shards = table({ label: "Shards", columns: COLUMNS });

@@ -55,6 +55,8 @@ export function trafficCharts({ hasGateway }) {
   const grid = h("div", { class: "charts" }, ...charts.map((chart) => chart.element));
   return {
     element: card({ title: "Traffic", actions: [key], isFlush: true }, grid),
-    setPoints: (points) => charts.forEach((chart) => chart.setPoints(points)),
+    setPoints(points) {
+      for (const chart of charts) chart.setPoints(points);
+    },
   };
 }

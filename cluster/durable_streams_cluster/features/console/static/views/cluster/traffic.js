@@ -35,7 +35,7 @@ export class TrafficHistory {
 
   /**
    * Add a point for a response of `GET /v1/admin/status`.
-   * @param {object} status
+   * @param {import("./status.js").Status} status
    * @param {number} timeMs When the response arrived.
    */
   record(status, timeMs) {
@@ -45,7 +45,7 @@ export class TrafficHistory {
       this.points.push({ timeMs: last.timeMs + 1, newLeaders: [] });
       this.#samplesByRunId.clear();
     }
-    const samples = status.nodes.map((node) => node.traffic).filter(Boolean);
+    const samples = status.nodes.flatMap((node) => node.traffic ?? []);
     const intervals = samples
       .map((later) => ({ later, earlier: this.#samplesByRunId.get(later.runId) }))
       .filter(({ later, earlier }) => earlier && later.uptimeSeconds > earlier.uptimeSeconds);

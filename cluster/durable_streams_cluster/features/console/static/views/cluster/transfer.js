@@ -8,7 +8,7 @@ import { h } from "../../lib/dom.js";
 
 /**
  * Ask for the new leader, and transfer leadership if the user confirms.
- * @param {object} shard An entry of `shards` in the status.
+ * @param {import("./status.js").ShardStatus} shard
  * @param {{isOnlyShard: boolean}} options
  */
 export async function openTransferDialog({ id, leader, members }, { isOnlyShard }) {
@@ -27,9 +27,9 @@ export async function openTransferDialog({ id, leader, members }, { isOnlyShard 
       field({ label: "New leader" }, h("select", { name: "to" }, options)),
     ],
     submitLabel: "Transfer",
-    async onSubmit(form) {
-      await request("v1/admin/transfer-leadership", { method: "POST", json: { shard: id, to: form.get("to") } });
-      return form.get("to");
+    async onSubmit({ to }) {
+      await request("v1/admin/transfer-leadership", { method: "POST", json: { shard: id, to } });
+      return to;
     },
   });
   if (transferee) toast(`Transferred ${subject} to ${transferee}`);

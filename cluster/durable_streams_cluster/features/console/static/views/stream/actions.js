@@ -22,8 +22,8 @@ const mayDelete = (stream) => session.can("delete", stream.path);
 
 /**
  * The actions, in the order of their buttons. Those that cannot be undone have no shortcut.
- * @type {{label: string, icon: string, variant?: string, keys?: string, isAllowed: (stream: Stream) => boolean,
- *   run: (stream: Stream) => Promise<void>}[]}
+ * @type {{label: string, icon: string, variant?: import("../../components/button.js").Variant, keys?: string,
+ *   isAllowed: (stream: Stream) => boolean, run: (stream: Stream) => Promise<void>}[]}
  */
 export const ACTIONS = [
   { label: "Copy as code", icon: "terminal", keys: "c", isAllowed: () => true, run: showSnippets },
@@ -48,9 +48,9 @@ async function fork(stream) {
         h("input", { name: "offset", class: "mono", placeholder: stream.nextOffset, autocomplete: "off" }),
       ),
     ],
-    async onSubmit(form) {
-      await forkStream(stream.path, form.get("path"), form.get("offset").trim());
-      return form.get("path");
+    async onSubmit(values) {
+      await forkStream(stream.path, values.path, values.offset.trim());
+      return values.path;
     },
   });
   if (path === null) return;
@@ -68,6 +68,7 @@ async function close({ path }) {
   if (isClosed) toast("Stream closed.");
 }
 
+/** @param {Stream} stream */
 async function remove({ path, sizeBytes, forkCount }) {
   const isDeleted = await confirmAction({
     title: "Delete this stream?",
@@ -83,7 +84,8 @@ async function remove({ path, sizeBytes, forkCount }) {
   });
   if (!isDeleted) return;
   toast("Stream deleted.");
-  navigate(folderBreadcrumbs(path).at(-1).href);
+  const [parent] = folderBreadcrumbs(path).slice(-1);
+  navigate(parent.href);
 }
 
 /** Return the path as a paragraph, so that a right-to-left override in it cannot reverse the warning that follows. */
@@ -95,10 +97,15 @@ async function showSnippets(stream) {
   const panel = snippetPanel(stream, ["read"]);
   const operations = tabs({
     label: "Operation",
-    items: ["Read", "Follow", "Append", "Create", "Fork", "Close", "Delete"].map((label) => ({
-      id: label.toLowerCase(),
-      label,
-    })),
+    items: [
+      { id: "read", label: "Read" },
+      { id: "follow", label: "Follow" },
+      { id: "append", label: "Append" },
+      { id: "create", label: "Create" },
+      { id: "fork", label: "Fork" },
+      { id: "close", label: "Close" },
+      { id: "delete", label: "Delete" },
+    ],
     selected: "read",
     onSelect: (operation) => panel.setOperations([operation]),
   });

@@ -45,7 +45,7 @@ export async function openAppendDialog(stream) {
     placeholder: isJson ? '{"text": "hello"}' : null,
     oninput,
     onkeydown(event) {
-      if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) data.form.requestSubmit();
+      if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) data.form?.requestSubmit();
     },
   });
   const options = FORMATS_BY_CONTENT[content].map((value) => h("option", { value }, FORMATS[value].label));

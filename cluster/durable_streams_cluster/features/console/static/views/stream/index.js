@@ -54,7 +54,7 @@ export async function render({ root, path, signal }) {
   }
 
   function update() {
-    header.update(stream && stream.closed);
+    header.update(stream?.closed ?? null);
     if (stream) details.update(stream);
   }
 
@@ -71,8 +71,8 @@ export async function render({ root, path, signal }) {
     if (!signal.aborted) replace(notice, banner("warning", `The details may be out of date: ${error.message}`));
   }
 
-  for (const action of ACTIONS.filter((action) => action.keys && isAvailable(action))) {
-    addShortcut({ keys: action.keys, description: action.label, run: () => run(action), signal });
+  for (const action of ACTIONS.filter(isAvailable)) {
+    if (action.keys) addShortcut({ keys: action.keys, description: action.label, run: () => run(action), signal });
   }
   const messages = session.can("read", path)
     ? createViewer({ path, contentType: stream.contentType, signal })

@@ -22,9 +22,10 @@ export async function fetchAncestors(stream, signal) {
     const { forkedFrom: path, forkOffset } = child;
     if (ancestors.length === MAX_ANCESTORS) return [{ note: "Earlier sources" }, ...ancestors];
     if (path === undefined) return [{ note: "A stream that your token cannot list", forkOffset }, ...ancestors];
-    child = await findListedStream(path, signal);
-    if (child === null) return [{ note: `${path} (deleted)`, forkOffset }, ...ancestors];
+    const source = await findListedStream(path, signal);
+    if (source === null) return [{ note: `${path} (deleted)`, forkOffset }, ...ancestors];
     ancestors.unshift({ path, forkOffset });
+    child = source;
   }
   return ancestors;
 }

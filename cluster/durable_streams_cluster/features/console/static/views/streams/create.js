@@ -26,7 +26,11 @@ export async function openCreateDialog(suggestedPath) {
         { label: "Content type", hint: "The default stores JSON messages. Any other type stores bytes." },
         h("input", { name: "contentType", list: typesId, placeholder: CONTENT_TYPES[0], autocomplete: "off" }),
       ),
-      h("datalist", { id: typesId }, CONTENT_TYPES.map((type) => h("option", type))),
+      h(
+        "datalist",
+        { id: typesId },
+        CONTENT_TYPES.map((type) => h("option", type)),
+      ),
       field(
         { label: "TTL in seconds", hint: "Optional. The stream expires after this time without a read or an append." },
         h("input", { name: "ttlSeconds", type: "number", min: 1, step: 1 }),
@@ -36,13 +40,13 @@ export async function openCreateDialog(suggestedPath) {
         h("textarea", { name: "metadata", class: "mono", rows: 3, placeholder: '{"title": "New chat"}' }),
       ),
     ],
-    async onSubmit(form) {
-      await createStream(form.get("path"), {
-        contentType: form.get("contentType").trim() || CONTENT_TYPES[0],
-        ttlSeconds: form.get("ttlSeconds"),
-        metadataJson: form.get("metadata").trim(),
+    async onSubmit(values) {
+      await createStream(values.path, {
+        contentType: values.contentType.trim() || CONTENT_TYPES[0],
+        ttlSeconds: values.ttlSeconds,
+        metadataJson: values.metadata.trim(),
       });
-      return form.get("path");
+      return values.path;
     },
   });
   if (path === null) return;

@@ -139,7 +139,12 @@ function resultsPanel({ onPage, signal: viewSignal }) {
       hasLoaded = true;
       replace(notice);
       table.setRows(entries);
-      setContent(entries.length > 0 ? tableCard : (emptyCard ??= card({}, noStreamsState(position))));
+      if (entries.length > 0) {
+        setContent(tableCard);
+      } else {
+        emptyCard ??= card({}, noStreamsState(position));
+        setContent(emptyCard);
+      }
       paging.update(position, next, summarize(entries));
     }
 

@@ -22,6 +22,7 @@ const OPTIONAL_LISTING_TIMEOUT_MS = 3000;
  * @property {number} [leaseSeconds]
  * @property {boolean} [leaseExpired]
  * @property {number} [sizeBytes]
+ * @property {Record<string, unknown>} [metadata]
  * @property {string} [createdAt]
  * @property {string} [lastAppendAt]
  * @property {string} [forkedFrom]
@@ -119,8 +120,8 @@ export function createStream(path, { contentType, ttlSeconds, metadataJson }) {
 
 /** Put JSON text on one line of ASCII. Parsing it instead would round large numbers. */
 function toHeaderJson(json) {
-  const escape = (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`;
-  return json.replace(/[\t\r\n]/g, " ").replace(/[^ -~]/g, escape);
+  const escapeChar = (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return json.replace(/[\t\r\n]/g, " ").replace(/[^ -~]/g, escapeChar);
 }
 
 /** Create `path` as a fork of `source` at `offset`, or at the tail if `offset` is empty. */
@@ -133,11 +134,16 @@ export function forkStream(source, path, offset) {
 /**
  * Append as the first batch of a producer, so that the server stores a repeated request only once.
  * @param {Stream} stream
- * @param {Uint8Array} body
+ * @param {Uint8Array<ArrayBuffer>} body
  * @param {string} producerId
  */
 export function appendToStream({ path, contentType }, body, producerId) {
-  const headers = { "Content-Type": contentType, "Producer-Id": producerId, "Producer-Epoch": 0, "Producer-Seq": 0 };
+  const headers = {
+    "Content-Type": contentType,
+    "Producer-Id": producerId,
+    "Producer-Epoch": "0",
+    "Producer-Seq": "0",
+  };
   return request(streamPath(path), { method: "POST", headers, body });
 }
 

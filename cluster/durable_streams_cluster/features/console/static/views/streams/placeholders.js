@@ -20,7 +20,8 @@ export function noStreamsState({ prefix, after }) {
   if (!session.can("create", path)) {
     return emptyState({ icon: "streams", title: "No streams yet", message: "New streams appear here." });
   }
-  const operations = ["create", "append", "read"].filter((operation) => session.can(operation, path));
+  const firstSteps = /** @type {const} */ (["create", "append", "read"]);
+  const operations = firstSteps.filter((operation) => session.can(operation, path));
   return emptyState(
     {
       icon: "streams",

@@ -19,8 +19,8 @@ function quoteShell(text) {
 
 /** Return a Python string literal. Invisible characters are escaped, so that they cannot disguise the code. */
 function quotePython(text) {
-  const escape = (char) => `\\U${char.codePointAt(0).toString(16).padStart(8, "0")}`;
-  return JSON.stringify(text).replace(/(?! )[\p{C}\p{Z}]/gu, escape);
+  const escapeChar = (char) => `\\U${char.codePointAt(0).toString(16).padStart(8, "0")}`;
+  return JSON.stringify(text).replace(/(?! )[\p{C}\p{Z}]/gu, escapeChar);
 }
 
 function curlCommand(operation, { path, contentType }) {

@@ -10,6 +10,7 @@ import { session } from "../../lib/session.js";
 
 const ALL_TENANTS = "tenants/";
 const MAX_ROWS = 10;
+/** @type {import("../../components/table.js").Column[]} */
 const COLUMNS = [
   { header: "Largest prefixes", cell: (group) => group.prefix || "/", class: "mono" },
   { header: "Streams", cell: (group) => formatCount(group.streams), align: "end" },

@@ -10,15 +10,16 @@ import { patch } from "../../lib/patch.js";
 import { href } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import {
-  MAX_ROWS,
-  SUBSCRIPTIONS_ROUTE,
-  TYPE_LABELS,
   formatBacklogBytes,
   formatBacklogStreams,
+  MAX_ROWS,
+  SUBSCRIPTIONS_ROUTE,
   statusBadge,
+  TYPE_LABELS,
   truncationNote,
 } from "./subscription.js";
 
+/** @type {(id: string) => import("../../components/table.js").Column[]} */
 const columnsFor = (id) => [
   { header: "Stream", cell: ({ path }) => streamLink(path) },
   { header: "Matched by", cell: ({ link_type }) => (link_type === "explicit" ? "Path" : "Pattern") },
@@ -99,6 +100,7 @@ function streamsFooter(count) {
   return emptyState({ icon: "streams", title: "No streams", message: "No stream that you may list is linked yet." });
 }
 
+/** @param {{error?: string, failures?: number}} [checkpoint] */
 function failureCell({ error, failures } = {}) {
   if (!error) return "–";
   const cause = h("span", { class: "subscription-text truncate", title: error }, error);

@@ -14,17 +14,18 @@ import { href, updateQuery } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { addShortcut } from "../../lib/shortcuts.js";
 import {
-  MAX_ROWS,
-  SUBSCRIPTIONS_ROUTE,
-  TYPE_LABELS,
   formatBacklogBytes,
   formatBacklogStreams,
+  MAX_ROWS,
+  SUBSCRIPTIONS_ROUTE,
   statusBadge,
+  TYPE_LABELS,
   truncationNote,
 } from "./subscription.js";
 
 const NONE = "–";
 
+/** @type {import("../../components/table.js").Column[]} */
 const COLUMNS = [
   { header: "Subscription", cell: ({ id }) => clipped(id) },
   { header: "Status", cell: statusBadge },

@@ -30,7 +30,11 @@ export class AppendIndex {
     });
     if (!this.#options.isJson) return appends.find((append) => address < positionOf(append.nextOffset));
     let count = 0;
-    return appends.find((append) => index < (count += append.messages));
+    for (const append of appends) {
+      count += append.messages;
+      if (index < count) return append;
+    }
+    return undefined;
   }
 
   async #fetch(page) {

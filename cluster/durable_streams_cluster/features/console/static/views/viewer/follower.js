@@ -33,13 +33,14 @@ const MAX_CATCH_UP_BYTES = 8 * 1024 * 1024;
 export async function follow({ reader, model, isReload, signal, onStatus, onSkip }) {
   let failures = 0;
   let catchUpBytes = 0;
-  let needsLoad = isReload || !model.lastPage;
+  let needsLoad = isReload;
+  /** @type {"gone" | "lagging" | null} */
   let skipReason = null;
   // The first read after a start or a failure does not wait, so that the status is known at once.
   let isLive = false;
 
   async function readNext() {
-    if (!needsLoad && !skipReason) {
+    if (!needsLoad && !skipReason && model.lastPage) {
       const page = await reader.readAfter(model.lastPage.nextOffset, signal, { isLive });
       model.append(page);
       catchUpBytes = page.isUpToDate ? 0 : catchUpBytes + page.bytes.length;
@@ -58,11 +59,11 @@ export async function follow({ reader, model, isReload, signal, onStatus, onSkip
     try {
       await readNext();
       if (signal.aborted) return;
-      if (model.lastPage.isClosed) return onStatus("closed");
+      if (model.lastPage?.isClosed) return onStatus("closed");
       onStatus("live");
       isLive = true;
       failures = 0;
-      delay = sleep(model.lastPage.isUpToDate ? POLL_DELAY_MS : 0, signal);
+      delay = sleep(model.lastPage?.isUpToDate ? POLL_DELAY_MS : 0, signal);
     } catch (error) {
       if (signal.aborted) return;
       if (error.code === "offset_gone") skipReason = "gone";

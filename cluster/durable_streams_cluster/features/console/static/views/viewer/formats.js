@@ -8,11 +8,16 @@ import { HEX_ROW_BYTES } from "./rows.js";
 const INVISIBLE = /[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]/g;
 const CONTROL_PICTURES = 0x2400;
 
-/** Return `text` as nodes, with a visible symbol for each control character and a mark on each match of `filter`. */
-export function renderText(text, filter = "") {
-  const visible = text.replace(INVISIBLE, (character) =>
+/** Return `text` with a visible symbol for each control character. */
+export function revealControls(text) {
+  return text.replace(INVISIBLE, (character) =>
     character < " " ? String.fromCharCode(CONTROL_PICTURES + character.charCodeAt(0)) : "\ufffd",
   );
+}
+
+/** Return `text` as nodes, with a visible symbol for each control character and a mark on each match of `filter`. */
+export function renderText(text, filter = "") {
+  const visible = revealControls(text);
   if (!filter) return [visible];
   const pattern = new RegExp(`(${filter.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
   return visible.split(pattern).map((part, index) => (index % 2 ? h("mark", {}, part) : part));

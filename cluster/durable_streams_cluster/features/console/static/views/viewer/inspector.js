@@ -9,7 +9,10 @@ import { indent } from "./json.js";
 
 const MAX_CHARS = 20_000;
 
-/** Show `details` and the start of `text`, indented if `isJson`, with a button that copies all of it unchanged. */
+/**
+ * Show `details` and the start of `text`, indented if `isJson`, with a button that copies all of it unchanged.
+ * @param {{title: string, text: string, isJson: boolean, details?: Node}} options
+ */
 export function inspect({ title, text, isJson, details }) {
   const shown = text.slice(0, MAX_CHARS);
   const size = `${formatCount(text.length)} character${text.length === 1 ? "" : "s"}`;

@@ -4,7 +4,7 @@ const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJE
   '"\\,[]{}',
 );
 /** The closing quote is optional, because the text may be cut off. */
-const TOKEN = /("(?:[^"\\]|\\.)*"?)(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)|[{}[\],]|[^"\d{}[\],tfn-]+|[^]/g;
+const TOKEN = /("(?:[^"\\]|\\.)*"?)(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)|[{}[\],]|[^"\d{}[\],tfn-]+|[\s\S]/g;
 const MAX_INDENT_LEVELS = 32;
 
 /**

@@ -28,11 +28,13 @@ const RESPONSE_HISTORY_BYTES = 512 * 1024;
 /** The list of messages, with the controls that load older and newer pages. */
 export class MessagePane {
   #options;
+  /** @type {{format: "json" | "text" | "hex" | "response", filter: string, columns: number}} */
   #layout = { format: "json", filter: "", columns: 120 };
   #index;
+  /** @type {VirtualList<import("./rows.js").Row>} */
   #list;
   #appends;
-  /** The joined text, or null in the other views. */
+  /** @type {?ResponseText} The joined text, or null in the other views. */
   #response = null;
   #responseBox = h("div", { class: "viewer-response", tabindex: "0", role: "region", "aria-label": "Response" });
   #isPaging = false;

@@ -40,7 +40,7 @@ export class PageWindow {
   }
 
   get hasNewer() {
-    return this.pages.length > 0 && !this.lastPage.isUpToDate;
+    return this.lastPage !== null && !this.lastPage.isUpToDate;
   }
 
   /** Whether retention has removed the data before the window. */
@@ -62,7 +62,7 @@ export class PageWindow {
   /** Add the page that follows the window. Ignore it if the window has moved since the page was requested. */
   append(page) {
     const last = this.lastPage;
-    if (page.startOffset !== last.nextOffset) return;
+    if (!last || page.startOffset !== last.nextOffset) return;
     Object.assign(last, { isUpToDate: page.isUpToDate, isClosed: page.isClosed });
     if (page.nextOffset === last.nextOffset) return;
     last.isUpToDate = false;
@@ -75,7 +75,7 @@ export class PageWindow {
 
   /** Read and add the page after the window. */
   async loadNewer(signal) {
-    this.append(await this.#reader.readAfter(this.lastPage.nextOffset, signal));
+    if (this.lastPage) this.append(await this.#reader.readAfter(this.lastPage.nextOffset, signal));
   }
 
   /** Read and add the page before the window. */

@@ -31,6 +31,7 @@ export function positionOf(offset) {
 /** Source of the pages of one stream. Each `read` method resolves to a {@link Page}, or rejects with an ApiError. */
 export class StreamReader {
   #route;
+  /** @type {?string} */
   #cursor = null;
 
   constructor(path) {
@@ -86,8 +87,8 @@ export class StreamReader {
     this.#cursor = headers.get("Stream-Cursor") ?? this.#cursor;
     return {
       bytes,
-      startOffset: headers.get("Stream-Start-Offset"),
-      nextOffset: headers.get("Stream-Next-Offset"),
+      startOffset: headers.get("Stream-Start-Offset") ?? "",
+      nextOffset: headers.get("Stream-Next-Offset") ?? "",
       isAtStart: headers.has("Stream-At-Start"),
       isUpToDate: headers.has("Stream-Up-To-Date"),
       isClosed: headers.has("Stream-Closed"),

@@ -1,12 +1,13 @@
 /** AI responses as joined text. It reads the chunks of the Vercel AI SDK, AG-UI, OpenAI and Anthropic. */
 
 import { h } from "../../lib/dom.js";
-import { renderText } from "./formats.js";
+import { revealControls } from "./formats.js";
 import { decode, splitMessages } from "./rows.js";
 
 /** Chunks after which the IDs of parts may repeat. */
 const START_TYPES = new Set(["start", "start-step", "message_start", "response.created", "RUN_STARTED"]);
 const ERROR_TYPES = new Set(["error", "RUN_ERROR", "response.failed", "tool-input-error", "tool-output-error"]);
+/** @type {[type: RegExp, label: string][]} */
 const LABELS_BY_TYPE = [
   [/^(text-delta|TEXT_MESSAGE_(CONTENT|CHUNK)|response\.output_text\.delta)$/, "Text"],
   [/^response\.refusal\.delta$/, "Refusal"],
@@ -48,17 +49,17 @@ export class ResponseText {
       for (const { label, id, text, isComplete } of extractDeltas(chunk)) {
         const part = this.#findPart(label, id);
         if (isComplete) part.data = "";
-        part.appendData(...renderText(text));
+        part.appendData(revealControls(text));
       }
       const error = extractError(chunk);
-      if (error) this.#addPart("Error").appendData(...renderText(error));
+      if (error) this.#addPart("Error").appendData(revealControls(error));
     }
   }
 
   #split(page) {
     if (this.#isJson) return splitMessages(page).map((record) => decode(record));
     const lines = (this.#incompleteLine + this.#decoder.decode(page.bytes, { stream: true })).split("\n");
-    this.#incompleteLine = lines.pop();
+    this.#incompleteLine = lines.pop() ?? "";
     return lines;
   }
 
@@ -73,7 +74,7 @@ export class ResponseText {
   #addPart(label) {
     const textNode = new Text();
     this.element.append(h("div", h("small", { class: "muted" }, label), h("p", textNode)));
-    if (this.element.childElementCount > MAX_PARTS) this.element.firstChild.remove();
+    if (this.element.childElementCount > MAX_PARTS) this.element.firstChild?.remove();
     return textNode;
   }
 }

@@ -53,13 +53,16 @@ export class RowIndex {
   #format;
   #columns;
   #isMatch;
-  /** The last record if the next page continues it, with the state from before it was added. */
+  /**
+   * The last record if the next page continues it, with the state from before it was added.
+   * @type {?{record: Record, rowCount: number, recordCount: number, matchCount: number}}
+   */
   #incomplete = null;
 
   /**
    * @param {object} options
    * @param {boolean} options.isJson Whether each page is a JSON array of messages.
-   * @param {"json" | "text" | "hex"} options.format
+   * @param {"json" | "text" | "hex" | "response"} options.format
    * @param {number} options.columns The width at which text wraps.
    * @param {string} options.filter Text that a record must contain, in any case.
    */
@@ -113,8 +116,14 @@ export class RowIndex {
         this.#format === "hex"
           ? start + HEX_ROW_BYTES - ((address + start) % HEX_ROW_BYTES)
           : bytes.indexOf(LINE_FEED, start) + 1 || Infinity;
-      const record = { key: key + start, bytes, start, end: Math.min(end, bytes.length), address: address + start };
-      record.page = start === 0 ? firstPage : page;
+      const record = {
+        key: key + start,
+        bytes,
+        start,
+        end: Math.min(end, bytes.length),
+        address: address + start,
+        page: start === 0 ? firstPage : page,
+      };
       if (end > bytes.length && bytes.length - start < MAX_JOINED_BYTES) {
         const { recordCount, matchCount } = this;
         this.#incomplete = { record, rowCount: this.rows.length, recordCount, matchCount };

@@ -26,6 +26,7 @@ export class StateRows {
    * @type {Map<string, Map<string, Map<string, string>>>}
    */
   types = new Map();
+  /** @type {?import("./reader.js").Page} */
   lastPage = null;
   /** The rows whose value is not an object. The table shows such a value as one field, which is never merged. */
   #nonObjectRows = new WeakSet();
@@ -101,7 +102,9 @@ export class StateRows {
 /** Parse a message. Numbers too long for a double keep their digits in browsers that have `JSON.rawJSON`. */
 function parse(json) {
   if (!JSON.rawJSON || !/[:,[]\s*-?[\d.]{16}/.test(json)) return JSON.parse(json);
-  return JSON.parse(json, (_name, value, { source }) => (typeof value === "number" ? JSON.rawJSON(source) : value));
+  return JSON.parse(json, (_name, value, { source }) =>
+    typeof value === "number" && source ? JSON.rawJSON(source) : value,
+  );
 }
 
 function isObject(value) {

@@ -17,12 +17,15 @@ const MAX_COLUMN_CHARS = 32;
 /** The columns are the fields of this many rows from the top. */
 const SAMPLE_ROWS = 200;
 
+/** @typedef {{key: number, name: string, fields: Map<string, string>}} Row */
+
 /** The table of rows, with a selector for the row type. */
 export class TablePane {
   #type;
   #filter = "";
   #columns = [];
   #typeNames = [];
+  /** @type {VirtualList<Row>} */
   #list;
   #header = h("div", { class: "virtual-row viewer-table-row viewer-table-header", role: "row" });
   #placeholder = h("div", { class: "viewer-placeholder" });
@@ -72,7 +75,10 @@ export class TablePane {
     // Replacing the options would close the menu while the user has it open.
     if (!isSameList(typeNames, this.#typeNames)) {
       this.#typeNames = typeNames;
-      replace(this.#typeSelect, typeNames.map((name) => h("option", {}, name.slice(0, MAX_CELL_CHARS))));
+      replace(
+        this.#typeSelect,
+        typeNames.map((name) => h("option", {}, name.slice(0, MAX_CELL_CHARS))),
+      );
     }
     this.#typeSelect.selectedIndex = typeNames.indexOf(type);
     this.#typeField.hidden = !types.size;
@@ -102,8 +108,8 @@ export class TablePane {
     ];
     const { style } = this.#list.element;
     style.setProperty("--column-tracks", widths.map((chars) => `minmax(0, ${chars}fr)`).join(" "));
-    style.setProperty("--row-chars", widths.reduce((sum, chars) => sum + chars));
-    style.setProperty("--columns", widths.length);
+    style.setProperty("--row-chars", String(widths.reduce((sum, chars) => sum + chars)));
+    style.setProperty("--columns", String(widths.length));
     const renderHeader = (name) => h("div", { role: "columnheader" }, renderText(name.slice(0, MAX_CELL_CHARS)));
     replace(this.#header, ["Key", ...names].map(renderHeader));
   }
@@ -129,6 +135,7 @@ function columnChars(texts) {
   return Math.min(MAX_COLUMN_CHARS, Math.ceil(longest / 4) * 4);
 }
 
+/** @param {Row} row */
 function openRow({ fields }) {
   const members = Array.from(fields, ([name, json]) => `${JSON.stringify(name)}:${json}`);
   inspect({ title: "Row", text: `{${members.join(",")}}`, isJson: true });

@@ -25,6 +25,7 @@ await loadStyles(new URL("./viewer.css", import.meta.url));
 
 const FILTER_DELAY_MS = 120;
 const VIEW_LABELS = { json: "JSON", text: "Text", hex: "Hex", table: "Table", response: "Response" };
+/** @type {Record<string, [label: string, tone: import("../../components/page.js").Tone]>} */
 const STATUS_BADGES = {
   loading: ["Connecting", "neutral"],
   live: ["Live", "success"],
@@ -61,10 +62,11 @@ class Viewer {
   #messages;
   #table;
   #status = "loading";
+  /** @type {?Error} */
   #error = null;
-  /** What paused the tail: "user", "scroll" or null. Scrolling to the end undoes only the second. */
+  /** @type {"user" | "scroll" | null} What paused the tail. Scrolling to the end undoes only "scroll". */
   #pausedBy = null;
-  /** Aborts the running `follow` call. */
+  /** @type {?AbortController} Aborts the running `follow` call. */
   #following = null;
 
   #tabs = h("div");
@@ -207,6 +209,10 @@ class Viewer {
     this.#render();
   }
 
+  /**
+   * @param {import("./follower.js").Status} status
+   * @param {?Error} error
+   */
   #setStatus(status, error = null) {
     if (status === this.#status && this.#pane.element.isConnected) return;
     this.#status = status;

@@ -10,6 +10,7 @@ const OVERSCAN_ROWS = 8;
  *
  * Rows are objects with a numeric `key` that increases along the list. The list keeps the first visible key in place
  * when rows are added or removed above it, and renders a row again only if it is a different object.
+ * @template {{key: number}} Row
  */
 export class VirtualList {
   /** Whether the list stays scrolled to its end when the rows change. */
@@ -22,14 +23,14 @@ export class VirtualList {
   #options;
   #selectedKey = null;
   #scrollTop = 0;
-  /** The first visible row's key, and how far it is scrolled out of view. */
+  /** @type {?{key: number, hiddenPx: number}} The first visible row's key, and how far it is scrolled out of view. */
   #anchor = null;
 
   /**
    * @param {object} options
    * @param {string} options.label
-   * @param {(row: object) => HTMLElement} options.renderRow
-   * @param {(row: object) => void} options.onOpen Called on a click or on Enter.
+   * @param {(row: Row) => HTMLElement} options.renderRow
+   * @param {(row: Row) => void} options.onOpen Called on a click or on Enter.
    * @param {(direction: -1 | 1) => void} [options.onScroll] Called when the user scrolls.
    * @param {HTMLElement} [options.header] A sticky header row, which makes the list a grid.
    * @param {AbortSignal} options.signal
@@ -172,7 +173,7 @@ export class VirtualList {
     node.classList.add("virtual-row");
     node.setAttribute("role", this.#options.header ? "row" : "option");
     node.addEventListener("click", () => {
-      if (!getSelection().isCollapsed) return;
+      if (getSelection()?.isCollapsed === false) return;
       this.#selectedKey = row.key;
       this.#render();
       this.#options.onOpen(row);
