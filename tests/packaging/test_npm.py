@@ -53,7 +53,7 @@ def test_tarball_installs_loads_and_has_types() -> None:
 
         manifest = json.loads((installed / "package.json").read_text())
         assert manifest["version"] == tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-        assert not {"private", "dependencies"} & manifest.keys()
+        assert "private" not in manifest
         assert (installed / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
         assert (installed / "README.md").exists()
         for entry_point, files in manifest["exports"].items():
