@@ -222,7 +222,7 @@ lint: node ## Run ruff, import-linter, Biome and tsc; check that generated code 
 types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and generators
 	$(BIN)/mypy
 	$(BIN)/mypy examples
-	$(BIN)/mypy benchmarks tools/docs/reference tools/generate_sync.py tools/javascript.py
+	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/generate_sync.py tools/javascript.py
 
 types-tests: dev ## Run mypy leniently on the nightly tests and the shared harnesses
 	$(BIN)/mypy --config-file tests/mypy.ini
@@ -288,7 +288,8 @@ bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and 
 
 ##@ Documentation
 
-docs: node $(VENV)/.docs ## Build the site into build/site; a broken link or anchor fails the build
+docs: node $(VENV)/.docs ## Build the site into build/site; a broken link or a stale JavaScript reference fails the build
+	$(BIN)/python -m tools.docs.typedoc --check
 	$(MKDOCS) build --strict $(ARGS)
 
 docs-serve: node $(VENV)/.docs ## Preview the site on http://127.0.0.1:8000 (ARGS="--dev-addr 127.0.0.1:8080")
@@ -299,8 +300,9 @@ docs-reference: dev ## Update the generated parts of docs/reference from the cod
 
 ##@ Build
 
-js: node ## Format the JavaScript, and regenerate its TypeScript declarations and the bundle that nodes serve
+js: node ## Format the JavaScript, and regenerate its declarations, its reference and the bundle that nodes serve
 	$(BIN)/python -m tools.javascript
+	$(BIN)/python -m tools.docs.typedoc
 
 image: ## Build the image with docker, podman or buildah (IMAGE=REGISTRY/durable-streams:0.1.0 PUSH=yes)
 	@sh cluster/image.sh '$(IMAGE)' '$(PUSH)' $(ARGS)

@@ -120,9 +120,16 @@ nav:
       - reference/ai-sdk.md
       - reference/ai-providers.md
       - reference/tanstack-ai.md
-      - reference/javascript-server.md
-      - reference/stream-db.md
       - reference/postgres-types.md
+      - JavaScript package:
+          - reference/javascript-server.md
+          - reference/stream-db.md
+          - reference/javascript/durable-streams.md
+          - reference/javascript/server.md
+          - reference/javascript/ai-sdk.md
+          - reference/javascript/stream-db.md
+          - reference/javascript/tanstack.md
+          - reference/javascript/yjs.md
       - Python SDK:
           - reference/sdk.md
           - reference/sdk/asyncio.md

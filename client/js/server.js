@@ -6,4 +6,16 @@ export { mint } from "./server/tokens.js";
 export { getTenantUsage } from "./server/usage.js";
 export { WebhookReceiver, WebhookVerificationError } from "./server/webhooks.js";
 export { createSubscription, runWorker } from "./server/worker.js";
+
+/** @typedef {import("./server/answer-writer.js").Generate} Generate */
+/** @typedef {import("./server/attempts.js").Checkpoint} Checkpoint */
+/** @typedef {import("./server/attempts.js").PendingStream} PendingStream */
 /** @typedef {import("./server/attempts.js").WorkItem} WorkItem */
+/** @typedef {import("./server/claim.js").Handler} Handler */
+/** @typedef {import("./server/claim.js").WorkOptions} WorkOptions */
+/** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */
+/** @typedef {import("./server/cluster.js").RequestOptions} RequestOptions */
+/** @typedef {import("./server/tokens.js").Grants} Grants */
+/** @typedef {import("./server/tokens.js").Paths} Paths */
+/** @typedef {import("./server/webhooks.js").Wake} Wake */
+/** @typedef {import("./server/worker.js").SubscriptionOptions} SubscriptionOptions */

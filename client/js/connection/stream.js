@@ -16,6 +16,7 @@ import { decodePayload } from "./sse.js";
 
 /**
  * An event of a stream. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
+ * After `closed`, the stream has no more data.
  * @typedef {{type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
  *   | {type: "up-to-date", path: string, offset: string}
  *   | {type: "closed", path: string}} StreamEvent

@@ -29,7 +29,11 @@ const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", runni
  * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops.
  */
 
-/** @typedef {typeof NO_CHECKPOINT} Checkpoint The progress within the append that follows an offset. */
+/**
+ * The progress within the append that follows an offset.
+ * @typedef {{checksum: number, processed: number, failures: number, error: string, running: boolean,
+ *   dead_letters: number}} Checkpoint
+ */
 /** @typedef {{offset: string, checkpoint: Checkpoint, retry_after_ms: number}} Cursor */
 /** @typedef {{path: string, acked_offset: string, tail_offset: string, checkpoint?: Checkpoint}} PendingStream */
 

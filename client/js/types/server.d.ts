@@ -5,5 +5,27 @@ export { mint } from "./server/tokens.js";
 export { getTenantUsage } from "./server/usage.js";
 export { WebhookReceiver, WebhookVerificationError } from "./server/webhooks.js";
 export { createSubscription, runWorker } from "./server/worker.js";
+export type Generate = import("./server/answer-writer.js").Generate;
+export type Checkpoint = import("./server/attempts.js").Checkpoint;
+export type PendingStream = import("./server/attempts.js").PendingStream;
 export type WorkItem = import("./server/attempts.js").WorkItem;
+export type Handler = import("./server/claim.js").Handler;
+export type WorkOptions = import("./server/claim.js").WorkOptions;
+export type ClusterOptions = import("./server/cluster.js").ClusterOptions;
+export type RequestOptions = import("./server/cluster.js").RequestOptions;
+export type Grants = import("./server/tokens.js").Grants;
+export type Paths = import("./server/tokens.js").Paths;
+export type Wake = import("./server/webhooks.js").Wake;
+export type SubscriptionOptions = import("./server/worker.js").SubscriptionOptions;
+/** @typedef {import("./server/answer-writer.js").Generate} Generate */
+/** @typedef {import("./server/attempts.js").Checkpoint} Checkpoint */
+/** @typedef {import("./server/attempts.js").PendingStream} PendingStream */
 /** @typedef {import("./server/attempts.js").WorkItem} WorkItem */
+/** @typedef {import("./server/claim.js").Handler} Handler */
+/** @typedef {import("./server/claim.js").WorkOptions} WorkOptions */
+/** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */
+/** @typedef {import("./server/cluster.js").RequestOptions} RequestOptions */
+/** @typedef {import("./server/tokens.js").Grants} Grants */
+/** @typedef {import("./server/tokens.js").Paths} Paths */
+/** @typedef {import("./server/webhooks.js").Wake} Wake */
+/** @typedef {import("./server/worker.js").SubscriptionOptions} SubscriptionOptions */

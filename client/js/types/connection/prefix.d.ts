@@ -49,7 +49,14 @@ export type PrefixEvent = StreamEvent | {
  * @property {AbortSignal} [signal] Ends the iteration.
  */
 /**
- * An event under a prefix.
+ * An event under a prefix. Besides the `data` and `closed` events of each stream, there are these:
+ *
+ * - `created`: The stream exists.
+ * - `changed`: Only with `include: "changes"`. The stream was created or closed, or got new metadata.
+ * - `deleted`: The stream was deleted or has expired.
+ * - `error`: The stream cannot be read any further. The others continue.
+ * - `listed`: All existing streams have been reported. The event is repeated after each reconnection. With
+ *   `include: "changes"`, earlier changes may be missing.
  * @typedef {StreamEvent
  *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
  *   | {type: "changed", path: string, contentType: string, metadata: Record<string, unknown>, closed: boolean,

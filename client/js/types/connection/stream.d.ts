@@ -38,6 +38,7 @@ export type StreamEvent = {
  */
 /**
  * An event of a stream. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
+ * After `closed`, the stream has no more data.
  * @typedef {{type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
  *   | {type: "up-to-date", path: string, offset: string}
  *   | {type: "closed", path: string}} StreamEvent

@@ -1,11 +1,3 @@
-declare const NO_CHECKPOINT: {
-    checksum: number;
-    processed: number;
-    failures: number;
-    error: string;
-    running: boolean;
-    dead_letters: number;
-};
 export type WorkItem = {
     /**
      * The subscription's ID.
@@ -44,7 +36,14 @@ export type WorkItem = {
      */
     signal: AbortSignal;
 };
-export type Checkpoint = typeof NO_CHECKPOINT;
+export type Checkpoint = {
+    checksum: number;
+    processed: number;
+    failures: number;
+    error: string;
+    running: boolean;
+    dead_letters: number;
+};
 export type Cursor = {
     offset: string;
     checkpoint: Checkpoint;
@@ -68,7 +67,11 @@ export type PendingStream = {
  * @property {number} generation The lease's generation, which can fence writes to other systems.
  * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops.
  */
-/** @typedef {typeof NO_CHECKPOINT} Checkpoint The progress within the append that follows an offset. */
+/**
+ * The progress within the append that follows an offset.
+ * @typedef {{checksum: number, processed: number, failures: number, error: string, running: boolean,
+ *   dead_letters: number}} Checkpoint
+ */
 /** @typedef {{offset: string, checkpoint: Checkpoint, retry_after_ms: number}} Cursor */
 /** @typedef {{path: string, acked_offset: string, tail_offset: string, checkpoint?: Checkpoint}} PendingStream */
 /** The attempts on one stream under one lease. */
@@ -89,4 +92,3 @@ export declare class StreamAttempts {
      */
     serveTurn(): Promise<boolean>;
 }
-export {};
