@@ -33,7 +33,7 @@ export function Conversation({ chat }) {
             ))}
             {error && <p role="alert">{error.message}</p>}
             {!isBusy && (
-              <button className="regenerate" onClick={() => regenerate()}>
+              <button type="button" className="regenerate" onClick={() => regenerate()}>
                 Regenerate
               </button>
             )}
@@ -43,7 +43,7 @@ export function Conversation({ chat }) {
       <footer>
         {!isBusy &&
           SUGGESTIONS.map((text) => (
-            <button key={text} onClick={() => sendMessage({ text })}>
+            <button type="button" key={text} onClick={() => sendMessage({ text })}>
               {text}
             </button>
           ))}
@@ -54,7 +54,9 @@ export function Conversation({ chat }) {
               Stop
             </button>
           ) : (
-            <button className="primary">Send</button>
+            <button type="submit" className="primary">
+              Send
+            </button>
           )}
         </form>
       </footer>

@@ -106,7 +106,7 @@ function TaskForm() {
       {error && <p role="alert">{error.message}</p>}
       <form className="composer" action={queue}>
         <input name="text" placeholder="Describe a task" aria-label="Task" autoComplete="off" required />
-        <button>Queue</button>
+        <button type="submit">Queue</button>
       </form>
     </div>
   )

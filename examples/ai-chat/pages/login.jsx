@@ -16,7 +16,9 @@ export function Login() {
         Password <input name="password" type="password" autoComplete="current-password" required />
       </label>
       {error && <p role="alert">{error.message}</p>}
-      <button className="primary">Log in</button>
+      <button type="submit" className="primary">
+        Log in
+      </button>
       <small>
         Use <b>alice</b> with the password <b>wonderland</b>, or <b>bob</b> with <b>builder</b>.
       </small>

@@ -17,7 +17,9 @@ function Sidebar({ session, chats, currentId }) {
   return (
     <aside className="sidebar">
       <span className="brand">Durable Chat</span>
-      <button onClick={() => location.assign("/")}>New chat</button>
+      <button type="button" onClick={() => location.assign("/")}>
+        New chat
+      </button>
       <nav>
         {chats.map(({ id, title, updated_at_ms }) => (
           <a key={id} href={pageUrl(id)} aria-current={id === currentId ? "page" : undefined}>
@@ -32,9 +34,11 @@ function Sidebar({ session, chats, currentId }) {
           <b className="title">{session.user}</b>
           <small>Model: {session.model}</small>
         </div>
-        <button onClick={logOut}>Log out</button>
+        <button type="button" onClick={logOut}>
+          Log out
+        </button>
       </div>
-      <button className="delete-account" onClick={deleteAccount}>
+      <button type="button" className="delete-account" onClick={deleteAccount}>
         Delete my account
       </button>
     </aside>

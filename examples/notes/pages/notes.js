@@ -10,8 +10,12 @@ import * as Y from "yjs"
 const doc = new Y.Doc()
 const awareness = new Awareness(doc)
 const input = document.querySelector("input")
-input.value = sessionStorage.name ??= `Guest ${Math.ceil(Math.random() * 99)}`
-input.oninput = () => awareness.setLocalStateField("user", user((sessionStorage.name = input.value)))
+sessionStorage.name ??= `Guest ${Math.ceil(Math.random() * 99)}`
+input.value = sessionStorage.name
+input.oninput = () => {
+  sessionStorage.name = input.value
+  awareness.setLocalStateField("user", user(input.value))
+}
 awareness.setLocalState({ user: user(input.value) })
 
 // A cursor label is redrawn only when its color changes, so derive the color from the name.

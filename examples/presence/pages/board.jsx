@@ -22,6 +22,11 @@ function Board() {
     action(argument).isPersisted.promise.catch((cause) => setError(cause.message))
   }
 
+  function rename(event) {
+    sessionStorage.name = event.target.value
+    setName(event.target.value)
+  }
+
   function addTask(event) {
     event.preventDefault()
     run(postgres.actions.add, { id: crypto.randomUUID(), title: event.target.elements.title.value })
@@ -34,12 +39,14 @@ function Board() {
         <span className="brand">Presence Board</span>
         <nav>
           {Object.entries(orgs).map(([id, label]) => (
-            <a key={id} href={`/?org=${id}`} aria-current={id === org}>{label}</a>
+            <a key={id} href={`/?org=${id}`} aria-current={id === org}>
+              {label}
+            </a>
           ))}
         </nav>
         <label>
           <small>Your name</small>
-          <input name="name" value={name} onChange={(event) => setName((sessionStorage.name = event.target.value))} />
+          <input name="name" value={name} onChange={rename} />
         </label>
         <small>Try these in psql. The terminal shows how to connect.</small>
         <code>UPDATE tasks SET done = true WHERE id = '1';</code>
@@ -55,21 +62,47 @@ function Board() {
             const { id, title, done, $synced } = group[0].task
             return (
               <li key={id} aria-busy={!$synced}>
-                <input type="checkbox" aria-label="Done" checked={done} onChange={() => run(postgres.actions.mark, { id, done: !done })} />
-                <button className="title" onClick={() => run(team.actions.assign, { id: me, name, task: id })}>{title}</button>
-                {group.map(({ member }) => member && (
-                  <span key={member.id} className={member.id === me ? "me" : member.is_agent ? "agent" : ""}>
-                    <b>{member.name}</b> {member.activity}
-                  </span>
-                ))}
-                <button className="remove" aria-label="Delete" onClick={() => run(postgres.actions.remove, { id })}>×</button>
+                <input
+                  type="checkbox"
+                  aria-label="Done"
+                  checked={done}
+                  onChange={() => run(postgres.actions.mark, { id, done: !done })}
+                />
+                <button
+                  type="button"
+                  className="title"
+                  onClick={() => run(team.actions.assign, { id: me, name, task: id })}
+                >
+                  {title}
+                </button>
+                {group.map(
+                  ({ member }) =>
+                    member && (
+                      <span key={member.id} className={member.id === me ? "me" : member.is_agent ? "agent" : ""}>
+                        <b>{member.name}</b> {member.activity}
+                      </span>
+                    ),
+                )}
+                <button
+                  type="button"
+                  className="remove"
+                  aria-label="Delete"
+                  onClick={() => run(postgres.actions.remove, { id })}
+                >
+                  ×
+                </button>
               </li>
             )
           })}
         </ul>
         <form onSubmit={addTask}>
-          <input name="title" placeholder="Add a task. Postgres rejects a duplicate title." autoComplete="off" required />
-          <button>Add</button>
+          <input
+            name="title"
+            placeholder="Add a task. Postgres rejects a duplicate title."
+            autoComplete="off"
+            required
+          />
+          <button type="submit">Add</button>
         </form>
         {isError && <p role="alert">The board has stopped: {(postgres.error ?? team.error)?.message}</p>}
         {error && <p role="alert">{error}</p>}

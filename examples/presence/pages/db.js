@@ -27,14 +27,25 @@ export const postgres = connectStreamDB({
   // The library overwrites the `primaryKey` field with a string, so that field is not a column.
   state: createStateSchema({ tasks: { schema, type: "tasks", primaryKey: "_key" } }),
   actions: ({ db }) => {
-    const commit = (method) => async ({ id, ...columns }) => {
-      const { txid } = await request(method, `tasks/${encodeURIComponent(id)}`, columns)
-      await db.utils.awaitTxId(txid)
-    }
+    const commit =
+      (method) =>
+      async ({ id, ...columns }) => {
+        const { txid } = await request(method, `tasks/${encodeURIComponent(id)}`, columns)
+        await db.utils.awaitTxId(txid)
+      }
     const { tasks } = db.collections
     return {
-      add: { onMutate: (task) => tasks.insert({ ...task, _key: task.id, done: false, created_at: new Date().toISOString() }), mutationFn: commit("POST") },
-      mark: { onMutate: ({ id, done }) => tasks.update(id, (task) => { task.done = done }), mutationFn: commit("PATCH") },
+      add: {
+        onMutate: (task) => tasks.insert({ ...task, _key: task.id, done: false, created_at: new Date().toISOString() }),
+        mutationFn: commit("POST"),
+      },
+      mark: {
+        onMutate: ({ id, done }) =>
+          tasks.update(id, (task) => {
+            task.done = done
+          }),
+        mutationFn: commit("PATCH"),
+      },
       remove: { onMutate: ({ id }) => tasks.delete(id), mutationFn: commit("DELETE") },
     }
   },
@@ -50,7 +61,9 @@ export const team = connectStreamDB({
     assign: {
       onMutate: (member) => {
         const { members } = db.collections
-        members.has(member.id) ? members.update(member.id, (draft) => Object.assign(draft, member)) : members.insert(member)
+        members.has(member.id)
+          ? members.update(member.id, (draft) => Object.assign(draft, member))
+          : members.insert(member)
       },
       mutationFn: async (member) => {
         const txid = crypto.randomUUID()
@@ -61,5 +74,8 @@ export const team = connectStreamDB({
   }),
 })
 
-export const me = (sessionStorage.me ??= crypto.randomUUID())
-addEventListener("pagehide", () => request("POST", "members", [teamState.members.delete({ key: me, oldValue: { id: me } })]))
+sessionStorage.me ??= crypto.randomUUID()
+export const me = sessionStorage.me
+addEventListener("pagehide", () =>
+  request("POST", "members", [teamState.members.delete({ key: me, oldValue: { id: me } })]),
+)
