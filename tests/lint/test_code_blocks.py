@@ -115,6 +115,7 @@ def test_every_input_of_a_test_exists() -> None:
         ("> ~~~sh\n> ls\n> ~~~\n", "no test runs"),
         ("```console\nls\n```\n", "no test runs"),
         ("<!-- test: run -->\n```js\nf()\n```\nProse\n```text\n1\n```\n", "no test runs"),
+        ("<!-- test: run -->\n```js\nf()\n```\n## Heading\n```text\n1\n```\n", "no test runs"),
         ("<!-- test: run -->\n\nProse\n", "directly before"),
         ("<!-- fragment: output -->\nProse\n", "directly before"),
         ("<!-- fragment:  -->\n```js\nf()\n```\n", "say why"),

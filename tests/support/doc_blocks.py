@@ -67,11 +67,11 @@ def parse(markdown: str) -> list[Step]:
     heading = ""
     previous_end = 0
     for token in _TOKEN.finditer(markdown):
-        gap = markdown[previous_end : token.start()]
-        previous_end = token.end()
         if token["heading"]:
             heading = token["heading"]
             continue
+        gap = markdown[previous_end : token.start()]
+        previous_end = token.end()
         step = Step(markdown.count("\n", 0, token.start()) + 1, heading)
         if token["marker"]:
             step.marker = token["marker"]
