@@ -124,6 +124,7 @@ nav:
       - JavaScript package:
           - reference/javascript-server.md
           - reference/stream-db.md
+          - reference/yjs-sessions.md
           - reference/javascript/durable-streams.md
           - reference/javascript/server.md
           - reference/javascript/ai-sdk.md

@@ -21,7 +21,8 @@ from durable_streams_client.yjs import YjsProvider
 
 HERE = Path(__file__).parent
 URL = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437")
-DOCUMENT = {"baseUrl": f"{URL}/v1/yjs/examples", "docId": "notes"}
+SERVICE = "examples"
+NAME = "notes"
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "0.2"))
 """The delay between two words of an answer."""
 
@@ -76,7 +77,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     notes = doc.get("notes", type=Text)
     awareness = Awareness(doc)
     awareness.set_local_state({"user": {"name": AGENT_NAME, "color": "#666", "colorLight": "#6663"}})
-    async with YjsProvider(doc, DOCUMENT["baseUrl"], DOCUMENT["docId"], awareness=awareness) as provider:
+    async with YjsProvider(doc, f"{URL}/v1/yjs/{SERVICE}", NAME, awareness=awareness) as provider:
         await provider.wait_synced()
         if not str(notes):
             notes += INITIAL_TEXT
@@ -91,7 +92,7 @@ app = FastAPI(lifespan=lifespan)
 @app.get("/api/config")
 async def get_config() -> dict[str, str]:
     """Return the document's location. Authenticate and authorize the visitor here."""
-    return DOCUMENT
+    return {"url": f"{URL}/v1/stream/", "service": SERVICE, "name": NAME}
 
 
 @app.get("/")

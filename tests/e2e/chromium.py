@@ -57,7 +57,8 @@ def serve_pages(reports: Reports, mint_token: Callable[[], str] | None = None) -
             if path == "token" and mint_token is not None:
                 self._respond(200, mint_token().encode(), "text/plain")
                 return
-            root = (npm.packages() if path.startswith("node_modules/") else HERE).resolve()
+            roots = {"node_modules": npm.packages(), "client": npm.ROOT}
+            root = roots.get(path.partition("/")[0], HERE).resolve()
             source = (root / path).resolve()
             if not source.suffix:  # npm packages import their own modules without an extension.
                 source = source.with_suffix(".js")

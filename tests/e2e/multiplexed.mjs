@@ -1,23 +1,23 @@
 // The page of test_multiplexed.py. It reports when it is ready, and again when all chats have been closed.
 import { stream } from "@durable-streams/client"
 import { createStateSchema, createStreamDB } from "@durable-streams/state/db"
-import { YjsProvider } from "@durable-streams/y-durable-streams"
+import { connectYjs } from "durable-streams-cluster/yjs"
 import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
 
 const query = new URLSearchParams(location.search)
 const origins = query.getAll("origin")
 const root = `${origins[0]}/v1/stream/`
-const plainFetch = fetch.bind(globalThis)
-const report = (body) => plainFetch("/report", { method: "POST", body: JSON.stringify(body) })
+const report = (body) => fetch("/report", { method: "POST", body: JSON.stringify(body) })
 const sleep = (delayMs) => new Promise((resolve) => setTimeout(resolve, delayMs))
 
 async function until(predicate) {
   while (!predicate()) await sleep(20)
 }
 
-async function followChat(number) {
-  const response = await stream({ url: `${root}chats/${number}`, live: number % 2 ? "sse" : "long-poll" })
+async function followChat(connection, number) {
+  const live = number % 2 ? "sse" : "long-poll"
+  const response = await stream({ url: `${root}chats/${number}`, live, fetch: connection.fetch })
   return async () => {
     const messages = []
     for await (const message of response.jsonStream()) messages.push(message)
@@ -43,12 +43,11 @@ async function openDatabase(connection) {
   return db.collections.rounds
 }
 
-async function openEditor() {
+async function openEditor(connection) {
   const doc = new Y.Doc()
-  const baseUrl = `${origins[0]}/v1/yjs/app`
-  const provider = new YjsProvider({ doc, baseUrl, docId: "notes", awareness: new Awareness(doc) })
-  await until(() => provider.synced)
-  return provider
+  const awareness = new Awareness(doc)
+  await connectYjs({ connection, service: "app", name: "notes", doc, awareness }).whenSynced()
+  return { doc, awareness }
 }
 
 async function checkEditors(author, viewer, text) {
@@ -65,7 +64,7 @@ async function checkEditors(author, viewer, text) {
 async function probe(origin, durationsMs) {
   for (;;) {
     const startedAt = performance.now()
-    const response = await plainFetch(`${origin}/`, { method: "HEAD" }).catch(() => null)
+    const response = await fetch(`${origin}/`, { method: "HEAD" }).catch(() => null)
     if (response?.ok) durationsMs.push(performance.now() - startedAt)
     await sleep(200)
   }
@@ -77,13 +76,13 @@ async function main() {
     url: origins.map((origin) => `${origin}/v1/stream/`),
     token: async () => (await fetch("/token")).text(),
   })
-  globalThis.fetch = connection.fetch
 
-  const readers = await Promise.all(Array.from({ length: query.get("chats") }, (_, number) => followChat(number)))
+  const numbers = Array.from({ length: query.get("chats") }, (_, number) => number)
+  const readers = await Promise.all(numbers.map((number) => followChat(connection, number)))
   const chats = Promise.all(readers.map((read) => read()))
   const runs = followRuns(connection)
   const rounds = await openDatabase(connection)
-  const [author, viewer] = [await openEditor(), await openEditor()]
+  const [author, viewer] = [await openEditor(connection), await openEditor(connection)]
   await checkEditors(author, viewer, "before")
   const durationsMs = []
   for (const origin of origins) probe(origin, durationsMs)

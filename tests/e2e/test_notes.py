@@ -105,7 +105,7 @@ async def test_users_and_agent_converge_across_leader_failure(tmp_path: Path) ->
             await first.call("Network.enable")
             await first.call("Network.emulateNetworkConditions", offline=True, **NETWORK_CONDITIONS)
             await asyncio.gather(type_text(first, "I know one!"), type_text(second, " team"))
-            await first.wait_until("document.body.className !== 'connected'")
+            await first.wait_until("document.body.className === 'reconnecting'")
             await first.call("Network.emulateNetworkConditions", offline=False, **NETWORK_CONDITIONS)
             for tab, others in ((first, ("Sam", "Ada")), (second, ("Kyle", "Ada"))):
                 await tab.wait_until(f"{EDITOR_TEXT} === {json.dumps(EXPECTED_TEXT)}")

@@ -2,7 +2,8 @@
 
 import { defaultKeymap } from "@codemirror/commands"
 import { EditorView, keymap } from "@codemirror/view"
-import { YjsProvider } from "@durable-streams/y-durable-streams"
+import { connect } from "durable-streams-cluster"
+import { connectYjs } from "durable-streams-cluster/yjs"
 import { yCollab, yUndoManagerKeymap } from "y-codemirror.next"
 import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
@@ -24,35 +25,26 @@ function user(name) {
   return { name, color: `hsl(${hue} 60% 40%)`, colorLight: `hsl(${hue} 60% 40% / 0.2)` }
 }
 
-awareness.on("change", ({ added }, origin) => {
+awareness.on("change", () => {
   const others = [...awareness.getStates()].filter(([id, state]) => id !== doc.clientID && state.user)
   const names = others.map(([, { user }]) => {
     const style = `background: ${user.color}`
     return Object.assign(document.createElement("b"), { textContent: user.name, style })
   })
   document.querySelector("#others").replaceChildren(...names)
-  // A new participant receives only later updates, so resend the local state.
-  if (added.length && origin === "server") awareness.setLocalState(awareness.getLocalState())
 })
 
-const config = await (await fetch("/api/config")).json()
-const provider = new YjsProvider({ doc, awareness, ...config, connect: false })
-let savedState
-provider.on("status", (status) => {
-  document.body.className = status
-  // After a disconnect, the provider may not reconnect, loses the local awareness state, and never sends offline edits.
-  // Work around all three.
-  if (status === "disconnected") {
-    savedState = awareness.getLocalState()
-    setTimeout(() => provider.connect(), 1000)
-  } else if (savedState && status === "connecting") {
-    awareness.setLocalState({ ...savedState, user: user(input.value) })
-  } else if (savedState) {
-    doc.emit("update", [Y.encodeStateAsUpdate(doc), "resend", doc])
-  }
+const { url, service, name } = await (await fetch("/api/config")).json()
+const session = connectYjs({ connection: connect({ url }), service, name, doc, awareness, onStateChange })
+
+function onStateChange(state, error) {
+  document.body.className = state
+  document.querySelector("output").textContent = error?.message ?? state
+}
+
+addEventListener("beforeunload", (event) => {
+  if (session.hasUnsavedChanges) event.preventDefault()
 })
-addEventListener("pagehide", () => provider.disconnect())
-await provider.connect()
 
 const notes = doc.getText("notes")
 const keys = keymap.of([...yUndoManagerKeymap, ...defaultKeymap])

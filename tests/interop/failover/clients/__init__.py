@@ -50,6 +50,6 @@ PACED_PRODUCER = Client("paced-producer", "paced_producer.mjs")
 """A producer that writes one event of 4 kB per second, so that a small machine can run a hundred."""
 WORKAROUNDS = (
     Client("retrying-producer", "retrying_producer.mjs"),
-    replace(YJS, name="resending-yjs", program="resending_yjs.mjs"),
+    replace(YJS, name="yjs-session", program="yjs_session.mjs"),
 )
 """Official clients with the additions from docs/guides/failover.md, which survive the loss of their own connection."""
