@@ -12,6 +12,8 @@ import { followState } from "./stream-db/follow.js";
 
 /** Some transaction IDs never arrive, so an optimistic write cannot hide the stream's row forever. */
 const TXID_TIMEOUT_MS = 300_000;
+/** `setTimeout` fires at once if its delay is longer. */
+const MAX_TIMEOUT_MS = 2 ** 31 - 1;
 
 /**
  * @template {StreamStateDefinition} State
@@ -91,7 +93,7 @@ export function connectStreamDB({ connection, path, state, actions, onError = co
       async awaitTxId(txid, timeoutMs = TXID_TIMEOUT_MS) {
         if (typeof txid !== "string") throw new TypeError(`the transaction ID must be a string, not ${typeof txid}`);
         try {
-          await official.db.utils.awaitTxId(txid, stopped.signal.aborted ? 0 : timeoutMs);
+          await official.db.utils.awaitTxId(txid, stopped.signal.aborted ? 0 : Math.min(timeoutMs, MAX_TIMEOUT_MS));
           return true;
         } catch {
           // An exception would tell the user that a committed write has failed.

@@ -15,15 +15,31 @@ pytestmark = pytest.mark.nightly(part="packaging")
 
 CONSUMER = """
 import { toDurableStreamResponse } from "@durable-streams/aisdk-transport";
+import { createStateSchema, type CollectionDefinition } from "@durable-streams/state";
 import { toDurableChatSessionResponse } from "@durable-streams/tanstack-ai-transport";
 import { connect } from "durable-streams-cluster";
 import { Cluster, mint, protectAnswer, protectChatRun, tenantPrefix } from "durable-streams-cluster/server";
+import { connectStreamDB } from "durable-streams-cluster/stream-db";
 
 for await (const event of connect({ url: "/v1/stream/" }).follow("runs/")) {
   if (event.type === "data") event.offset satisfies string;
 }
 // @ts-expect-error The URL is required.
 connect({});
+
+declare const schema: CollectionDefinition<{ id: string }>["schema"];
+const db = connectStreamDB({
+  connection: connect({ url: "/v1/stream/" }),
+  path: "rooms/1",
+  state: createStateSchema({ users: { schema, type: "user", primaryKey: "id" } }),
+  actions: ({ db }) => ({
+    add: { onMutate: (id: string) => void db.collections.users.insert({ id }), mutationFn: async () => {} },
+  }),
+});
+db.collections.users.get("ann")?.id satisfies string | undefined;
+await db.actions.add("ann").isPersisted.promise;
+// @ts-expect-error There is no such collection.
+db.collections.todos;
 
 const cluster = new Cluster({ url: "https://example.com/v1/stream/", signingKey: "key" });
 async function* generate(signal: AbortSignal) {}

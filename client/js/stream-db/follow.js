@@ -1,6 +1,5 @@
 // The events of a Durable State stream, as one sequence that continues after the stream was lost or replaced.
 
-import { backoffMs } from "../connection/backoff.js";
 import { ReadError } from "../connection/errors.js";
 
 /** @import { ChangeEvent } from "@durable-streams/state/db" */
@@ -8,6 +7,7 @@ import { ReadError } from "../connection/errors.js";
 
 /** @typedef {ChangeEvent[]} Batch Changes that must become visible together. */
 
+const POLL_INTERVAL_MS = 2000;
 const OPERATIONS = ["insert", "update", "upsert", "delete"];
 const CONTROLS = ["reset", "snapshot-start", "snapshot-end"];
 
@@ -59,8 +59,8 @@ export async function* followState(connection, path, url, types, signal) {
  * @param {AbortSignal} signal
  */
 async function pollWhile(connection, url, isUnchanged, signal) {
-  for (let attempts = 0; !signal.aborted; attempts++) {
-    await sleep(backoffMs(attempts), signal);
+  while (!signal.aborted) {
+    await sleep(POLL_INTERVAL_MS, signal);
     try {
       const response = await connection.fetch(url, { cache: "no-store", signal });
       await response.body?.cancel();

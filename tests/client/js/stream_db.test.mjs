@@ -29,11 +29,13 @@ async function until(condition) {
 class Page {
   path = `dbs/a b/${crypto.randomUUID()}`;
   errors = [];
+  requests = [];
   getToken = () => mint(signingKey, { read: this.path, append: this.path, subject: this.path.slice(-36) });
   #network = new AbortController();
 
   open(t, { url = root, actions } = {}) {
     const send = (input, init) => {
+      this.requests.push(init.method ?? "GET");
       const signals = [this.#network.signal, init.signal].filter(Boolean);
       return fetch(input, { ...init, signal: AbortSignal.any(signals) });
     };
@@ -156,6 +158,9 @@ describe("connectStreamDB", { concurrency: true }, () => {
     const headers = { ...JSON_TYPE, "stream-closed": "true" };
     await cluster.request("POST", page.path, { headers, body: JSON.stringify(upsert("a", { n: 2 })) });
     await page.expect({ a: 2, b: 1 });
+    page.requests = [];
+    await until(() => page.requests.length >= 2);
+    assert.deepEqual(page.requests, ["GET", "GET"], "the page must poll without loading the stream again");
     await page.recreate(upsert("c", { n: 3 }));
     await page.expect({ c: 3 });
   });
@@ -221,7 +226,7 @@ describe("connectStreamDB", { concurrency: true }, () => {
 
   test("shows a write until it arrives, and other changes meanwhile", async (t) => {
     const page = await openPage(t);
-    const transaction = page.db.actions.set({ id: "c", n: 2, send: () => "7" });
+    const transaction = page.db.actions.set({ id: "c", n: 2, send: () => "7", timeoutMs: Infinity });
     await page.append(upsert("b", { n: 3 }));
     await page.expect({ a: 1, b: 3, c: 2 });
     await page.whileOffline(() => page.recreate(upsert("a", { n: 4 })));

@@ -58,7 +58,7 @@ class Page:
 
 def bundle_page() -> str:
     source = Path(__file__).with_name("live_join.mjs")
-    command = [npm.packages() / "node_modules" / ".bin" / "esbuild", source.name, "--bundle"]
+    command = [str(npm.packages() / "node_modules" / ".bin" / "esbuild"), source.name, "--bundle"]
     with npm.workspace(source) as folder:
         return subprocess.check_output(command, cwd=folder, env=npm.environment(), text=True, timeout=60)
 
