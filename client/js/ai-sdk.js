@@ -1,5 +1,9 @@
 // Keeps a `Chat` of Vercel's AI SDK equal to the chat that `UIMessageStreams` stores, through the backend's routes.
 
+import { withSilenceTimeout } from "./connection/timeouts.js";
+
+export { directFetch } from "./direct-fetch.js";
+
 /** `Chat` has no public change listener, so its state is polled in memory. */
 const CHECK_INTERVAL_MS = 50;
 const RETRY_DELAY_MS = 1000;
@@ -104,7 +108,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
       const { status } = response;
       throw Object.assign(new Error(`${method} ${url} failed: ${status} ${await response.text()}`), { status });
     }
-    return response.status === 204 ? null : response.json();
+    return response.status === 204 ? null : withSilenceTimeout(response).json();
   }
 
   /** @param {() => Promise<void>} step */
@@ -258,6 +262,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const responseId = chat.messages.filter(isStreaming).at(-1)?.metadata.responseId;
     await Promise.all([stop(), responseId && request(`/stop?response_id=${responseId}`, "POST")]);
   };
+  detectDeadNetwork(chat);
   repeat(watch);
   repeat(load);
   repeat(leaveUnloadedTurn);
@@ -266,6 +271,23 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     Object.assign(chat, { sendMessage, regenerate, stop });
     Reflect.deleteProperty(chat, "messages");
   };
+}
+
+/** The transports that `detectDeadNetwork` has changed. Chats can share one. */
+const watchedTransports = new WeakSet();
+
+/**
+ * Make a chat's responses fail when the backend's keep-alive comments stop, so that `syncChat` resumes them.
+ * The AI SDK has no timeout, and no public way to reach a chat's transport.
+ * @param {any} chat
+ */
+function detectDeadNetwork({ transport }) {
+  if (!transport || !("fetch" in transport) || watchedTransports.has(transport)) return;
+  watchedTransports.add(transport);
+  const send = transport.fetch;
+  /** @type {typeof fetch} */
+  const watchedFetch = async (input, init) => withSilenceTimeout(await (send ?? fetch)(input, init));
+  transport.fetch = watchedFetch;
 }
 
 /**

@@ -1,5 +1,6 @@
 // A connection adapter for TanStack AI 1.x, whose backend is the Python SDK's `ChatSessions`.
 // The requests are specified in docs/reference/tanstack-ai.md. SPDX-License-Identifier: Apache-2.0
+import { withSilenceTimeout } from "./connection/timeouts.js";
 import { connect, ReadError } from "./durable-streams.js";
 
 const RESPONSE_STARTED = "durable-streams.response-started";
@@ -70,7 +71,7 @@ export function chatConnection({ api, ...options }) {
     const timer = setTimeout(onTimeout, HISTORY_TIMEOUT_MS);
     const request = callBackend(api, { signal: AbortSignal.any([signal, timeout.signal]) });
     const response = await request.finally(() => clearTimeout(timer));
-    return response.json();
+    return withSilenceTimeout(response).json();
   }
 
   /**

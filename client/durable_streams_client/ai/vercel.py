@@ -60,8 +60,8 @@ SSE_HEADERS = {
     "X-Accel-Buffering": "no",
     "X-Vercel-AI-UI-Message-Stream": "v1",
 }
-KEEP_ALIVE_INTERVAL_S = 15.0
-"""The longest silence on a connection to a page. A Next.js rewrite closes one that is idle for 30 seconds."""
+KEEP_ALIVE_INTERVAL_S = 5.0
+"""The longest silence on a connection to a page. ``syncChat`` assumes a dead network after 13 seconds."""
 MISSING_CHAT_POLL_S = 1.0
 MAX_SEND_ATTEMPTS = 20
 REPLAY_TTL_S = 600

@@ -1,3 +1,4 @@
+export { directFetch } from "./direct-fetch.js";
 export type Chat = {
     id: string;
     status: string;

@@ -634,19 +634,21 @@ var RESPONSE_TIMEOUT_MS = 2e4;
 async function sendWithTimeouts(send, init) {
   const request = new AbortController();
   const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
-  function limit(step, timeoutMs) {
-    const timer = setTimeout(
-      () => request.abort(new TypeError(`the server was silent for ${timeoutMs} ms`)),
-      timeoutMs
-    );
-    return step.finally(() => clearTimeout(timer));
-  }
-  const response = await limit(send({ ...init, signal }), RESPONSE_TIMEOUT_MS);
+  const timer = setTimeout(() => request.abort(silenceError(RESPONSE_TIMEOUT_MS)), RESPONSE_TIMEOUT_MS);
+  const response = await send({ ...init, signal }).finally(() => clearTimeout(timer));
+  return withSilenceTimeout(response);
+}
+function withSilenceTimeout(response) {
   if (response.status !== 200 || !response.body) return response;
   const reader = response.body.getReader();
   const source = {
     async pull(controller) {
-      const chunk = await limit(reader.read(), SILENCE_TIMEOUT_MS);
+      const timer = setTimeout(() => {
+        controller.error(silenceError(SILENCE_TIMEOUT_MS));
+        reader.cancel().catch(() => {
+        });
+      }, SILENCE_TIMEOUT_MS);
+      const chunk = await reader.read().finally(() => clearTimeout(timer));
       if (chunk.done) controller.close();
       else controller.enqueue(chunk.value);
     },
@@ -654,6 +656,9 @@ async function sendWithTimeouts(send, init) {
   };
   const limited = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
   return Object.defineProperties(limited, { url: { value: response.url }, redirected: { value: response.redirected } });
+}
+function silenceError(durationMs) {
+  return new TypeError(`network error: the server was silent for ${durationMs} ms`);
 }
 
 // client/js/connection/multiplexer.js

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
-import { syncChat } from "durable-streams-cluster/ai-sdk";
+import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk";
 import { connect } from "durable-streams-cluster";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 
@@ -524,6 +524,35 @@ test("syncChat holds no long poll while the page receives a response", async () 
   }
   endSync();
   assert.equal(onRetry.mock.callCount(), 0);
+});
+
+test("syncChat ends a response only after the backend's comments have stopped", async () => {
+  const chat = Object.create({ id: "1", status: "streaming", messages: [], transport: { fetch } });
+  const endSync = syncChat(chat, { fetch });
+  const outcomes = [];
+  const answer = chat.transport.fetch("/api/chat").then((response) => response.text());
+  answer.catch((error) => outcomes.push(error.name));
+  await requests[0].keepAlive(60_000);
+  assert.deepEqual(outcomes, []);
+  await advance(10_000);
+  assert.deepEqual(outcomes, ["TypeError"]);
+  endSync();
+});
+
+test("directFetch reads an answer with the token, and continues it after a broken connection", async () => {
+  const send = directFetch({ url: A, fetch, token: () => "t", onRetry: () => {} });
+  const answer = send("/api/chat", { method: "POST" }).then((response) => response.text());
+  assert.equal(requests[0].authorization, null);
+  requests[0].resolve(Response.json({ streamUrl: `${B}a%20b` }, { status: 201 }));
+  const first = await nextRequest();
+  assert.equal(first.authorization, "Bearer t");
+  await first.start("a%20b");
+  await first.sendPage("a%20b", "[1,2]", "1");
+  await first.cut();
+  const second = await nextRequest();
+  await second.send("a%20b", "open", JSON_FORMAT);
+  await second.sendPage("a%20b", "[3]", "2", { streamClosed: true });
+  assert.equal(await answer, "data: 1\n\ndata: 2\n\ndata: 3\n\n");
 });
 
 test("a read fails over to the next URL, but a write is never resent", async () => {

@@ -4,22 +4,19 @@ import { setTimeout as sleep } from "node:timers/promises"
 import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
 import * as ai6 from "ai"
 import * as ai7 from "ai-7"
-import { syncChat } from "durable-streams-cluster/ai-sdk"
-import { connect } from "durable-streams-cluster"
+import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk"
 
 export const config = JSON.parse(process.argv[2])
 export const tokens = { count: 0, ttlS: 3600 }
-const plainFetch = globalThis.fetch
 let requestCount = 0
 
 /** Send each request to the next backend, like a load balancer. */
-const callBackend = (path, init) => plainFetch(config.backends[requestCount++ % config.backends.length] + path, init)
+const callBackend = (path, init) => fetch(config.backends[requestCount++ % config.backends.length] + path, init)
 
 async function token() {
   tokens.count++
   return (await callBackend(`/token?ttl_s=${tokens.ttlS}`)).text()
 }
-globalThis.fetch = connect({ url: config.readUrl, token }).fetch
 
 export const storedMessages = async (id) => (await callBackend(`/api/chat/${id}/messages`)).json()
 export const removedMessages = async (id) => (await callBackend(`/api/chat/${id}/removed`)).json()
@@ -96,16 +93,20 @@ export class Page {
       await response?.body.cancel()
       throw new Error("scripted loss")
     }
+    const fetchAny = (url, init) => (url.startsWith("/api/") ? fetch(url, init) : globalThis.fetch(url, init))
     this.version = version
     this.isPassive = isPassive
     this.chat = new ai.AbstractChat({
       id,
       state,
       transport:
-        transport !== "default"
+        transport === "proxied"
           ? createDurableChatTransport({ api: "/api/chat", fetchClient: fetch })
           : // React's useChat for version 6 wraps the transport, and drops this flag.
-            new ai.DefaultChatTransport({ fetch, resumeStreamIsReplay: version === 7 }),
+            new ai.DefaultChatTransport({
+              fetch: transport === "direct" ? directFetch({ url: config.readUrl, token, fetch: fetchAny }) : fetch,
+              resumeStreamIsReplay: version === 7,
+            }),
       onError: (error) => this.errors.push(error.message),
       onToolCall: ({ toolCall: { toolName, toolCallId } }) => {
         this.executedCalls.push(toolCallId)
