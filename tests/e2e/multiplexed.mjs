@@ -1,6 +1,7 @@
 // The page of test_multiplexed.py. It reports when it is ready, and again when all chats have been closed.
 import { stream } from "@durable-streams/client"
-import { createStateSchema, createStreamDB } from "@durable-streams/state/db"
+import { createStateSchema } from "@durable-streams/state/db"
+import { connectStreamDB } from "durable-streams-cluster/stream-db"
 import { connectYjs } from "durable-streams-cluster/yjs"
 import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
@@ -38,7 +39,7 @@ async function followRuns(connection) {
 async function openDatabase(connection) {
   const schema = { "~standard": { version: 1, vendor: "tests", validate: (value) => ({ value }) } }
   const state = createStateSchema({ rounds: { schema, type: "round", primaryKey: "id" } })
-  const db = createStreamDB({ streamOptions: { url: `${root}state`, fetch: connection.fetch }, state })
+  const db = connectStreamDB({ connection, path: "state", state })
   await db.preload()
   return db.collections.rounds
 }
