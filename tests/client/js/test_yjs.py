@@ -13,6 +13,8 @@ from durable_streams_client import tokens
 from tests.support import npm
 from tests.support.server_process import running_server
 
+pytestmark = pytest.mark.nightly(part="interop")
+
 HERE = Path(__file__).parent
 EDITS = HERE / "yjs_edits.mjs"
 KEY = "k" * 40
@@ -24,12 +26,10 @@ def mint_expired_token() -> str:
     return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3600}, KEY)
 
 
-@pytest.mark.integration
 def test_divides_large_updates() -> None:
     npm.run_script(HERE / "yjs_updates.test.mjs", [], imports=[EDITS])
 
 
-@pytest.mark.nightly(part="interop")
 def test_sessions_survive_faults(tmp_path: Path) -> None:
     auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)

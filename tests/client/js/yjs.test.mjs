@@ -1,5 +1,6 @@
 // `connectYjs` against a real node, through a network that the tests break.
 import assert from "node:assert/strict";
+import { setMaxListeners } from "node:events";
 import { afterEach, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "durable-streams-cluster";
@@ -14,6 +15,7 @@ const MIB = 1024 * 1024;
 const plainFetch = globalThis.fetch;
 const adminToken = await mint(key, { all: "*" });
 const pages = [];
+setMaxListeners(0); // Each request of a page listens for the failure of its network.
 
 /** A document with its own connection, token and network. */
 class Page {
