@@ -1,0 +1,1 @@
+"""Tiptap editors in Chromium."""
