@@ -153,6 +153,12 @@ def test_describes_every_header_and_parameter(document: Json) -> None:
     assert used - described - NOT_DESCRIBED == set()
 
 
+def test_pages_of_other_origins_can_read_every_protocol_header(document: Json) -> None:
+    described = {name.partition(".")[0].lower() for name in document["components"]["headers"]}
+    protocol_headers = {name for name in described if name.startswith(("stream-", "producer-"))}
+    assert protocol_headers - set(h.EXPOSED.decode().lower().split(", ")) == set()
+
+
 def test_describes_the_body_and_the_signature_of_webhook_requests(document: Json) -> None:
     webhook = document["webhooks"]["receiveWake"]["post"]
     lease = SubscriptionLease(1, Wake("wake", 0))
