@@ -2,6 +2,7 @@
 export { protectAnswer, protectChatRun, stopAnswer, stopChatRun } from "./server/answers.js";
 export { Cluster, ClusterError } from "./server/cluster.js";
 export { tenantPrefix } from "./server/paths.js";
+export { proxyFetch } from "./server/proxy-fetch.js";
 export { mint } from "./server/tokens.js";
 export { getTenantUsage } from "./server/usage.js";
 export { WebhookReceiver, WebhookVerificationError } from "./server/webhooks.js";
@@ -15,6 +16,7 @@ export { createSubscription, runWorker } from "./server/worker.js";
 /** @typedef {import("./server/claim.js").WorkOptions} WorkOptions */
 /** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */
 /** @typedef {import("./server/cluster.js").RequestOptions} RequestOptions */
+/** @typedef {import("./server/proxy-fetch.js").ProxyOptions} ProxyOptions */
 /** @typedef {import("./server/tokens.js").Grants} Grants */
 /** @typedef {import("./server/tokens.js").Paths} Paths */
 /** @typedef {import("./server/webhooks.js").Wake} Wake */

@@ -8,6 +8,8 @@ const HEARTBEAT_TIMEOUT_MS = 1500;
 const FLUSH_INTERVAL_MS = 50;
 /** How long the writer waits for an unavailable cluster. */
 const WRITE_TIMEOUT_MS = 3_600_000;
+/** How long the source of an interrupted answer may take to end, which includes the application's callbacks. */
+const DRAIN_TIMEOUT_MS = 10_000;
 /** The writer stops reading from the model while it has queued this many characters. */
 const MAX_QUEUED_LENGTH = 1 << 18;
 /** The rejections that a writer gets after a stop, or after its own last append. */
@@ -29,6 +31,8 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => string} serialize
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
+ * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
+ *   append. It returns the lease's new final messages, if any, which are set before and after that append.
  */
 
 /**
@@ -79,12 +83,23 @@ export class AnswerWriter {
 
   /**
    * Return a source for an official helper. Iterating it stores the whole answer, and yields nothing, because the
-   * helpers' own appends are not idempotent. It ends normally after a stop, and throws after a failure.
+   * helpers' own appends are not idempotent. It ends normally after a stop, and throws after a failure. In both
+   * cases, it first waits up to 10 seconds for the model's chunks to end, so that callbacks such as `onFinish` run.
    * @param {Generate} generate
    * @returns {AsyncGenerator<never, void, void>}
    */
   async *toSource(generate) {
-    await this.#runUnderLease(() => this.#copy(generate));
+    const draining = new AbortController();
+    let copying = Promise.resolve();
+    try {
+      await this.#runUnderLease(() => {
+        copying = this.#copy(generate, draining.signal);
+        return copying;
+      });
+    } finally {
+      await Promise.race([copying, sleep(DRAIN_TIMEOUT_MS, draining.signal)]).catch(() => {});
+      draining.abort();
+    }
   }
 
   /** @param {() => Promise<void>} work */
@@ -107,23 +122,37 @@ export class AnswerWriter {
     }
   }
 
-  /** @param {Generate} generate */
-  async #copy(generate) {
+  /**
+   * @param {Generate} generate
+   * @param {AbortSignal} drainSignal Aborted when the writer no longer waits for the source.
+   */
+  async #copy(generate, drainSignal) {
     const { signal } = this.#controller;
     /** @type {string[]} A finish chunk is held back, so that it is stored atomically with the end of the lease. */
     const held = [];
     try {
       for await (const chunk of await generate(signal)) {
-        signal.throwIfAborted();
+        if (signal.aborted) {
+          // Discard the chunk, because cancelling a `ReadableStream` would not wait for its callbacks. The pause lets
+          // the timeout fire even if the source never waits.
+          await sleep(0, drainSignal);
+          continue;
+        }
         for (const text of held.splice(0)) this.#enqueue(text);
         const text = this.#format.serialize(chunk);
         if (chunk.type === this.#format.finishType) held.push(text);
         else this.#enqueue(text);
         if (this.#queuedLength > MAX_QUEUED_LENGTH) await this.#flushing;
       }
+    } catch (error) {
+      // The caller gets only the error that has ended the answer, but this one may be a failure to save it.
+      const isCancellation = error === signal.reason || /** @type {Error} */ (error)?.name === "AbortError";
+      if (signal.aborted && !isCancellation) console.error("the source of an interrupted answer failed", error);
+      throw error;
     } finally {
       await this.#flushing;
     }
+    signal.throwIfAborted();
     await this.#append(held, this.#format.endHeaders);
   }
 
@@ -144,15 +173,24 @@ export class AnswerWriter {
 
   /**
    * @param {string[]} texts
-   * @param {Record<string, string>} [extraHeaders]
+   * @param {Record<string, string>} [endHeaders] Given for the last append.
    */
-  async #append(texts, extraHeaders) {
+  async #append(texts, endHeaders) {
     const { signal } = this.#controller;
     const appendHeaders = await this.#format.appendHeaders(this.#nextOffset, { signal, timeoutMs: WRITE_TIMEOUT_MS });
-    const headers = { ...appendHeaders, "Producer-Seq": String(this.#sequence++), ...extraHeaders };
+    const headers = { ...appendHeaders, "Producer-Seq": String(this.#sequence++), ...endHeaders };
     const body = texts.length > 0 ? `[${texts.join(",")}]` : undefined;
+    const { before, after } = this.#format.planFinalMessage?.(texts) ?? {};
+    if (before && !endHeaders) await this.#setFinalMessage(before);
     const response = await this.#send("POST", { headers, body, signal });
     this.#nextOffset = String(response.headers.get("stream-next-offset"));
+    if (after && !endHeaders) await this.#setFinalMessage(after);
+  }
+
+  /** @param {string} body */
+  async #setFinalMessage(body) {
+    const headers = { ...this.#format.leaseHeaders, "Stream-Lease": "renew" };
+    await this.#send("PATCH", { headers, body, signal: this.#controller.signal });
   }
 
   /** @param {AbortSignal} signal */

@@ -1,6 +1,7 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
 import { ClusterError, createJsonStream } from "./cluster.js";
+import { PendingToolCalls } from "./pending-tool-calls.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./answer-writer.js").Generate} Generate */
@@ -20,60 +21,81 @@ const RUN_PRODUCER_ID = "answer";
 const IMPOSSIBLE_OFFSET = "0000000000000000_9999999999999999";
 /** A run raises the epoch by a random step below this, so that concurrent runs do not share a producer. */
 const MAX_EPOCH_STEP = 2 ** 28;
+/** How often a stop requires that no chunk has followed those that it has read. A fast writer must not starve it. */
+const CONDITIONAL_STOP_ATTEMPTS = 5;
+/** How many of a chat's last events are searched for its latest message. */
+const LATEST_EVENT_COUNT = 20;
 
 /**
  * Create the stream of one AI SDK answer, and return the options for `toDurableStreamResponse` of
  * `@durable-streams/aisdk-transport`. Each chunk is then stored once. If the model call or the backend fails, or the
- * cluster rejects a chunk, the answer ends with an `error` chunk.
+ * cluster rejects a chunk, the answer ends with an `error` chunk. Unfinished tool calls get an error before it.
  * @param {Cluster} cluster
  * @param {string} path A new path for each answer, without percent-encoding.
  * @param {Generate} generate Returns UI message chunks.
- * @param {{leaseSeconds?: number, readUrl?: string | URL}} [options] The answer fails `leaseSeconds` (by default 5)
- *   after the backend's last request. Pages read at `readUrl`, which defaults to the stream's URL.
+ * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL}} [options] The answer fails
+ *   `leaseSeconds` (by default 5) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
+ *   read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's URL.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
  *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
  * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
  */
-export async function protectAnswer(cluster, path, generate, { leaseSeconds = DEFAULT_LEASE_SECONDS, readUrl } = {}) {
+export async function protectAnswer(cluster, path, generate, options = {}) {
+  const { leaseSeconds = DEFAULT_LEASE_SECONDS, ttlSeconds, readUrl } = options;
   const writerId = crypto.randomUUID();
   const headers = {
     ...JSON_HEADERS,
     ...durationHeaders(leaseSeconds),
+    ...ttlHeaders(ttlSeconds),
     "Stream-Lease-Final-Message": JSON.stringify(ERROR_CHUNK),
     // A retry of this request matches the existing stream, but a second answer with the same path does not.
     "Stream-Metadata": JSON.stringify({ writer: writerId }),
   };
   await cluster.request("PUT", path, { headers });
+  const storedCalls = new PendingToolCalls();
   const writer = new AnswerWriter(cluster, path, {
     // The expected offset keeps the appends out of a stream that has replaced this one.
-    appendHeaders: async (offset, options) => ({
+    appendHeaders: async (offset, requestOptions) => ({
       "Producer-Id": writerId,
       "Producer-Epoch": "0",
-      "Stream-Expected-Offset": offset ?? (await findOwnTail(cluster, path, writerId, options)),
+      "Stream-Expected-Offset": offset ?? (await findOwnTail(cluster, path, writerId, requestOptions)),
     }),
     leaseHeaders: {},
     endHeaders: CLOSE_HEADERS,
     finishType: "finish",
     serialize: (chunk) => JSON.stringify(chunk),
     storeFailure: () => closeWithError(cluster, path, writerId),
+    planFinalMessage: (texts) => planFinalMessage(storedCalls, texts),
   });
   // The helper closes the stream when its source ends, which would make a partial answer look complete. With these
   // headers, its request succeeds only as a duplicate of the append that has closed the stream.
   const helperHeaders = { ...cluster.headers, ...CLOSE_HEADERS, "Stream-Expected-Offset": IMPOSSIBLE_OFFSET };
   const writeUrl = cluster.urlOf(path);
-  const source = writer.toSource(generate);
+  const source = writer.toSource(async (signal) => endToolCallsOnInterruption(await generate(signal)));
   return { source, stream: { writeUrl, readUrl, headers: helperHeaders, createIfMissing: false } };
 }
 
 /**
- * End an AI SDK answer with an `abort` chunk, unless it has ended. Any backend process can call this. The process that
- * writes the answer cancels its model call within about a second.
+ * End an AI SDK answer with an `abort` chunk, unless it has ended. Unfinished tool calls get an error before it. Any
+ * backend process can call this. The process that writes the answer cancels its model call within about a second.
  * @param {Cluster} cluster
  * @param {string} path The path that was passed to `protectAnswer`.
  * @throws {ClusterError} The answer may still be running.
  */
 export async function stopAnswer(cluster, path) {
-  await appendLastChunk(cluster, path, { type: "abort" }, CLOSE_HEADERS);
+  const calls = new PendingToolCalls();
+  let offset = "-1";
+  for (let attempt = 1; ; attempt++) {
+    try {
+      offset = await readToolCalls(cluster, path, offset, calls);
+      /** @type {Record<string, string>} */
+      const headers = { ...CLOSE_HEADERS };
+      if (attempt <= CONDITIONAL_STOP_ATTEMPTS) headers["Stream-Expected-Offset"] = offset;
+      return await appendLastChunks(cluster, path, [...calls.toErrors(), { type: "abort" }], headers);
+    } catch (error) {
+      if (!(error instanceof ClusterError && error.code === "offset_mismatch")) return ignoreIfEnded(error);
+    }
+  }
 }
 
 /**
@@ -83,15 +105,21 @@ export async function stopAnswer(cluster, path) {
  * @param {Cluster} cluster
  * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
  * @param {Generate} generate Returns AG-UI events.
- * @param {{leaseSeconds?: number}} [options] The run fails `leaseSeconds` (by default 5) after the backend's last
- *   request.
- * @returns {Promise<{responseStream: AsyncIterable<never>, stream: {writeUrl: string, fetchClient: typeof fetch,
- *   createIfMissing: false}}>}
+ * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
+ *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
+ *   `leaseSeconds` (by default 5) after the backend's last request. If this call creates the stream, it is deleted
+ *   after `ttlSeconds` without a read or write, and by default never.
+ * @returns {Promise<{newMessages: any[], responseStream: AsyncIterable<never>, stream: {writeUrl: string,
+ *   fetchClient: typeof fetch, createIfMissing: false}}>}
  * @throws {ClusterError} The run has not started. The code is `producer_fenced` if a concurrent run has won.
  */
-export async function protectChatRun(cluster, path, generate, { leaseSeconds = DEFAULT_LEASE_SECONDS } = {}) {
+export async function protectChatRun(cluster, path, generate, options = {}) {
+  const { messages, leaseSeconds = DEFAULT_LEASE_SECONDS, ttlSeconds } = options;
+  if (messages !== undefined && !(Array.isArray(messages) && messages.every(isUIMessage))) {
+    throw new TypeError("messages must be an array of UI messages, each with an id and parts");
+  }
   const acquireHeaders = { ...durationHeaders(leaseSeconds), "Stream-Lease": "acquire" };
-  await createJsonStream(cluster, path);
+  await createJsonStream(cluster, path, { headers: ttlHeaders(ttlSeconds) });
   const previousEpoch = await findEpoch(cluster, path);
   await stopRun(cluster, path, previousEpoch);
   const epoch = previousEpoch + 2 + Math.floor(Math.random() * MAX_EPOCH_STEP);
@@ -107,6 +135,10 @@ export async function protectChatRun(cluster, path, generate, { leaseSeconds = D
     storeFailure: () => endRun(cluster, path, epoch, () => RUN_ERROR),
   });
 
+  const newMessages = [];
+  if (messages && (await addsOneQuestion(cluster, path, messages))) newMessages.push(messages.at(-1));
+  else if (messages) await writer.write([{ type: "MESSAGES_SNAPSHOT", messages }]);
+
   /** @type {typeof fetch} Receives the helper's appends of `newMessages`. */
   async function fetchClient(_url, init) {
     try {
@@ -120,7 +152,8 @@ export async function protectChatRun(cluster, path, generate, { leaseSeconds = D
   }
 
   const responseStream = writer.toSource(generate);
-  return { responseStream, stream: { writeUrl: cluster.urlOf(path), fetchClient, createIfMissing: false } };
+  const writeUrl = cluster.urlOf(path);
+  return { newMessages, responseStream, stream: { writeUrl, fetchClient, createIfMissing: false } };
 }
 
 /**
@@ -151,14 +184,97 @@ function durationHeaders(leaseSeconds) {
 }
 
 /**
- * End an answer with one chunk, unless it has ended.
+ * @param {number | undefined} ttlSeconds
+ * @returns {Record<string, string>}
+ */
+function ttlHeaders(ttlSeconds) {
+  if (ttlSeconds === undefined) return {};
+  if (!Number.isInteger(ttlSeconds) || ttlSeconds < 1) {
+    throw new TypeError(`ttlSeconds must be a positive integer, got ${ttlSeconds}`);
+  }
+  return { "Stream-TTL": String(ttlSeconds) };
+}
+
+/**
+ * Insert errors for the unfinished tool calls before a source's own `error` or `abort` chunk.
+ * @param {AsyncIterable<any>} chunks
+ */
+async function* endToolCallsOnInterruption(chunks) {
+  const calls = new PendingToolCalls();
+  for await (const chunk of chunks) {
+    const errors = chunk.type === "error" || chunk.type === "abort" ? calls.toErrors() : [];
+    for (const next of [...errors, chunk]) {
+      calls.observe(next);
+      yield next;
+    }
+  }
+}
+
+/**
+ * Return the final messages with which the expiry of the lease ends the unfinished tool calls. A final message cannot
+ * change atomically with an append, so a call is added before the append and removed after it.
+ * @param {PendingToolCalls} calls The calls before the append. This function updates them.
+ * @param {string[]} texts The chunks of the append.
+ */
+function planFinalMessage(calls, texts) {
+  const previous = calls.toErrors();
+  for (const text of texts) calls.observe(JSON.parse(text));
+  const next = calls.toErrors();
+  const added = next.filter((error) => !previous.some(({ toolCallId }) => toolCallId === error.toolCallId));
+  const hasRemoved = next.length < previous.length + added.length;
+  return {
+    before: added.length > 0 ? JSON.stringify([...previous, ...added, ERROR_CHUNK]) : undefined,
+    after: hasRemoved ? JSON.stringify([...next, ERROR_CHUNK]) : undefined,
+  };
+}
+
+/**
+ * Pass the chunks of an answer from an offset on to `calls`, and return the offset after them.
  * @param {Cluster} cluster
  * @param {string} path
- * @param {object} chunk
+ * @param {string} offset
+ * @param {PendingToolCalls} calls
+ */
+async function readToolCalls(cluster, path, offset, calls) {
+  for (;;) {
+    const page = await cluster.request("GET", path, { query: { offset, paged: "true" } });
+    for (const chunk of await page.json()) calls.observe(chunk);
+    offset = String(page.headers.get("stream-next-offset"));
+    if (page.headers.has("stream-up-to-date")) return offset;
+  }
+}
+
+/** @param {any} message */
+function isUIMessage(message) {
+  return typeof message?.id === "string" && Array.isArray(message.parts);
+}
+
+/**
+ * Return whether messages only add a question to a chat. The official helper can store no other change, and only text.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {any[]} messages
+ */
+async function addsOneQuestion(cluster, path, messages) {
+  if (messages.length < 2) return false;
+  const [previous, question] = messages.slice(-2);
+  if (question.role !== "user" || question.parts.length !== 1 || question.parts[0]?.type !== "text") return false;
+  const page = await cluster.request("GET", path, { query: { tail: String(LATEST_EVENT_COUNT) } });
+  /** @type {any[]} */
+  const events = await page.json();
+  const latest = events.filter((event) => event?.messageId || event?.type === "MESSAGES_SNAPSHOT").at(-1);
+  return latest?.messageId === previous.id;
+}
+
+/**
+ * End an answer with some chunks, unless it has ended.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {object[]} chunks
  * @param {Record<string, string>} headers They must fence the writer, and make the append idempotent.
  */
-async function appendLastChunk(cluster, path, chunk, headers) {
-  await cluster.request("POST", path, { headers, body: JSON.stringify(chunk) }).catch(ignoreIfEnded);
+async function appendLastChunks(cluster, path, chunks, headers) {
+  await cluster.request("POST", path, { headers, body: JSON.stringify(chunks) }).catch(ignoreIfEnded);
 }
 
 /** @param {unknown} error */
@@ -190,7 +306,10 @@ async function findOwnTail(cluster, path, writerId, options) {
  */
 async function closeWithError(cluster, path, writerId) {
   const offset = await findOwnTail(cluster, path, writerId);
-  await appendLastChunk(cluster, path, ERROR_CHUNK, { ...CLOSE_HEADERS, "Stream-Expected-Offset": offset });
+  const calls = new PendingToolCalls();
+  await readToolCalls(cluster, path, "-1", calls);
+  const headers = { ...CLOSE_HEADERS, "Stream-Expected-Offset": offset };
+  await appendLastChunks(cluster, path, [...calls.toErrors(), ERROR_CHUNK], headers);
 }
 
 /** @param {number} epoch */
@@ -233,7 +352,8 @@ function findEpoch(cluster, path) {
 async function endRun(cluster, path, epoch, createEvent) {
   try {
     await renewLease(cluster, path, epoch);
-    await appendLastChunk(cluster, path, await createEvent(), { ...producerHeaders(epoch + 1), "Producer-Seq": "0" });
+    const headers = { ...producerHeaders(epoch + 1), "Producer-Seq": "0" };
+    await appendLastChunks(cluster, path, [await createEvent()], headers);
   } catch (error) {
     ignoreIfEnded(error);
   }

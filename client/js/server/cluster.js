@@ -208,7 +208,8 @@ export class Cluster {
  */
 export async function createJsonStream(cluster, path, options) {
   try {
-    await cluster.request("PUT", path, { ...options, headers: { "Content-Type": "application/json" } });
+    const headers = { ...options?.headers, "Content-Type": "application/json" };
+    await cluster.request("PUT", path, { ...options, headers });
   } catch (error) {
     if (!(error instanceof ClusterError && error.code === "config_mismatch")) throw error;
   }

@@ -1,6 +1,7 @@
 export { protectAnswer, protectChatRun, stopAnswer, stopChatRun } from "./server/answers.js";
 export { Cluster, ClusterError } from "./server/cluster.js";
 export { tenantPrefix } from "./server/paths.js";
+export { proxyFetch } from "./server/proxy-fetch.js";
 export { mint } from "./server/tokens.js";
 export { getTenantUsage } from "./server/usage.js";
 export { WebhookReceiver, WebhookVerificationError } from "./server/webhooks.js";
@@ -13,6 +14,7 @@ export type Handler = import("./server/claim.js").Handler;
 export type WorkOptions = import("./server/claim.js").WorkOptions;
 export type ClusterOptions = import("./server/cluster.js").ClusterOptions;
 export type RequestOptions = import("./server/cluster.js").RequestOptions;
+export type ProxyOptions = import("./server/proxy-fetch.js").ProxyOptions;
 export type Grants = import("./server/tokens.js").Grants;
 export type Paths = import("./server/tokens.js").Paths;
 export type Wake = import("./server/webhooks.js").Wake;
@@ -25,6 +27,7 @@ export type SubscriptionOptions = import("./server/worker.js").SubscriptionOptio
 /** @typedef {import("./server/claim.js").WorkOptions} WorkOptions */
 /** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */
 /** @typedef {import("./server/cluster.js").RequestOptions} RequestOptions */
+/** @typedef {import("./server/proxy-fetch.js").ProxyOptions} ProxyOptions */
 /** @typedef {import("./server/tokens.js").Grants} Grants */
 /** @typedef {import("./server/tokens.js").Paths} Paths */
 /** @typedef {import("./server/webhooks.js").Wake} Wake */

@@ -235,6 +235,101 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
   });
 }
 
+describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () => {
+  const { answer, error, stopped } = FORMATS["AI SDK"];
+  const call = (toolCallId) => ({ type: "tool-input-available", toolCallId, toolName: "search", input: {} });
+  const result = { type: "tool-output-available", toolCallId: "done", output: 1 };
+  const interrupted = { type: "tool-output-error", toolCallId: "open", errorText: "The tool call was interrupted." };
+  const approval = { type: "tool-approval-request", toolCallId: "asked", approvalId: "a" };
+  const chunks = [call("done"), call("open"), call("asked"), approval, result];
+
+  /** Store the chunks and one more append, which follows the last update of the final message. */
+  async function* callTools(path) {
+    yield* chunks;
+    await read(path, chunks.length);
+    yield { type: "data-marker" };
+    await read(path, chunks.length + 1);
+  }
+  const readEnding = async (path) => (await read(path, Number.POSITIVE_INFINITY)).slice(chunks.length + 1);
+
+  it("end with an error after a stop", async () => {
+    const path = newPath();
+    await answer(cluster, path, async function* () {
+      yield* callTools(path);
+      await stopAnswer(cluster, path);
+    });
+    assert.deepEqual(await readEnding(path), [interrupted, stopped]);
+  });
+
+  it("end with an error after an exception", async () => {
+    const path = newPath();
+    async function* generate() {
+      yield* callTools(path);
+      throw new Error("secret");
+    }
+    await assert.rejects(answer(cluster, path, generate), /secret/);
+    assert.deepEqual(await readEnding(path), [interrupted, error]);
+  });
+
+  for (const last of [error, stopped]) {
+    it(`end with an error before the source's own ${last.type} chunk`, async () => {
+      const path = newPath();
+      await answer(cluster, path, async function* () {
+        yield* callTools(path);
+        yield last;
+      });
+      assert.deepEqual(await readEnding(path), [interrupted, last]);
+    });
+  }
+
+  it("end with an error after the lease has expired", async () => {
+    const path = newPath();
+    let isCutOff = false;
+    const backend = connectThrough((...request) => (isCutOff ? Promise.reject(new Error()) : fetch(...request)));
+    async function* generate() {
+      yield* callTools(path);
+      isCutOff = true;
+      await readEnding(path);
+      isCutOff = false;
+    }
+    await assert.rejects(answer(backend, path, generate), { code: "lease_expired" });
+    assert.deepEqual(await readEnding(path), [interrupted, error]);
+  });
+
+  it("include a call that is stored while the stop is in flight", async () => {
+    const path = newPath();
+    await cluster.request("PUT", path, { body: "[]" });
+    const lateChunks = [call("open")];
+    const stopper = connectThrough(async (target, init) => {
+      const late = init.method === "POST" && lateChunks.pop();
+      if (late) await cluster.request("POST", path, { body: JSON.stringify(late) });
+      return fetch(target, init);
+    });
+    await stopAnswer(stopper, path);
+    assert.deepEqual(await read(path), [call("open"), interrupted, stopped]);
+  });
+
+  it("do not let a fast writer starve a stop", async () => {
+    const path = newPath();
+    await cluster.request("PUT", path, { body: "[]" });
+    const stopper = connectThrough(async (target, init) => {
+      if (init.method === "POST") await cluster.request("POST", path, { body: "{}" });
+      return fetch(target, init);
+    });
+    await stopAnswer(stopper, path);
+    assert.deepEqual((await read(path)).at(-1), stopped);
+  });
+});
+
+for (const protect of [protectAnswer, protectChatRun]) {
+  it(`${protect.name} gives its stream a TTL`, async () => {
+    const path = newPath();
+    await assert.rejects(protect(cluster, path, assert.fail, { ttlSeconds: 0.5 }), /ttlSeconds must be/);
+    await protect(cluster, path, assert.fail, { ttlSeconds: 600 });
+    assert.equal((await cluster.request("HEAD", path)).headers.get("stream-ttl"), "600");
+  });
+}
+
 it("lets the official AI SDK helper report the final offset", async () => {
   const path = newPath();
   const response = await FORMATS["AI SDK"].answer(cluster, path, async function* () {

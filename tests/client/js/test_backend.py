@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client import tenant_prefix, tokens
-from tests.support import npm
+from tests.support import doc_blocks, npm
 from tests.support.server_process import ROOT, running_server
 
 HERE = Path(__file__).parent
@@ -52,3 +52,15 @@ def test_protected_helpers_survive_faults(tmp_path: Path) -> None:
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n[tenants.overrides]\nsmall = {{ stored-bytes = "50KiB" }}\n')
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
         npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], timeout_s=120, project=PROJECT)
+
+
+@pytest.mark.nightly(part="interop")
+def test_reference_examples_and_proxy_work_with_real_frameworks() -> None:
+    (ai_sdk,) = doc_blocks.read_inputs("docs/reference/javascript-server.md", "ai-sdk")
+    (tanstack,) = doc_blocks.read_inputs("docs/reference/javascript-server.md", "tanstack")
+    (proxy,) = doc_blocks.read_inputs("docs/reference/javascript-server.md", "proxy")
+    examples = json.dumps({"aiSdk": ai_sdk.code, "tanstack": tanstack.code, "proxy": proxy.code})
+    project = HERE / "frameworks"
+    with running_server("--in-memory", proxy_secret=KEY, proxy_allow="http://127.0.0.1:*") as node:
+        arguments = [node.stream(""), KEY, examples]
+        npm.run_script(project / "frameworks.test.mjs", arguments, timeout_s=120, project=project)

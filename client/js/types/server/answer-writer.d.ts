@@ -22,6 +22,14 @@ export type AnswerFormat = {
      * Ends the answer with an error.
      */
     storeFailure: () => Promise<void>;
+    /**
+     * Receives the chunks of each
+     * append. It returns the lease's new final messages, if any, which are set before and after that append.
+     */
+    planFinalMessage?: (texts: string[]) => {
+        before?: string;
+        after?: string;
+    };
 };
 /**
  * Starts the model call, and returns its chunks. Pass the signal to the call, so that a stop cancels it.
@@ -37,6 +45,8 @@ export type AnswerFormat = {
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => string} serialize
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
+ * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
+ *   append. It returns the lease's new final messages, if any, which are set before and after that append.
  */
 /**
  * Return whether a rejection means that the answer has already ended.
@@ -59,7 +69,8 @@ export declare class AnswerWriter {
     write(chunks: unknown[]): Promise<void>;
     /**
      * Return a source for an official helper. Iterating it stores the whole answer, and yields nothing, because the
-     * helpers' own appends are not idempotent. It ends normally after a stop, and throws after a failure.
+     * helpers' own appends are not idempotent. It ends normally after a stop, and throws after a failure. In both
+     * cases, it first waits up to 10 seconds for the model's chunks to end, so that callbacks such as `onFinish` run.
      * @param {Generate} generate
      * @returns {AsyncGenerator<never, void, void>}
      */

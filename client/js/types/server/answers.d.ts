@@ -3,18 +3,20 @@ export type Generate = import("./answer-writer.js").Generate;
 /**
  * Create the stream of one AI SDK answer, and return the options for `toDurableStreamResponse` of
  * `@durable-streams/aisdk-transport`. Each chunk is then stored once. If the model call or the backend fails, or the
- * cluster rejects a chunk, the answer ends with an `error` chunk.
+ * cluster rejects a chunk, the answer ends with an `error` chunk. Unfinished tool calls get an error before it.
  * @param {Cluster} cluster
  * @param {string} path A new path for each answer, without percent-encoding.
  * @param {Generate} generate Returns UI message chunks.
- * @param {{leaseSeconds?: number, readUrl?: string | URL}} [options] The answer fails `leaseSeconds` (by default 5)
- *   after the backend's last request. Pages read at `readUrl`, which defaults to the stream's URL.
+ * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL}} [options] The answer fails
+ *   `leaseSeconds` (by default 5) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
+ *   read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's URL.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
  *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
  * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
  */
-export declare function protectAnswer(cluster: Cluster, path: string, generate: Generate, { leaseSeconds, readUrl }?: {
+export declare function protectAnswer(cluster: Cluster, path: string, generate: Generate, options?: {
     leaseSeconds?: number;
+    ttlSeconds?: number;
     readUrl?: string | URL;
 }): Promise<{
     source: AsyncIterable<never>;
@@ -26,8 +28,8 @@ export declare function protectAnswer(cluster: Cluster, path: string, generate: 
     };
 }>;
 /**
- * End an AI SDK answer with an `abort` chunk, unless it has ended. Any backend process can call this. The process that
- * writes the answer cancels its model call within about a second.
+ * End an AI SDK answer with an `abort` chunk, unless it has ended. Unfinished tool calls get an error before it. Any
+ * backend process can call this. The process that writes the answer cancels its model call within about a second.
  * @param {Cluster} cluster
  * @param {string} path The path that was passed to `protectAnswer`.
  * @throws {ClusterError} The answer may still be running.
@@ -40,15 +42,20 @@ export declare function stopAnswer(cluster: Cluster, path: string): Promise<void
  * @param {Cluster} cluster
  * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
  * @param {Generate} generate Returns AG-UI events.
- * @param {{leaseSeconds?: number}} [options] The run fails `leaseSeconds` (by default 5) after the backend's last
- *   request.
- * @returns {Promise<{responseStream: AsyncIterable<never>, stream: {writeUrl: string, fetchClient: typeof fetch,
- *   createIfMissing: false}}>}
+ * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
+ *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
+ *   `leaseSeconds` (by default 5) after the backend's last request. If this call creates the stream, it is deleted
+ *   after `ttlSeconds` without a read or write, and by default never.
+ * @returns {Promise<{newMessages: any[], responseStream: AsyncIterable<never>, stream: {writeUrl: string,
+ *   fetchClient: typeof fetch, createIfMissing: false}}>}
  * @throws {ClusterError} The run has not started. The code is `producer_fenced` if a concurrent run has won.
  */
-export declare function protectChatRun(cluster: Cluster, path: string, generate: Generate, { leaseSeconds }?: {
+export declare function protectChatRun(cluster: Cluster, path: string, generate: Generate, options?: {
+    messages?: any[];
     leaseSeconds?: number;
+    ttlSeconds?: number;
 }): Promise<{
+    newMessages: any[];
     responseStream: AsyncIterable<never>;
     stream: {
         writeUrl: string;

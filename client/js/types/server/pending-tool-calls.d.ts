@@ -1,0 +1,12 @@
+/** Follows the chunks of one answer. The AI SDK itself omits a call with incomplete input from a prompt. */
+export declare class PendingToolCalls {
+    #private;
+    /** @param {any} chunk A UI message chunk. */
+    observe(chunk: any): void;
+    /** Return the chunks that end each call with an error. */
+    toErrors(): {
+        type: string;
+        errorText: string;
+        toolCallId: string;
+    }[];
+}
