@@ -127,6 +127,7 @@ nav:
           - reference/yjs-sessions.md
           - reference/javascript/durable-streams.md
           - reference/javascript/server.md
+          - reference/javascript/server/ai-sdk.md
           - reference/javascript/ai-sdk.md
           - reference/javascript/stream-db.md
           - reference/javascript/tanstack.md

@@ -1,8 +1,11 @@
-// Keeps a `Chat` of Vercel's AI SDK equal to the chat that `UIMessageStreams` stores, through the backend's routes.
+// Keeps a `Chat` of Vercel's AI SDK equal to the chat that the backend stores, through the backend's routes.
 
 import { withSilenceTimeout } from "./connection/timeouts.js";
 
+export { syncChatList } from "./chat-list.js";
 export { directFetch } from "./direct-fetch.js";
+
+/** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 
 /** `Chat` has no public change listener, so its state is polled in memory. */
 const CHECK_INTERVAL_MS = 50;

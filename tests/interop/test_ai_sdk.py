@@ -1,8 +1,9 @@
-"""``UIMessageStreams`` and ``syncChat`` against the real AI SDK, with two backend processes and authentication on."""
+"""Both chat backends and ``syncChat`` against the real AI SDK, with two backend processes and authentication on."""
 
 import contextlib
 import json
 import secrets
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,30 +21,58 @@ PROJECT = Path(__file__).parent / "ai_sdk"
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
 SEQUENCE_COUNT = 500
 SEQUENCES_PER_TEST = 50
+BACKENDS = {
+    "python": {
+        "models": ["scripted", "scripted", "scripted", "pydantic-ai"],
+        "kinds": ["text", "client_tool", "approved_tool"],
+        "transports": ["default", "direct", "proxied"],
+    },
+    "typescript": {
+        "models": ["streamText"],
+        "kinds": ["text", "client_tool", "approved_tool", "server_tool"],
+        "transports": ["default", "direct"],
+    },
+}
+"""What the pages can ask of each backend. Only the Python backend serves the official transport, here ``proxied``."""
 
 
 @contextlib.contextmanager
-def running_application(folder: Path) -> Iterator[dict[str, Any]]:
+def typescript_backend() -> Iterator[list[str]]:
+    """Yield the command that runs backend.mjs, which loads one copy of the package for each version of the AI SDK."""
+    with npm.workspace(PROJECT / "backend.mjs", project=PROJECT) as folder:
+        for version, package in [("v6", "ai"), ("v7", "ai-7")]:
+            modules = folder / version / "node_modules"
+            shutil.copytree(folder / "node_modules", modules)
+            (modules / "ai").symlink_to(folder.parent / "node_modules" / package)
+            shutil.copy(PROJECT / "application.mjs", modules.parent)
+        yield [*npm.commands()[0], str(folder / "backend.mjs")]
+
+
+@contextlib.contextmanager
+def running_application(folder: Path, language: str) -> Iterator[dict[str, Any]]:
     """Run a node and two backends, and yield the configuration of page.mjs."""
     key = secrets.token_hex(32)
     auth_file = folder / "auth.toml"
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
     auth_file.chmod(0o600)
     with running_server("--in-memory", auth_file=str(auth_file)) as node, contextlib.ExitStack() as stack:
-        arguments = [f"{LOOPBACK}:{node.ports['grpc']}", node.stream(""), key]
-        command = [sys.executable, "-m", "tests.interop.ai_sdk.backend", *arguments]
+        if language == "python":
+            program = [sys.executable, "-m", "tests.interop.ai_sdk.backend", f"{LOOPBACK}:{node.ports['grpc']}"]
+        else:
+            program = stack.enter_context(typescript_backend())
+        command = [*program, node.stream(""), key]
         backends = [Process(command, clean_environment(), ROOT, folder / f"backend-{index}.log") for index in range(2)]
         for backend in backends:
             stack.callback(backend.kill)
         for backend in backends:
             backend.wait_ready()
         urls = [backend.ready_line.split()[1] for backend in backends]
-        yield {"backends": urls, "readUrl": node.stream(""), "firstBackendPid": backends[0].pid}
+        yield {"backends": urls, "readUrl": node.stream(""), "firstBackendPid": backends[0].pid, **BACKENDS[language]}
 
 
-@pytest.fixture(scope="module")
-def application(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    with running_application(tmp_path_factory.mktemp("application")) as config:
+@pytest.fixture(scope="module", params=BACKENDS)
+def application(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
+    with running_application(tmp_path_factory.mktemp("application"), request.param) as config:
         yield config
 
 
@@ -61,7 +90,6 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
 @pytest.mark.parametrize(
     "scenario",
     [
-        "provider_recordings",
         "change_between_history_and_resume",
         "stop_does_not_restart_continuation",
         "synced_page_removes_only_what_it_has_shown",
@@ -78,11 +106,18 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
     ],
 )
 def test_scenario(application: dict[str, Any], scenario: str) -> None:
-    run("scenarios.mjs", 120, **application, scenario=scenario, recordings=[stream.name for stream in STREAMS])
+    run("scenarios.mjs", 120, **application, scenario=scenario)
 
 
-def test_pages_recover_from_killed_backend(tmp_path: Path) -> None:
-    with running_application(tmp_path) as config:
+@pytest.mark.parametrize("application", ["python"], indirect=True)
+def test_pages_show_converted_provider_streams(application: dict[str, Any]) -> None:
+    recordings = [stream.name for stream in STREAMS]
+    run("scenarios.mjs", 120, **application, scenario="provider_recordings", recordings=recordings)
+
+
+@pytest.mark.parametrize("language", BACKENDS)
+def test_pages_recover_from_killed_backend(tmp_path: Path, language: str) -> None:
+    with running_application(tmp_path, language) as config:
         run("scenarios.mjs", 120, **config, scenario="killed_backend")
 
 

@@ -1,4 +1,5 @@
 // A backend's connection to the cluster: its URL, its credentials, and requests with retries.
+import { connect } from "../connection/connect.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
 
@@ -150,6 +151,15 @@ export class Cluster {
       const response = await this.request("DELETE", "__ds/prefix", { query });
       page = await response.json();
     } while (page.next);
+  }
+
+  /**
+   * Create a connection for live reads, with the backend's credentials.
+   * @internal
+   */
+  connect() {
+    const token = this.headers.Authorization && (async () => String(await this.#getToken()));
+    return connect({ url: this.#root, fetch: this.#options.fetch, token });
   }
 
   async #getToken() {

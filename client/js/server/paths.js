@@ -22,9 +22,20 @@ export function tenantPrefix(tenant) {
  * Return a name as one path segment. Two names never share a segment.
  * @param {string} name
  */
-function escapeSegment(name) {
+export function escapeSegment(name) {
   if (!name.startsWith(ESCAPE_PREFIX) && !SPECIAL_CHARACTER.test(name) && ![".", "..", "-"].includes(name)) return name;
   return ESCAPE_PREFIX + encodeHex([...name].flatMap(encodeCharacter));
+}
+
+/**
+ * Return the name that `escapeSegment` has turned into a segment. A lone surrogate is not restored.
+ * @param {string} segment
+ */
+export function unescapeSegment(segment) {
+  if (!segment.startsWith(ESCAPE_PREFIX)) return segment;
+  const pairs = segment.slice(ESCAPE_PREFIX.length).match(/../g) ?? [];
+  const bytes = Uint8Array.from(pairs, (pair) => Number.parseInt(pair, 16));
+  return new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes);
 }
 
 /**

@@ -1,4 +1,6 @@
+export { syncChatList } from "./chat-list.js";
 export { directFetch } from "./direct-fetch.js";
+export type ChatSummary = import("./chat-list.js").ChatSummary;
 export type Chat = {
     id: string;
     status: string;

@@ -11,13 +11,16 @@ export const tokens = { count: 0, ttlS: 3600 }
 let requestCount = 0
 
 /** Send each request to the next backend, like a load balancer. */
-const callBackend = (path, init) => fetch(config.backends[requestCount++ % config.backends.length] + path, init)
+export const callBackend = (path, init) =>
+  fetch(config.backends[requestCount++ % config.backends.length] + path, init)
 
 async function token() {
   tokens.count++
   return (await callBackend(`/token?ttl_s=${tokens.ttlS}`)).text()
 }
 
+/** Return a new chat ID. The TypeScript backend serves it with the same version of the AI SDK as its pages. */
+export const newChatId = (version) => `v${version}-${crypto.randomUUID()}`
 export const storedMessages = async (id) => (await callBackend(`/api/chat/${id}/messages`)).json()
 export const removedMessages = async (id) => (await callBackend(`/api/chat/${id}/removed`)).json()
 export const textOf = (message) => message?.parts.map((part) => part.text ?? "").join("")

@@ -1,11 +1,10 @@
 // Runs one of the scenarios that random sequences reach too rarely, or not at all.
 import assert from "node:assert/strict"
 import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages } from "./page.mjs"
-import { textOf, tokens, updateMessages, withText } from "./page.mjs"
+import { newChatId, textOf, tokens, updateMessages, withText } from "./page.mjs"
 
-const TRANSPORTS = ["default", "direct", "proxied"]
-const VARIANTS = [6, 7].flatMap((version) => TRANSPORTS.map((transport) => ({ version, transport })))
-const newChat = (options) => ({ id: crypto.randomUUID(), version: 7, ...options })
+const VARIANTS = [6, 7].flatMap((version) => config.transports.map((transport) => ({ version, transport })))
+const newChat = ({ version = 7, ...options } = {}) => ({ id: newChatId(version), version, ...options })
 const showsText = (page) => eventually(() => assert.match(JSON.stringify(page.chat.lastMessage), /Answer to/))
 
 const scenarios = {

@@ -1,17 +1,16 @@
 // Runs random sequences of user actions in two tabs. A seed fixes the choices, but not the interleaving.
 import assert from "node:assert/strict"
-import { createHash, randomUUID } from "node:crypto"
+import { createHash } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages } from "./page.mjs"
-import { removedMessages, textOf, withText } from "./page.mjs"
+import { newChatId, removedMessages, textOf, withText } from "./page.mjs"
 
 const ACTIONS = ["send", "send", "sendInBothTabs", "edit", "regenerate", "stop", "approve", "reload", "settle"]
 ACTIONS.push("setMessages", "setMessages", "setMessages")
 const CHANGES = ["truncate", "remove", "rewrite", "forge", "clear", "switchBranch", "switchBranch"]
 const LOSSES = [undefined, undefined, undefined, undefined, "request", "response"]
-const KINDS = ["text", "client_tool", "approved_tool"]
 const ENDINGS = ["ends", "ends", "ends", "ends", "slow", "slow", "slow", "hangs", "hangs", "fails", "dies"]
-const EXPECTED_ERROR = /scripted|changed in another tab|newest message/
+const EXPECTED_ERROR = /scripted|The answer was interrupted|changed in another tab|newest message/
 const ACTION_COUNT = 8
 const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
@@ -31,10 +30,11 @@ class Sequence {
   constructor(seed) {
     this.seed = seed
     this.mode = this.pick(["stock", "stock", "synced", "synced", "direct"])
+    const version = this.pick([6, 7])
     this.options = {
-      id: `sequence-${seed}-${randomUUID()}`,
-      version: this.pick([6, 7]),
-      model: this.pick(["scripted", "scripted", "scripted", "pydantic-ai"]),
+      id: `${newChatId(version)}-sequence-${seed}`,
+      version,
+      model: this.pick(config.models),
       transport: this.mode === "direct" ? "direct" : "default",
     }
     for (const name of [this.mode, this.options.model]) count(name)
@@ -45,7 +45,7 @@ class Sequence {
   }
 
   nextText() {
-    return `${this.pick(KINDS)} ${this.pick(ENDINGS)} ${this.draws}`
+    return `${this.pick(config.kinds)} ${this.pick(ENDINGS)} ${this.draws}`
   }
 
   async run() {

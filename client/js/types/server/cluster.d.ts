@@ -125,6 +125,11 @@ export declare class Cluster {
      * @throws {ClusterError} Some streams may remain. Repeat the call.
      */
     deleteTenant(tenant: string): Promise<void>;
+    /**
+     * Create a connection for live reads, with the backend's credentials.
+     * @internal
+     */
+    connect(): import("../connection/connect.js").Connection;
 }
 /**
  * Create a JSON stream unless it exists. An existing stream may have other settings, such as a TTL.

@@ -6,6 +6,16 @@
  */
 export declare function tenantPrefix(tenant: string): string;
 /**
+ * Return a name as one path segment. Two names never share a segment.
+ * @param {string} name
+ */
+export declare function escapeSegment(name: string): string;
+/**
+ * Return the name that `escapeSegment` has turned into a segment. A lone surrogate is not restored.
+ * @param {string} segment
+ */
+export declare function unescapeSegment(segment: string): string;
+/**
  * Percent-encode a path or a prefix.
  * @param {string} path
  * @throws {TypeError} The path is invalid. In a URL, a `..` segment would reach another tenant's streams.

@@ -1,0 +1,65 @@
+// Keeps a page's list of chats up to date, through the routes of a JavaScript chat handler.
+
+import { sendWithTimeouts } from "./connection/timeouts.js";
+
+/** The pause between two requests. One response covers all changes during the pause. */
+const REFRESH_INTERVAL_MS = 250;
+const RETRY_DELAY_MS = 1000;
+
+/**
+ * An entry of a user's chat list.
+ * @typedef {object} ChatSummary
+ * @property {string} id
+ * @property {string} title The first 100 characters of the chat's first user message.
+ * @property {boolean} isGenerating Whether an answer is in flight. It also becomes false after a crash of the backend.
+ * @property {number} updatedAtMs The time of the last change, in Unix milliseconds.
+ * @property {string} [shareId] The ID with which anyone can read the chat, if it is shared.
+ */
+
+/**
+ * Load the signed-in user's chats, and report them again after each change.
+ * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While the
+ *   user is logged out, the list is empty.
+ * @param {{api?: string, fetch?: typeof globalThis.fetch, onRetry?: (error: unknown) => void}} [options] `api` is the URL of the
+ *   chat handler, by default `/api/chat`. `fetch` sends the requests. `onRetry` receives each failure that is being
+ *   retried, with the `status` of the response if there was one. By default, it is logged.
+ * @returns {() => void} A function that ends the synchronization.
+ */
+export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.fetch, onRetry = console.warn } = {}) {
+  const controller = new AbortController();
+  const { signal } = controller;
+  let version = "";
+
+  async function poll() {
+    const url = `${api}?after=${version}`;
+    const response = await sendWithTimeouts((init) => fetch(url, init), { signal });
+    const { status } = response;
+    if (status === 204) return;
+    if (status === 401 && version) {
+      version = "";
+      onChange([]);
+    }
+    if (!response.ok)
+      throw Object.assign(new Error(`GET ${url} failed: ${status} ${await response.text()}`), { status });
+    const list = await response.json();
+    signal.throwIfAborted();
+    version = list.version;
+    onChange(list.chats);
+  }
+
+  async function run() {
+    while (!signal.aborted) {
+      let delayMs = REFRESH_INTERVAL_MS;
+      try {
+        await poll();
+      } catch (error) {
+        if (!signal.aborted) onRetry(error);
+        delayMs = RETRY_DELAY_MS;
+      }
+      await new Promise((resolve) => setTimeout(resolve, delayMs));
+    }
+  }
+
+  run();
+  return () => controller.abort();
+}

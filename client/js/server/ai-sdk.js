@@ -1,0 +1,199 @@
+// A chat backend for Vercel's AI SDK. docs/reference/ai-sdk.md specifies its routes. SPDX-License-Identifier: Apache-2.0
+import { ChatLog } from "./ai-sdk/log.js";
+import { isUnfinishedTool, MessageBuilder, replayChunks } from "./ai-sdk/messages.js";
+import { applyRequest, applyUpdate, parseRequest, toPrompt } from "./ai-sdk/requests.js";
+import { followResponse, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
+import { ChatBackend } from "./chats/backend.js";
+import { ignoreMissing, RequestError } from "./chats/errors.js";
+import { copyJson, readJsonObject, respond } from "./chats/json.js";
+import { childPath } from "./chats/store.js";
+import { sleep } from "./cluster.js";
+import { encodePath } from "./paths.js";
+
+/** @import { UIMessage, UIMessageChunk } from "ai" */
+/** @import { Chunk, Message } from "./ai-sdk/messages.js" */
+/** @import { ChatContext, UserContext } from "./chats/backend.js" */
+/** @import { Chat } from "./chats/store.js" */
+
+/** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
+/** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
+
+const MISSING_CHAT_POLL_MS = 1000;
+
+/**
+ * What `generate` receives.
+ * @typedef {object} GenerateContext
+ * @property {UIMessage[]} messages The stored conversation, for `convertToModelMessages`.
+ * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
+ *   disconnect of the page does not abort it.
+ * @property {string} user The result of `authenticate`.
+ * @property {string} chatId
+ * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+
+/** @typedef {AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>} UIMessageChunks */
+
+/**
+ * The options that only the handler for the AI SDK has.
+ * @typedef {object} AiSdkOptions
+ * @property {(context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>} generate Calls the model, and
+ *   returns a stream such as `streamText(...).toUIMessageStream()`.
+ * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
+ */
+
+/**
+ * The methods with which the backend's own code reads and changes a chat.
+ * @typedef {object} MessageMethods
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ *   including the stored part of an answer in flight.
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
+ *   versions that a page or the backend has removed or replaced.
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
+ *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
+ *   changes meanwhile. A change stops the answer in flight.
+ */
+
+/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
+
+/**
+ * Create the backend of the AI SDK's `useChat`, versions 6 and 7. Route all `GET`, `POST` and `DELETE` requests under
+ * `/api/chat` to it.
+ * @param {ChatOptions & AiSdkOptions} options The default `prefix` is `chats`.
+ * @returns {ChatHandler}
+ * @throws {TypeError} An option is invalid.
+ */
+export function createChatHandler(options) {
+  const backend = new ChatBackend(options, "chats");
+  const { store, clientTools, leaseSeconds } = backend;
+  const { cluster, generate, readUrl } = options;
+
+  /** @param {UserContext} context */
+  async function send({ request, user }) {
+    backend.requireOpen();
+    const body = await readJsonObject(request);
+    const chat = store.open(user, body.id);
+    const parsed = parseRequest(body);
+    const log = await ChatLog.read(store, chat);
+    const stored = await log.commit((id) => applyRequest(log.transcript, parsed, id, clientTools), { leaseSeconds });
+    const answer = stored[stored.length - 1];
+    const path = childPath(chat, answer.metadata.responseId);
+    const context = { messages: toUIMessages(toPrompt(stored)), user, chatId: chat.id, body, request };
+    const writing = writeResponse(cluster, path, (signal) => generate({ ...context, signal }));
+    backend.runInBackground(writing, () => stopResponse(cluster, path));
+    backend.runInBackground(log.tidy());
+    return follow(chat, answer, []);
+  }
+
+  /**
+   * Respond with the response that extends a message, or with its URL if the page can read all that it needs there.
+   * @param {Chat} chat
+   * @param {Message} message
+   * @param {Chunk[]} replay
+   */
+  function follow(chat, message, replay) {
+    const path = childPath(chat, message.metadata.responseId);
+    // The holder of a share ID has no token for the owner's streams.
+    if (readUrl && replay.length === 0 && !chat.isShared) {
+      return respond({ streamUrl: `${String(readUrl).replace(/\/$/, "")}/${encodePath(path)}` });
+    }
+    return followResponse(backend, path, new MessageBuilder(message), replay);
+  }
+
+  /** @param {ChatContext} context */
+  async function loadHistory({ chat }) {
+    const { transcript, isStreaming } = await ChatLog.read(store, chat);
+    const messages = transcript.messages.map((message) => {
+      if (!isStreaming || message !== transcript.result) return message;
+      // With an unfinished tool call, the page would add the replay to the message.
+      return { ...message, parts: message.parts.filter((part) => !isUnfinishedTool(part)) };
+    });
+    return respond({ messages, responseId: transcript.newestId });
+  }
+
+  /**
+   * Replay the newest assistant message, even if it has finished, because the request does not say what the page has.
+   * @param {ChatContext} context
+   */
+  async function resume({ chat }) {
+    const { transcript, isStreaming, terminal } = await ChatLog.read(store, chat);
+    const last = transcript.messages.at(-1);
+    if (last?.role !== "assistant") return respond();
+    const initial = transcript.extendedMessage;
+    if (!initial || !isStreaming)
+      return replayResponse([...(await replayChunks(last)), terminal ?? { type: "finish" }]);
+    return follow(chat, initial, initial.parts.length > 0 ? await replayChunks(initial) : []);
+  }
+
+  /** @param {ChatContext} context */
+  async function stop({ chat, query }) {
+    const responseId = query.get("response_id") ?? "";
+    if (!/^[0-9a-f]{32}$/.test(responseId)) {
+      throw new RequestError("response_id must be the metadata.responseId of an assistant message");
+    }
+    await stopResponse(cluster, childPath(chat, responseId));
+    return respond();
+  }
+
+  /** @param {ChatContext} context */
+  async function serveChanges({ request, chat, query }) {
+    const after = query.get("after") ?? "";
+    const responseId = await backend.poll(request, (signal) => waitForChange(chat, after, signal));
+    return respond({ responseId: responseId ?? after });
+  }
+
+  /**
+   * Return the ID of the newest response or update once it differs from `after`, or "" if the chat does not exist.
+   * @param {Chat} chat
+   * @param {string} after
+   * @param {AbortSignal} signal
+   * @returns {Promise<string>}
+   */
+  async function waitForChange(chat, after, signal) {
+    let page = await store.read(chat.path, { tail: "1" }, signal).catch(ignoreMissing);
+    while (page) {
+      const record = page.items.at(-1);
+      // This read has renewed the log, which must not outlive its responses.
+      for (const id of record && store.hasTtl ? [record.responseId, ...record.retained] : []) {
+        await store.read(childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
+      }
+      if (record && record.responseId !== after) return record.responseId;
+      page = await store.read(chat.path, { offset: page.nextOffset, live: "long-poll" }, signal).catch(ignoreMissing);
+    }
+    await sleep(MISSING_CHAT_POLL_MS, signal);
+    return "";
+  }
+
+  /** @type {MessageMethods} */
+  const methods = {
+    async messages(chatId, { user }) {
+      const { transcript } = await ChatLog.read(store, store.open(user, chatId));
+      return toUIMessages(transcript.messages);
+    },
+    async removedMessages(chatId, { user }) {
+      const { transcript } = await ChatLog.read(store, store.open(user, chatId));
+      return toUIMessages(transcript.removedMessages);
+    },
+    async updateMessages(chatId, update, { user }) {
+      const log = await ChatLog.read(store, store.open(user, chatId));
+      const { transcript } = log;
+      await log.commit((id) => applyUpdate(transcript, update(toUIMessages(copyJson(transcript.messages))), id));
+      // The change is stored, so the call must not fail.
+      await log.tidy().catch(backend.onError);
+    },
+  };
+  const handler = backend.createHandler({
+    "POST /": send,
+    "GET /:id": loadHistory,
+    "GET /:id/stream": resume,
+    "POST /:id/stop": stop,
+    "GET /:id/changes": serveChanges,
+  });
+  return Object.assign(handler, methods);
+}
+
+/** @param {Message[]} messages */
+function toUIMessages(messages) {
+  return /** @type {UIMessage[]} */ (messages);
+}

@@ -1,0 +1,209 @@
+// The storage of an AI SDK chat: a log with one record per request, and a stream for each recent response.
+//
+// Each record includes the result of the previous response, so a reader needs only the log, the newest response and the
+// few responses that were too large to copy. Reads enforce no size limit, so that a chat can always be opened.
+import { ignoreMissing, RequestError } from "../chats/errors.js";
+import { isSame, MAX_CHAT_BYTES } from "../chats/json.js";
+import { childPath, createId } from "../chats/store.js";
+import { ClusterError } from "../cluster.js";
+import { encodeUtf8 } from "../encoding.js";
+import { ERROR_CHUNK, endChunks, MessageBuilder, startChunk } from "./messages.js";
+import { STALE_TEXT } from "./requests.js";
+import { stopResponse } from "./responses.js";
+import { Transcript } from "./transcript.js";
+
+/** @import { Chat, ChatStore } from "../chats/store.js" */
+/** @import { Chunk, Message } from "./messages.js" */
+
+const MAX_COMMIT_ATTEMPTS = 20;
+/** The size of the largest response that is copied to the log. A larger one might not fit into an append. */
+const MAX_COPIED_BYTES = 256 * 1024;
+/** The minimum retention of a response after its end, because pages may still be reading it. */
+const READ_GRACE_MS = 60_000;
+
+/** One request's view of a stored chat. */
+export class ChatLog {
+  #store;
+  #chat;
+  /** @type {string | undefined} The offset up to which the log has been read, if the log exists. */
+  #tail;
+  /** The size of the log and of the retained responses. */
+  #loggedBytes = 0;
+  /** The size of the newest response. */
+  #responseBytes = 0;
+  transcript = new Transcript();
+  /** @type {Chunk | undefined} The chunk that has ended the newest response. */
+  terminal;
+
+  /**
+   * @param {ChatStore} store
+   * @param {Chat} chat
+   */
+  constructor(store, chat) {
+    this.#store = store;
+    this.#chat = chat;
+  }
+
+  /**
+   * Read a chat. One that does not exist has no messages.
+   * @param {ChatStore} store
+   * @param {Chat} chat
+   */
+  static async read(store, chat) {
+    const log = new ChatLog(store, chat);
+    await log.#refresh();
+    return log;
+  }
+
+  /** Whether the newest response is in flight. */
+  get isStreaming() {
+    return this.transcript.result !== undefined && !this.terminal;
+  }
+
+  /**
+   * Store a new conversation atomically, after stopping the response in flight.
+   * @param {(id: string) => Message[]} change Takes the ID of the record, and returns the conversation. It is called
+   *   again whenever the chat has changed.
+   * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
+   *   it, the change is an update by the backend.
+   * @returns {Promise<Message[]>} The conversation that was stored.
+   */
+  async commit(change, response) {
+    for (let attempt = 0; attempt < MAX_COMMIT_ATTEMPTS; attempt++) {
+      const id = createId();
+      // This comes first, so that a rejected request stops and creates nothing.
+      const messages = change(id);
+      if (!response && isSame(messages, this.transcript.messages)) return messages;
+      const record = this.#encode(messages, id, !response);
+      if (this.#tail === undefined) {
+        await this.#store.create(this.#chat, titleOf(messages));
+      } else if (this.isStreaming) {
+        await stopResponse(this.#store.cluster, childPath(this.#chat, this.transcript.newestId));
+      } else {
+        if (response) {
+          // The lease starts before the log refers to the response, so that no crash leaves it open forever.
+          const initial = [startChunk(messages[messages.length - 1])];
+          await this.#store.createChild(this.#chat, id, { ...response, initial, final: endChunks(ERROR_CHUNK) });
+        }
+        if (await this.#append(record, id)) return messages;
+      }
+      await this.#refresh();
+    }
+    throw new RequestError(STALE_TEXT, 409);
+  }
+
+  /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */
+  async tidy() {
+    const { messages, responseIds, retainedIds } = this.transcript;
+    await this.#store.setTitle(this.#chat, titleOf(messages)).catch(ignoreMissing);
+    const copiedIds = responseIds.slice(0, -2).filter((id) => !retainedIds.includes(id));
+    if (copiedIds.length === 0) return;
+    const copiedPaths = new Set(copiedIds.map((id) => childPath(this.#chat, id)));
+    const streams = await this.#store.listStreams(childPath(this.#chat, ""));
+    const changedAtMs = streams.map((stream) => Date.parse(stream.lastAppendAt ?? stream.createdAt));
+    const cutoffMs = Math.max(...changedAtMs) - READ_GRACE_MS;
+    const expired = streams.filter(({ path }, index) => copiedPaths.has(path) && changedAtMs[index] <= cutoffMs);
+    for (const { path } of expired) await this.#store.cluster.request("DELETE", path).catch(ignoreMissing);
+  }
+
+  /**
+   * @param {Message[]} messages
+   * @param {string} responseId
+   * @param {boolean} isUpdate An update may exceed the size limit, so that the backend can moderate any chat.
+   */
+  #encode(messages, responseId, isUpdate) {
+    const retainsResult = this.#responseBytes > MAX_COPIED_BYTES;
+    const record = this.transcript.toRecord(messages, { responseId, isUpdate, retainsResult });
+    const body = encodeUtf8(JSON.stringify(record));
+    const sizeBytes = this.#loggedBytes + body.length + (retainsResult ? this.#responseBytes : 0);
+    if (sizeBytes > MAX_CHAT_BYTES && !isUpdate) {
+      const limit = `${MAX_CHAT_BYTES / 2 ** 20} MiB`;
+      throw new RequestError(`The chat would exceed ${limit}. Send a smaller message, or start a new chat.`, 413);
+    }
+    return body;
+  }
+
+  /**
+   * Append a record, unless the log has grown since it was read. Return whether the record was stored.
+   * @param {Uint8Array<ArrayBuffer>} body
+   * @param {string} id
+   */
+  async #append(body, id) {
+    const { cluster } = this.#store;
+    const headers = { "Stream-Expected-Offset": String(this.#tail) };
+    let rejection;
+    try {
+      await cluster.request("POST", this.#chat.path, { headers, body });
+    } catch (error) {
+      // If the outcome is unknown, the response's stream stays, and its lease ends it.
+      if (!(error instanceof ClusterError) || error.isTemporary) throw error;
+      if (error.code !== "offset_mismatch") rejection = error;
+    }
+    // A rejection can be the answer to a retry whose first attempt was committed.
+    await this.#readRecords();
+    if (this.transcript.responseIds.includes(id)) return true;
+    await cluster.request("DELETE", childPath(this.#chat, id)).catch(ignoreMissing);
+    if (rejection) throw rejection;
+    return false;
+  }
+
+  /** Read the new records and the newest response. */
+  async #refresh() {
+    await this.#readRecords();
+    while (!(await this.#readResponse())) {
+      // If there are new records, a later request has deleted the response.
+      if (!(await this.#readRecords())) return;
+    }
+  }
+
+  /** Apply the new records, and return whether there were any. */
+  async #readRecords() {
+    const { transcript } = this;
+    const count = transcript.responseIds.length;
+    try {
+      for await (const page of this.#store.readPages(this.#chat.path, this.#tail)) {
+        for (const record of page.items) {
+          if (transcript.retainsResult(record)) {
+            await this.#readResponse();
+            this.#loggedBytes += this.#responseBytes;
+          }
+          transcript.apply(record);
+        }
+        this.#loggedBytes += page.sizeBytes;
+        this.#tail = page.nextOffset;
+      }
+    } catch (error) {
+      ignoreMissing(error);
+    }
+    return transcript.responseIds.length > count;
+  }
+
+  /** Read the response to the last applied record. Return false if its stream is missing. */
+  async #readResponse() {
+    const { transcript } = this;
+    this.#responseBytes = 0;
+    this.terminal = undefined;
+    if (!transcript.extendedMessage) return true;
+    const builder = new MessageBuilder(transcript.extendedMessage);
+    let exists = true;
+    try {
+      for await (const page of this.#store.readPages(childPath(this.#chat, transcript.newestId))) {
+        await builder.feed(page.items, page.isClosed);
+        this.#responseBytes += page.sizeBytes;
+      }
+    } catch (error) {
+      ignoreMissing(error);
+      await builder.feed([], true);
+      exists = false;
+    }
+    transcript.result = await builder.build();
+    this.terminal = builder.terminal;
+    return exists;
+  }
+}
+
+/** @param {Message[]} messages */
+function titleOf(messages) {
+  const parts = messages.find(({ role }) => role === "user")?.parts ?? [];
+  return parts.flatMap((part) => (part.type === "text" ? [part.text] : [])).join(" ");
+}

@@ -1,0 +1,232 @@
+// Conversion between the messages of the AI SDK and the chunks that build them, without I/O.
+import { asSchema, readUIMessageStream, uiMessageChunkSchema } from "ai";
+import { copyJson, isSame } from "../chats/json.js";
+
+/** @typedef {Record<string, any>} Chunk */
+/** @typedef {Record<string, any>} Part */
+/** @typedef {{id: string, role: string, metadata?: any, parts: Part[]}} Message */
+
+/** @type {Map<string, string>} A message's `responseStatus`, for each type of chunk that ends a response. */
+export const TERMINAL_STATUSES = new Map([
+  ["finish", "finished"],
+  ["abort", "stopped"],
+  ["error", "failed"],
+]);
+export const ABORT_CHUNK = { type: "abort" };
+/** Pages get this text for every failure, because exceptions can contain secrets. */
+export const ERROR_CHUNK = { type: "error", errorText: "The answer was interrupted." };
+export const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
+/** The SDK shows a new step only with the next change, which this chunk causes. */
+const PUBLISH_CHUNK = { type: "message-metadata", messageMetadata: {} };
+const UNFINISHED_TOOL_STATES = ["input-streaming", "input-available", "approval-requested", "approval-responded"];
+/** The field that holds the text, for each type of delta. */
+const DELTA_FIELDS = new Map([
+  ["text-delta", "delta"],
+  ["reasoning-delta", "delta"],
+  ["tool-input-delta", "inputTextDelta"],
+]);
+
+/** @param {Part} part */
+export const isTool = (part) => part.type === "dynamic-tool" || part.type.startsWith("tool-");
+/** @param {Part} part */
+export const isUnfinishedTool = (part) => isTool(part) && UNFINISHED_TOOL_STATES.includes(part.state);
+/** @param {Part} part */
+export const toolNameOf = (part) => (part.type === "dynamic-tool" ? part.toolName : part.type.slice("tool-".length));
+/** @param {Message} message */
+export const startChunk = (message) => ({ type: "start", messageId: message.id, messageMetadata: message.metadata });
+
+/**
+ * Return whether a chunk is a delta without further fields.
+ * @param {Chunk} chunk
+ */
+export function isPlainDelta(chunk) {
+  const field = DELTA_FIELDS.get(chunk.type);
+  const hasId = typeof (chunk.id ?? chunk.toolCallId) === "string";
+  return field !== undefined && hasId && typeof chunk[field] === "string" && Object.keys(chunk).length === 3;
+}
+
+/**
+ * Return whether the installed version of the AI SDK accepts a chunk.
+ * @param {unknown} chunk
+ */
+export async function isValidChunk(chunk) {
+  const result = await asSchema(uiMessageChunkSchema).validate?.(chunk);
+  return Boolean(result?.success);
+}
+
+/**
+ * Return the last chunks of a response that ends with a `finish`, `abort` or `error` chunk.
+ * @param {Chunk} terminal
+ * @returns {Chunk[]}
+ */
+export function endChunks(terminal) {
+  const status = {
+    type: "message-metadata",
+    messageMetadata: { responseStatus: TERMINAL_STATUSES.get(terminal.type) },
+  };
+  if (terminal.type === "finish") return [status, terminal];
+  // If the last step had tool results, `sendAutomaticallyWhen` would restart the response, so an empty step follows.
+  // A page publishes that step only with its next update, which the repeated status causes.
+  return [status, { type: "start-step" }, status, terminal];
+}
+
+/** The chunks of one response, and the assistant message that the AI SDK builds from them. */
+export class MessageBuilder {
+  #initial;
+  /** @type {Chunk[]} Adjacent deltas are merged, because the SDK copies the whole message after each chunk. */
+  #chunks = [];
+  /** @type {Map<string, Chunk>} The chunks that would end the open text and reasoning parts. */
+  #textEnds = new Map();
+  /** @type {Chunk | undefined} The chunk that has ended the response. */
+  terminal;
+
+  /** @param {Message} message The message that the response extends. */
+  constructor(message) {
+    this.#initial = message;
+  }
+
+  /**
+   * Add stored chunks, and return the chunks that bring a page to the same state.
+   *
+   * Neither a stop request nor a lease knows which parts are open when it ends a response. The chunks that end those
+   * parts are therefore inserted here.
+   * @param {Chunk[]} chunks
+   * @param {boolean} isLast Whether the response's stream has ended.
+   * @returns {Promise<Chunk[]>}
+   */
+  async feed(chunks, isLast) {
+    const added = [];
+    for (const stored of chunks) {
+      const isInterruption = ["stopped", "failed"].includes(stored.messageMetadata?.responseStatus);
+      for (const chunk of isInterruption ? [...(await this.#endOpenParts()), stored] : [stored]) {
+        added.push(chunk);
+        this.#add(chunk);
+      }
+    }
+    if (isLast && !this.terminal) added.push(...(await this.feed(endChunks(ABORT_CHUNK), false)));
+    return added;
+  }
+
+  /** Return the message. Like a page, it ignores everything after a chunk that refers to a missing part. */
+  async build() {
+    const chunks = structuredClone([...this.#chunks, PUBLISH_CHUNK]);
+    const stream = new ReadableStream({
+      pull(controller) {
+        for (const chunk of chunks) controller.enqueue(chunk);
+        controller.close();
+      },
+    });
+    /** @type {any} */
+    let latest = structuredClone(this.#initial);
+    for await (const snapshot of readUIMessageStream({ message: latest, stream })) latest = snapshot;
+    /** @type {Message} */
+    const message = copyJson(latest);
+    if (this.terminal) message.metadata.responseStatus = TERMINAL_STATUSES.get(this.terminal.type);
+    // The versions of the SDK differ in when they set `rawInput`, and a replay cannot restore it.
+    for (const part of message.parts.filter(isTool)) {
+      if (part.state === "output-error" && "rawInput" in part) part.input ??= part.rawInput;
+      delete part.rawInput;
+    }
+    return message;
+  }
+
+  /** @param {Chunk} chunk */
+  #add(chunk) {
+    const [, kind, phase] = /^(text|reasoning)-(start|end)$/.exec(chunk.type) ?? [];
+    if (phase === "start") this.#textEnds.set(`${kind} ${chunk.id}`, { type: `${kind}-end`, id: chunk.id });
+    if (phase === "end") this.#textEnds.delete(`${kind} ${chunk.id}`);
+    if (chunk.type === "reset-step") this.#textEnds.clear();
+    if (TERMINAL_STATUSES.has(chunk.type)) this.terminal = chunk;
+
+    const previous = this.#chunks.at(-1);
+    const field = DELTA_FIELDS.get(chunk.type);
+    if (previous && field && isSame({ ...previous, [field]: "" }, { ...chunk, [field]: "" })) {
+      previous[field] += chunk[field];
+    } else {
+      this.#chunks.push({ ...chunk });
+    }
+  }
+
+  async #endOpenParts() {
+    const { parts } = await this.build();
+    const chunks = [...this.#textEnds.values()];
+    const stepStart = parts.map((part) => part.type).lastIndexOf("step-start");
+    for (const [index, part] of parts.entries()) {
+      if (!isUnfinishedTool(part)) continue;
+      // Discard the partial input that the page has parsed.
+      if (part.state === "input-streaming" && index > stepStart) {
+        chunks.push({ type: "tool-input-start", ...callFields(part) });
+      }
+      chunks.push({ type: "tool-output-error", toolCallId: part.toolCallId, errorText: INTERRUPTED_TOOL_TEXT });
+    }
+    return chunks;
+  }
+}
+
+/**
+ * Return the chunks that rebuild an assistant message. On a page, it replaces the message that has the same ID.
+ * @param {Message} message
+ * @returns {Promise<Chunk[]>}
+ */
+export async function replayChunks(message) {
+  // Version 6 has no such chunk.
+  const canAnswerApprovals = await isValidChunk({ type: "tool-approval-response", approvalId: "id", approved: true });
+  const chunks = message.parts.flatMap((part, index) => {
+    if (part.type === "text" || part.type === "reasoning") return replayText(part, part.id ?? `replay-${index}`);
+    if (isTool(part)) return replayTool(part, canAnswerApprovals);
+    return [part.type === "step-start" ? { type: "start-step" } : part];
+  });
+  return [startChunk(message), ...chunks, PUBLISH_CHUNK];
+}
+
+/**
+ * @param {Part} part
+ * @param {string} id
+ */
+function replayText({ type, text, state, providerMetadata, citations }, id) {
+  /** @type {Chunk[]} */
+  const chunks = [
+    { type: `${type}-start`, id, providerMetadata },
+    { type: `${type}-delta`, id, delta: text },
+  ];
+  if (state !== "streaming") chunks.push({ type: `${type}-end`, id, citations });
+  return chunks;
+}
+
+/**
+ * @param {Part} part
+ * @param {boolean} canAnswerApprovals
+ */
+function replayTool(part, canAnswerApprovals) {
+  const { state, toolCallId, input, output, errorText, preliminary } = part;
+  /** @type {Chunk[]} */
+  const chunks = [];
+  if (state === "input-available" || state === "approval-requested") {
+    chunks.push({ type: "tool-input-available", ...callFields(part), input: input ?? null });
+  } else {
+    // `tool-input-available` would make the page execute the tool again.
+    chunks.push({ type: "tool-input-start", ...callFields(part) });
+    if ("input" in part) chunks.push({ type: "tool-input-delta", toolCallId, inputTextDelta: JSON.stringify(input) });
+  }
+  if (part.approval) {
+    const { id: approvalId, approved, reason, descriptor, requestReason } = part.approval;
+    const { inputSchemaInput, isAutomatic, signature } = part.approval;
+    const fields = { approvalDescriptor: descriptor, reason: requestReason, inputSchemaInput, isAutomatic, signature };
+    chunks.push({ type: "tool-approval-request", toolCallId, approvalId, ...fields });
+    if (approved !== undefined && canAnswerApprovals) {
+      chunks.push({ type: "tool-approval-response", approvalId, approved, reason });
+    }
+  }
+  if (state.startsWith("output-")) {
+    const providerMetadata = part.resultProviderMetadata;
+    chunks.push({ type: `tool-${state}`, toolCallId, output, errorText, preliminary, providerMetadata });
+  }
+  return chunks;
+}
+
+/** @param {Part} part */
+function callFields(part) {
+  const { toolCallId, title, toolMetadata, providerExecuted, callProviderMetadata: providerMetadata } = part;
+  const dynamic = part.type === "dynamic-tool" || undefined;
+  return { toolCallId, toolName: toolNameOf(part), title, toolMetadata, providerExecuted, providerMetadata, dynamic };
+}

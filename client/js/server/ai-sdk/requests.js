@@ -1,0 +1,283 @@
+// The effect of a page's request, or of an update by the backend, on the stored messages, without I/O.
+//
+// A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so
+// it supplies only the order of the messages, the user's messages, and the answers to pending tool calls.
+import { RequestError } from "../chats/errors.js";
+import { copyJson, exceedsDepth, isObject, isSame, MAX_DEPTH, validateMessages } from "../chats/json.js";
+import { createId } from "../chats/store.js";
+import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, TERMINAL_STATUSES, toolNameOf } from "./messages.js";
+
+/** @import { Message, Part } from "./messages.js" */
+/** @import { Transcript } from "./transcript.js" */
+
+/**
+ * @typedef {{messages: Message[], message?: Message, trigger?: string, messageId?: string | null,
+ *   answerId?: string | null, knownIds?: unknown[]}} ChatRequest
+ */
+
+export const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
+const REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again.";
+
+/**
+ * Return a request of the AI SDK, with a lone `message` as its `messages`.
+ * @param {Record<string, any>} body
+ * @returns {ChatRequest}
+ * @throws {RequestError} The request is invalid.
+ */
+export function parseRequest(body) {
+  /** @type {any} */
+  const request = "message" in body ? { messages: [body.message], ...body } : body;
+  validateMessages(request.messages, isMessage);
+  for (const name of ["messageId", "answerId"]) {
+    if (typeof (request[name] ?? "") !== "string") throw new RequestError(`"${name}" must be a string`);
+  }
+  if ("knownIds" in request && !Array.isArray(request.knownIds)) throw new RequestError('"knownIds" must be an array');
+  return request;
+}
+
+/** @param {any} value */
+function isMessage(value) {
+  if (typeof value?.id !== "string" || !["user", "assistant", "system"].includes(value.role)) return false;
+  return Array.isArray(value.parts) && value.parts.every((/** @type {any} */ part) => isPart(part, value.role));
+}
+
+/**
+ * @param {any} part
+ * @param {string} role
+ */
+function isPart(part, role) {
+  if (typeof part?.type !== "string") return false;
+  if (role === "assistant" || part.type.startsWith("data-")) return true;
+  if (part.type === "text") return typeof part.text === "string";
+  return part.type === "file" && typeof part.url === "string" && typeof part.mediaType === "string";
+}
+
+/**
+ * Return the messages after a request. The last one is the assistant message that the response extends.
+ * @param {Transcript} transcript
+ * @param {ChatRequest} request
+ * @param {string} responseId The ID of the new response.
+ * @param {string[]} clientTools The names of the tools whose results the page may supply.
+ * @returns {Message[]}
+ * @throws {RequestError} The request is based on an outdated copy of the chat, or supplies what only the backend may.
+ */
+export function applyRequest(transcript, request, responseId, clientTools) {
+  let messages = request.messages.flatMap((sent) => resolve(transcript, sent, clientTools) ?? []);
+  if (hasOnlyLastMessage(request)) messages = [...findMessagesBefore(transcript, request.messages[0].id), ...messages];
+  if (request.knownIds) requireKnown(transcript, messages, new Set(request.knownIds));
+  const isRegeneration = request.trigger === "regenerate-message";
+  if (!isRegeneration) requireLastMessageAsTarget(request);
+  /** @type {Message} */
+  let answer = { id: chooseAnswerId(transcript, request), role: "assistant", parts: [] };
+  if (request.messages.at(-1)?.role === "assistant" && !isRegeneration) {
+    validateContinuation(transcript, request, clientTools);
+    answer = /** @type {Message} */ (messages.pop());
+  }
+  return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
+}
+
+/**
+ * Return whether a request omits the earlier messages, as Vercel's guides do with `prepareSendMessagesRequest`. A page
+ * that has cleared its chat also sends one message, but the default request always has a `trigger`.
+ * @param {ChatRequest} request
+ */
+function hasOnlyLastMessage(request) {
+  return request.messages.length === 1 && (!("trigger" in request) || isSame(request.message, request.messages[0]));
+}
+
+/**
+ * Return the conversation before a message, or all of it if the message is new.
+ * @param {Transcript} transcript
+ * @param {string} id
+ */
+function findMessagesBefore(transcript, id) {
+  const { messages } = transcript;
+  if (!transcript.find(id)) return messages;
+  const index = messages.findIndex((message) => message.id === id);
+  requireCurrent(index >= 0);
+  return messages.slice(0, index);
+}
+
+/**
+ * Return the message to store for a page's message, or undefined if the page has made it up, such as a greeting.
+ * @param {Transcript} transcript
+ * @param {Message} sent
+ * @param {string[]} clientTools
+ */
+function resolve(transcript, sent, clientTools) {
+  const stored = transcript.find(sent.id);
+  if (transcript.isRevoked(sent)) throw new RequestError(REVOKED_TEXT, 409);
+  if (stored && stored.role !== sent.role) {
+    throw new RequestError(`the role of message "${sent.id}" must be "${stored.role}"`);
+  }
+  if (sent.role === "user") return sent;
+  // The chat has been deleted or has expired.
+  if (!stored && responseIdOf(sent) !== undefined) throw new RequestError(REVOKED_TEXT, 409);
+  if (!stored || responseIdOf(sent) !== responseIdOf(stored)) return stored;
+  const parts = stored.parts.map((part) =>
+    isUnfinishedTool(part) ? withAnswer(part, findAnswer(sent, part), clientTools) : part,
+  );
+  return { ...stored, parts };
+}
+
+/**
+ * Return the page's copy of a tool call, or an empty object.
+ * @param {Message} sent
+ * @param {Part} call
+ * @returns {Part}
+ */
+function findAnswer(sent, call) {
+  return sent.parts.filter((part) => isTool(part) && part.toolCallId === call.toolCallId).at(-1) ?? {};
+}
+
+/**
+ * Return a stored call with the approval and the result that it waits for, as far as the page has and may supply them.
+ * @param {Part} call
+ * @param {Part} answer
+ * @param {string[]} clientTools
+ */
+function withAnswer(call, answer, clientTools) {
+  const part = copyJson(call);
+  if (part.state === "approval-requested" && answer.approval?.approved !== undefined) {
+    part.state = "approval-responded";
+    part.approval.approved = answer.approval.approved === true;
+    if (typeof answer.approval.reason === "string") part.approval.reason = answer.approval.reason;
+  }
+  if (!clientTools.includes(toolNameOf(part)) || part.providerExecuted) return part;
+  if (part.approval && !part.approval.approved) return part;
+  const { state, output = null, errorText } = answer;
+  if (state === "output-available") return { ...part, state, output };
+  if (state === "output-error") return { ...part, state, errorText: typeof errorText === "string" ? errorText : "" };
+  return part;
+}
+
+/**
+ * Reject a request if its page has missed an update, or has never shown a message that the request removes.
+ * @param {Transcript} transcript
+ * @param {Message[]} messages
+ * @param {Set<unknown>} knownIds
+ */
+function requireKnown(transcript, messages, knownIds) {
+  const { idsSinceUpdate } = transcript;
+  requireCurrent(idsSinceUpdate.length === 0 || idsSinceUpdate.some((id) => knownIds.has(id)));
+  const keptIds = new Set(messages.map(({ id }) => id));
+  for (const message of transcript.messages) {
+    requireCurrent(keptIds.has(message.id) || knownIds.has(message.id) || knownIds.has(responseIdOf(message)));
+  }
+}
+
+/**
+ * Reject a request that names an earlier answer, because the page would add the new response to that message. Version 7
+ * of the AI SDK sends such a request if a later turn has followed an approval.
+ * @param {ChatRequest} request
+ */
+function requireLastMessageAsTarget({ messages, messageId }) {
+  if (messages.slice(0, -1).some(({ id, role }) => role === "assistant" && id === messageId)) {
+    throw new RequestError("Only the newest message can be continued.", 409);
+  }
+}
+
+/**
+ * @param {Transcript} transcript
+ * @param {ChatRequest} request
+ * @param {string[]} clientTools
+ */
+function validateContinuation(transcript, request, clientTools) {
+  const sent = request.messages[request.messages.length - 1];
+  const stored = transcript.find(sent.id);
+  if (!stored || responseIdOf(sent) !== responseIdOf(stored)) throw new RequestError(STALE_TEXT, 409);
+  requireCurrent(stored.metadata.responseStatus !== "streaming");
+  // A page sends tool results by itself, which must not remove another tab's turns.
+  if (!request.knownIds) requireCurrent(transcript.messages.at(-1)?.id === stored.id);
+  for (const part of stored.parts.filter(isUnfinishedTool)) {
+    const hasResult = ["output-available", "output-error"].includes(findAnswer(sent, part).state);
+    if (hasResult && !clientTools.includes(toolNameOf(part))) {
+      throw new RequestError(`a page cannot supply the result of "${toolNameOf(part)}", which is not in clientTools`);
+    }
+  }
+}
+
+/**
+ * Return an unused ID. Frontends keep a replaced answer as a branch only if the new one has another ID.
+ * @param {Transcript} transcript
+ * @param {ChatRequest} request
+ */
+function chooseAnswerId(transcript, { answerId, messages }) {
+  if (answerId && !transcript.find(answerId) && messages.every(({ id }) => id !== answerId)) return answerId;
+  return createId();
+}
+
+/**
+ * Return the messages to store for the result of the backend's update function.
+ * @param {Transcript} transcript
+ * @param {Message[]} updated
+ * @param {string} updateId
+ * @throws {RequestError} The result is not a list of messages that pages can load and send back.
+ */
+export function applyUpdate(transcript, updated, updateId) {
+  if (!isSame(updated, [])) validateMessages(updated, isMessage);
+  if (exceedsDepth({ updated }, MAX_DEPTH)) {
+    throw new RequestError(`the messages must not be nested more than ${MAX_DEPTH} levels deep`);
+  }
+  return copyJson(updated).map((message) => {
+    if (message.role !== "assistant" || isSame(message, transcript.find(message.id))) return message;
+    validateAssistantMessage(message);
+    // With a new response ID, a page's answer to the old version of a tool call does not apply to the new one.
+    const metadata = { ...message.metadata, responseId: updateId };
+    if (![...TERMINAL_STATUSES.values()].includes(metadata.responseStatus)) metadata.responseStatus = "finished";
+    return { ...message, metadata };
+  });
+}
+
+/** @param {Message} message */
+function validateAssistantMessage({ id, metadata, parts }) {
+  if (!isObject(metadata ?? {})) throw new RequestError(`the metadata of assistant message "${id}" must be an object`);
+  const invalid = parts.find((part) => !isReplayable(part));
+  if (invalid)
+    throw new RequestError(`a "${invalid.type}" part of message "${id}" lacks a field that the AI SDK needs`);
+}
+
+/** @param {Part} part */
+function isReplayable(part) {
+  if (part.type === "text" || part.type === "reasoning") return typeof part.text === "string";
+  if (!isTool(part)) return true;
+  if (![part.toolCallId, part.state, toolNameOf(part)].every((value) => typeof value === "string")) return false;
+  const needsApproval = "approval" in part || part.state.startsWith("approval-");
+  return !needsApproval || typeof part.approval?.id === "string";
+}
+
+/**
+ * Return the messages for the model. Providers reject empty messages, and earlier tool calls without a result.
+ * @param {Message[]} conversation
+ */
+export function toPrompt(conversation) {
+  const messages = copyJson(conversation);
+  for (const message of messages) {
+    for (const part of message.parts.filter(isTool)) {
+      if (isUnfinishedTool(part) && message !== messages.at(-1)) {
+        part.state = "output-error";
+        part.errorText = INTERRUPTED_TOOL_TEXT;
+      }
+      if (part.state !== "output-error") continue;
+      part.input ??= {};
+      delete part.approval; // It may be unanswered, which is invalid in this state.
+    }
+  }
+  return messages.filter((message) => message.parts.some(hasContent));
+}
+
+/** @param {Part} part */
+function hasContent(part) {
+  if (part.type === "text" || part.type === "reasoning") return part.text !== "";
+  return part.type !== "step-start";
+}
+
+/** @param {Message} message */
+function responseIdOf(message) {
+  return message.role === "assistant" ? (message.metadata?.responseId ?? undefined) : undefined;
+}
+
+/** @param {boolean} isCurrent */
+function requireCurrent(isCurrent) {
+  if (!isCurrent) throw new RequestError(STALE_TEXT, 409);
+}

@@ -1,0 +1,190 @@
+// The stream of one AI SDK response: writing it, stopping it, and sending it to a page.
+import { AnswerWriter, hasEnded } from "../answer-writer.js";
+import { isMissing } from "../chats/errors.js";
+import { exceedsDepth, isObject, MAX_DEPTH } from "../chats/json.js";
+import { ClusterError } from "../cluster.js";
+import { encodeUtf8 } from "../encoding.js";
+import { ABORT_CHUNK, ERROR_CHUNK, endChunks, isPlainDelta, isValidChunk, TERMINAL_STATUSES } from "./messages.js";
+
+/** @import { ChatStore } from "../chats/store.js" */
+/** @import { Cluster } from "../cluster.js" */
+/** @import { Chunk, MessageBuilder } from "./messages.js" */
+
+const SSE_HEADERS = {
+  "Content-Type": "text/event-stream",
+  // Without no-transform, a compressing server such as Next.js buffers the whole response.
+  "Cache-Control": "no-store, no-transform",
+  "X-Accel-Buffering": "no",
+  "X-Vercel-AI-UI-Message-Stream": "v1",
+};
+const DONE_EVENT = "data: [DONE]\n\n";
+/** The longest silence on a connection to a page. `syncChat` assumes a dead network after 13 seconds. */
+const KEEP_ALIVE_INTERVAL_MS = 5000;
+/** The approximate size at which a response fails, so that it leaves room in its chat. */
+const MAX_RESPONSE_BYTES = 32 * 2 ** 20;
+/** The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request. */
+const MAX_CHUNK_DEPTH = MAX_DEPTH - 10;
+const CLOSE_HEADERS = { "Stream-Closed": "true" };
+/** The type of the item that carries a response's terminal chunk to the writer, which stores it with the close. */
+const END = "end";
+
+/**
+ * Store the chunks of a model call in a response's stream, and close that stream.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {(signal: AbortSignal) => any} generate
+ */
+export async function writeResponse(cluster, path, generate) {
+  const writer = new AnswerWriter(cluster, path, {
+    appendHeaders: async () => ({ "Producer-Id": "answer", "Producer-Epoch": "0" }),
+    leaseHeaders: {},
+    endHeaders: CLOSE_HEADERS,
+    finishType: END,
+    serialize: (chunk) =>
+      chunk.type === END ? JSON.stringify(endChunks(chunk.terminal)).slice(1, -1) : JSON.stringify(chunk),
+    storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
+  });
+  try {
+    await writer.toSource(async (signal) => toStoredChunks(await generate(signal))).next();
+  } catch (error) {
+    // The user has deleted the chat.
+    if (!isMissing(error)) throw error;
+  }
+}
+
+/**
+ * Check the chunks of a model call, and yield those to store.
+ * @param {any} source
+ */
+async function* toStoredChunks(source) {
+  if (typeof source?.[Symbol.asyncIterator] !== "function") {
+    throw new TypeError(
+      "generate must return a stream of UI message chunks, such as streamText(...).toUIMessageStream()",
+    );
+  }
+  /** @type {Chunk} */
+  let terminal = { type: "finish" };
+  let sizeBytes = 0;
+  for await (const chunk of source) {
+    // The SDK can continue after an error, where pages stop. The source still runs to its end, for its callbacks.
+    if (terminal.type !== "finish") continue;
+    sizeBytes += await measure(chunk);
+    if (sizeBytes > MAX_RESPONSE_BYTES) {
+      throw new RangeError(`the response exceeds ${MAX_RESPONSE_BYTES} bytes; refer to large files by URL`);
+    }
+    const { messageMetadata, ...rest } = chunk;
+    if (TERMINAL_STATUSES.has(chunk.type)) terminal = rest;
+    // The stream already has a start chunk, with the ID of the stored message.
+    else if (chunk.type !== "start" && chunk.type !== "message-metadata") yield rest;
+    if (isObject(messageMetadata)) {
+      const allowed = { ...messageMetadata, responseId: undefined, responseStatus: undefined };
+      yield { type: "message-metadata", messageMetadata: allowed };
+    }
+  }
+  yield { type: END, terminal };
+}
+
+/**
+ * Return the approximate size of a chunk. Throw if a page could not read it, or could not send it back.
+ * @param {any} chunk
+ */
+async function measure(chunk) {
+  // Validating each token would be too slow.
+  if (isObject(chunk) && isPlainDelta(chunk)) return (chunk.delta ?? chunk.inputTextDelta).length;
+  if (exceedsDepth(chunk, MAX_CHUNK_DEPTH)) {
+    throw new RangeError(`a "${chunk.type}" chunk is nested more than ${MAX_CHUNK_DEPTH} levels deep`);
+  }
+  const text = JSON.stringify(chunk ?? null);
+  if (!(await isValidChunk(JSON.parse(text)))) {
+    throw new TypeError(
+      `generate must return UI message chunks, as toUIMessageStream() does; got ${text.slice(0, 200)}`,
+    );
+  }
+  return encodeUtf8(text).length;
+}
+
+/**
+ * Stop a response for all readers, unless it has ended. Its writer notices that within about a second.
+ * @param {Cluster} cluster
+ * @param {string} path
+ */
+export async function stopResponse(cluster, path) {
+  try {
+    await endResponse(cluster, path, ABORT_CHUNK);
+  } catch (error) {
+    if (!(error instanceof ClusterError && [413, 429, 507].includes(error.status))) throw error;
+    // A stop must work even if nothing more can be stored.
+    await endResponse(cluster, path);
+  }
+}
+
+/**
+ * Close the stream of a response, unless it has ended. A retry finds the stream closed, so it stores nothing twice.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {Chunk} [terminal]
+ */
+async function endResponse(cluster, path, terminal) {
+  const body = terminal && JSON.stringify(endChunks(terminal));
+  await cluster.request("POST", path, { headers: CLOSE_HEADERS, body }).catch((error) => {
+    if (!hasEnded(error)) throw error;
+  });
+}
+
+/**
+ * Return a complete UI message stream.
+ * @param {Chunk[]} chunks
+ */
+export function replayResponse(chunks) {
+  return new Response(encodeEvents(chunks) + DONE_EVENT, { headers: SSE_HEADERS });
+}
+
+/**
+ * Return a UI message stream that has the chunks of `replay`, and then follows a response to its end.
+ * @param {{store: ChatStore, onError: (error: unknown) => void}} backend
+ * @param {string} path
+ * @param {MessageBuilder} builder
+ * @param {Chunk[]} replay
+ */
+export function followResponse({ store, onError }, path, builder, replay) {
+  const reading = new AbortController();
+  let offset = "-1";
+
+  async function readChunks() {
+    try {
+      const page = await store.read(path, { offset, live: "long-poll" }, reading.signal);
+      offset = page.nextOffset;
+      return await builder.feed(page.items, page.isClosed);
+    } catch (error) {
+      reading.signal.throwIfAborted();
+      if (!isMissing(error)) onError(error);
+      builder.terminal = ERROR_CHUNK;
+      return [ERROR_CHUNK];
+    }
+  }
+
+  const body = new ReadableStream({
+    start(controller) {
+      if (replay.length > 0) controller.enqueue(encodeUtf8(encodeEvents(replay)));
+    },
+    async pull(controller) {
+      const timer = setInterval(() => controller.enqueue(encodeUtf8(": keep-alive\n\n")), KEEP_ALIVE_INTERVAL_MS);
+      /** @type {Chunk[]} */
+      let chunks = [];
+      try {
+        while (chunks.length === 0) chunks = await readChunks();
+      } finally {
+        clearInterval(timer);
+      }
+      controller.enqueue(encodeUtf8(encodeEvents(chunks) + (builder.terminal ? DONE_EVENT : "")));
+      if (builder.terminal) controller.close();
+    },
+    cancel: () => reading.abort(),
+  });
+  return new Response(body, { headers: SSE_HEADERS });
+}
+
+/** @param {Chunk[]} chunks */
+function encodeEvents(chunks) {
+  return chunks.map((chunk) => `data: ${JSON.stringify(chunk)}\n\n`).join("");
+}

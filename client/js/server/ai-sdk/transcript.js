@@ -1,0 +1,166 @@
+// The messages of an AI SDK chat, and the log records that change them, without I/O.
+import { isSame } from "../chats/json.js";
+
+/** @import { Message } from "./messages.js" */
+
+/**
+ * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
+ * previous version has the same part at that position.
+ * @typedef {object} LogRecord
+ * @property {string} responseId The record's ID. The response to a request extends the last message.
+ * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
+ * @property {Message | null} result The message that the previous response has written, unless it is large.
+ * @property {string[]} retained The IDs of all responses so far that were too large to copy. Readers need their streams.
+ * @property {Message[]} messages The new and changed messages.
+ * @property {number} keep The conversation keeps this many messages, and continues with those in `ids`.
+ * @property {string[]} ids
+ */
+
+/** The conversation of a chat, and the messages that have left it. Callers must not modify the messages. */
+export class Transcript {
+  /** @type {Message[]} The conversation as of the last record. */
+  #conversation = [];
+  /** @type {Map<string, Message>} The newest version of each message that the log has ever had, by ID. */
+  #logged = new Map();
+  /** @type {Map<string, Message[]>} The versions that were removed or replaced, by ID. */
+  #removed = new Map();
+  /** @type {Set<string>} The IDs of the messages that the backend has removed. */
+  #revokedIds = new Set();
+  /** @type {Map<string, Message[]>} The versions that preceded a replacement by the backend, by ID. */
+  #revokedVersions = new Map();
+  /** @type {Message | undefined} The message that the newest response extends, as it was at the start. */
+  extendedMessage;
+  /** @type {Message | undefined} The last message, with what the newest response has written so far. */
+  result;
+  /** @type {string[]} */
+  responseIds = [];
+  /** @type {string[]} */
+  retainedIds = [];
+  /** @type {string[]} The ID of the newest update and those of all later records. Empty if there was no update. */
+  idsSinceUpdate = [];
+
+  /** The ID of the newest response or update, or an empty string. */
+  get newestId() {
+    return this.responseIds.at(-1) ?? "";
+  }
+
+  /** The conversation. */
+  get messages() {
+    return this.result ? [...this.#conversation.slice(0, -1), this.result] : this.#conversation;
+  }
+
+  /** The messages and versions that are no longer in the conversation. */
+  get removedMessages() {
+    const current = new Map(this.messages.map((message) => [message.id, message]));
+    return [...this.#removed.values()].flat().filter((message) => !isSame(message, current.get(message.id)));
+  }
+
+  /**
+   * Return the newest version of a message, even if it is not in the conversation.
+   * @param {string} id
+   */
+  find(id) {
+    return this.result?.id === id ? this.result : this.#logged.get(id);
+  }
+
+  /**
+   * Return whether the backend has removed a message, or has replaced this version of it.
+   * @param {Message} message
+   */
+  isRevoked(message) {
+    if (this.#revokedIds.has(message.id)) return true;
+    const wasReplaced = this.#revokedVersions.get(message.id)?.some((version) => isSame(message, version));
+    return Boolean(wasReplaced) && !isSame(message, this.find(message.id));
+  }
+
+  /**
+   * Return the record that makes `messages` the conversation.
+   * @param {Message[]} messages
+   * @param {{responseId: string, isUpdate: boolean, retainsResult: boolean}} options
+   * @returns {LogRecord}
+   */
+  toRecord(messages, { responseId, isUpdate, retainsResult }) {
+    const old = this.messages;
+    let keep = 0;
+    while (keep < messages.length && isSame(old[keep], messages[keep])) keep++;
+    const rest = messages.slice(keep);
+    const changed = rest.filter((message) => !isSame(message, this.find(message.id)));
+    return {
+      responseId,
+      isUpdate,
+      result: this.result && !retainsResult ? compress(this.result, this.extendedMessage) : null,
+      retained: retainsResult ? [...this.retainedIds, this.newestId] : this.retainedIds,
+      messages: changed.map((message) => compress(message, this.find(message.id))),
+      keep,
+      ids: rest.map(({ id }) => id),
+    };
+  }
+
+  /**
+   * Return whether `result` must be read to the end of its response before a record is applied.
+   * @param {LogRecord} record
+   */
+  retainsResult(record) {
+    return record.retained.length > this.retainedIds.length;
+  }
+
+  /**
+   * Apply the next record of the log.
+   * @param {LogRecord} record
+   */
+  apply(record) {
+    const result = this.retainsResult(record) ? this.result : record.result;
+    this.result = result ? this.#store(result) : undefined;
+    const old = this.messages;
+    this.result = undefined;
+    for (const message of record.messages) this.#store(message);
+    const rest = record.ids.map((id) => /** @type {Message} */ (this.#logged.get(id)));
+    this.#conversation = [...old.slice(0, record.keep), ...rest];
+    this.#trackRemovals(old.slice(record.keep), record);
+    this.extendedMessage = record.isUpdate ? undefined : this.#conversation.at(-1);
+    this.retainedIds = record.retained;
+    this.responseIds.push(record.responseId);
+    if (record.isUpdate) this.idsSinceUpdate = [record.responseId];
+    else if (this.idsSinceUpdate.length > 0) this.idsSinceUpdate.push(record.responseId);
+  }
+
+  /** @param {Message} compressed */
+  #store(compressed) {
+    const oldParts = this.#logged.get(compressed.id)?.parts ?? [];
+    const message = { ...compressed, parts: compressed.parts.map((part, index) => part ?? oldParts[index]) };
+    this.#logged.set(message.id, message);
+    return message;
+  }
+
+  /**
+   * @param {Message[]} oldMessages
+   * @param {LogRecord} record
+   */
+  #trackRemovals(oldMessages, { ids, isUpdate }) {
+    const newIds = new Set(ids);
+    for (const id of ids) this.#revokedIds.delete(id);
+    for (const old of oldMessages) {
+      const isRemoved = !newIds.has(old.id);
+      // A request only adds to an assistant message, so the older version has nothing to recover.
+      const isReplaced = this.#logged.get(old.id) !== old && (isUpdate || old.role === "user");
+      if (!isRemoved && !isReplaced) continue;
+      const versions = this.#removed.get(old.id) ?? [];
+      if (!versions.some((version) => isSame(old, version))) versions.push(old);
+      this.#removed.set(old.id, versions);
+      if (isUpdate && isRemoved) this.#revokedIds.add(old.id);
+      if (isUpdate) this.#revokedVersions.set(old.id, [...versions]);
+    }
+  }
+}
+
+/**
+ * @param {Message} message
+ * @param {Message | undefined} previous
+ * @returns {any}
+ */
+function compress(message, previous) {
+  return {
+    ...message,
+    parts: message.parts.map((part, index) => (isSame(part, previous?.parts[index]) ? null : part)),
+  };
+}

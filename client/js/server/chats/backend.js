@@ -1,0 +1,252 @@
+// The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
+import { sleep } from "../cluster.js";
+import { RequestError, toErrorResponse } from "./errors.js";
+import { respond } from "./json.js";
+import { ChatStore, digest, isShareId } from "./store.js";
+
+/** @import { ChatSummary } from "../../chat-list.js" */
+/** @import { Cluster } from "../cluster.js" */
+/** @import { Chat } from "./store.js" */
+
+const DEFAULT_LEASE_SECONDS = 5;
+const MIN_LEASE_SECONDS = 3;
+/** The longest wait of a long poll. The next poll authenticates the user again. */
+const POLL_TIMEOUT_MS = 15_000;
+const DRAIN_TIMEOUT_MS = 20_000;
+/** How long a shutdown waits for the answers that it has stopped. */
+const STOP_TIMEOUT_MS = 5000;
+
+/**
+ * The options of every chat handler.
+ * @typedef {object} ChatOptions
+ * @property {Cluster} cluster
+ * @property {(request: Request) => string | null | undefined | Promise<string | null | undefined>} authenticate Returns
+ *   the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
+ * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such as
+ *   an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
+ * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
+ * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never does.
+ * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
+ * @property {string} [prefix] A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
+ * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
+ * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster. The
+ *   default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
+ */
+
+/**
+ * The methods of every chat handler.
+ * @typedef {object} ChatMethods
+ * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the one
+ *   that changed last.
+ * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes, and
+ *   stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later polls and
+ *   messages get status 503.
+ */
+
+/**
+ * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
+ * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string}} UserContext
+ * @typedef {UserContext & {chat: Chat}} ChatContext
+ */
+
+/**
+ * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others a
+ * `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
+ * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
+ */
+
+/** The state of one chat handler. Any process of the application can serve any request. */
+export class ChatBackend {
+  #options;
+  #api;
+  #isClosing = false;
+  /** @type {Map<Promise<unknown>, (() => Promise<unknown>) | undefined>} The work in flight, and how to stop it. */
+  #tasks = new Map();
+  /** @type {Set<AbortController>} */
+  #polls = new Set();
+
+  /**
+   * @param {ChatOptions & {generate: unknown}} options
+   * @param {string} defaultPrefix
+   * @throws {TypeError} An option is invalid.
+   */
+  constructor(options, defaultPrefix) {
+    const { cluster, clientTools = [], leaseSeconds = DEFAULT_LEASE_SECONDS, api = "/api/chat" } = options;
+    if (typeof cluster?.request !== "function") {
+      throw new TypeError('the option "cluster" must be a Cluster from durable-streams-cluster/server');
+    }
+    for (const name of /** @type {const} */ (["authenticate", "generate"])) {
+      if (typeof options[name] !== "function") throw new TypeError(`the option "${name}" must be a function`);
+    }
+    if (!Array.isArray(clientTools)) throw new TypeError('the option "clientTools" must be an array of tool names');
+    if (!(leaseSeconds >= MIN_LEASE_SECONDS)) {
+      throw new TypeError(`leaseSeconds must be at least ${MIN_LEASE_SECONDS}, got ${leaseSeconds}`);
+    }
+    this.#options = options;
+    this.#api = api.replace(/\/$/, "");
+    this.store = new ChatStore(cluster, options.prefix ?? defaultPrefix, options.ttlSeconds);
+    this.clientTools = clientTools;
+    this.leaseSeconds = leaseSeconds;
+    this.onError = options.onError ?? console.error;
+  }
+
+  /**
+   * Return a handler that serves a frontend's routes, and those for the list, sharing and deletion.
+   * @param {Routes} frontendRoutes
+   * @returns {((request: Request) => Promise<Response>) & ChatMethods}
+   */
+  createHandler(frontendRoutes) {
+    const { store } = this;
+    /** @type {Routes} */
+    const routes = {
+      "GET /": (context) => this.#serveList(context),
+      "DELETE /:id": ({ chat }) => store.delete(chat).then(respond),
+      "POST /:id/share": async ({ chat }) => respond({ shareId: await store.share(chat) }),
+      "DELETE /:id/share": ({ chat }) => store.unshare(chat).then(respond),
+      ...frontendRoutes,
+    };
+    /** @param {Request} request */
+    const handler = (request) => {
+      const response = this.#route(routes, request).catch((error) => toErrorResponse(error, this.onError));
+      // A shutdown must also wait for a request that is about to start an answer. The caller receives its error.
+      if (request.method !== "GET") this.runInBackground(response.catch(() => {}));
+      return response;
+    };
+    /** @type {ChatMethods} */
+    const methods = {
+      listChats: ({ user }) => store.list(user),
+      close: ({ timeoutMs = DRAIN_TIMEOUT_MS } = {}) => this.#close(timeoutMs),
+    };
+    return Object.assign(handler, methods);
+  }
+
+  /**
+   * Keep the process alive for work that continues after a response, and report its error.
+   * @param {Promise<unknown>} work
+   * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
+   */
+  runInBackground(work, stop) {
+    const task = work.catch(this.onError).finally(() => this.#tasks.delete(task));
+    this.#tasks.set(task, stop);
+    this.#options.waitUntil?.(task);
+  }
+
+  /** Throw a `RequestError` if a shutdown has begun. */
+  requireOpen() {
+    if (this.#isClosing) throw new RequestError("The server is shutting down. Try again.", 503);
+  }
+
+  /**
+   * Run a long poll. Return undefined if a timeout, a disconnect or a shutdown ends it.
+   * @template T
+   * @param {Request} request
+   * @param {(signal: AbortSignal) => Promise<T>} wait
+   */
+  async poll(request, wait) {
+    this.requireOpen();
+    const controller = new AbortController();
+    const abort = () => controller.abort();
+    const timer = setTimeout(abort, POLL_TIMEOUT_MS);
+    request.signal.addEventListener("abort", abort);
+    this.#polls.add(controller);
+    try {
+      return await wait(controller.signal);
+    } catch (error) {
+      if (!controller.signal.aborted) throw error;
+      return undefined;
+    } finally {
+      clearTimeout(timer);
+      request.signal.removeEventListener("abort", abort);
+      this.#polls.delete(controller);
+    }
+  }
+
+  /**
+   * @param {Routes} routes
+   * @param {Request} request
+   */
+  async #route(routes, request) {
+    const { pathname, searchParams: query } = new URL(request.url);
+    if (!`${pathname}/`.startsWith(`${this.#api}/`)) {
+      throw new RequestError(`${pathname} is not under ${this.#api}; set the option "api" of the chat handler`, 404);
+    }
+    const { route, params } = findRoute(routes, request.method, pathname.slice(this.#api.length));
+    if (request.method === "GET" && isShareId(params.id)) {
+      const chat = await this.store.openShared(params.id);
+      return route({ request, query, params, user: chat.user, chat });
+    }
+    const user = await this.#options.authenticate(request);
+    if (!user) throw new RequestError("You are not signed in.", 401);
+    const chat = "id" in params ? this.store.open(user, params.id) : undefined;
+    return route(/** @type {ChatContext} */ ({ request, query, params, user, chat }));
+  }
+
+  /**
+   * Respond with a user's chats. With the parameter `after`, first wait until the list has another version.
+   * @param {UserContext} context
+   */
+  async #serveList({ request, query, user }) {
+    const { store } = this;
+    async function readList() {
+      const chats = await store.list(user);
+      return { chats, version: await digest(JSON.stringify(chats)) };
+    }
+    if (!query.get("after")) return respond(await readList());
+    const changed = await this.poll(request, async (signal) => {
+      // The first event says that the subscription has begun, so no change can fall between it and the listing.
+      for await (const _ of store.cluster.connect().follow(store.prefixOf(user), { include: "changes", signal })) {
+        const list = await readList();
+        if (list.version !== query.get("after")) return list;
+      }
+      return undefined;
+    });
+    return respond(changed);
+  }
+
+  /** @param {number} timeoutMs */
+  async #close(timeoutMs) {
+    this.#isClosing = true;
+    for (const poll of this.#polls) poll.abort();
+    await this.#waitForTasks(timeoutMs);
+    for (const stop of this.#tasks.values()) stop?.().catch(this.onError);
+    await this.#waitForTasks(STOP_TIMEOUT_MS);
+  }
+
+  /** @param {number} timeoutMs */
+  async #waitForTasks(timeoutMs) {
+    const timer = new AbortController();
+    const drain = async () => {
+      while (this.#tasks.size > 0) await Promise.allSettled(this.#tasks.keys());
+    };
+    // A timer cannot wait longer than this.
+    await Promise.race([drain(), sleep(Math.min(timeoutMs, 2 ** 31 - 1), timer.signal)]);
+    timer.abort();
+  }
+}
+
+/**
+ * @param {Routes} routes
+ * @param {string} method
+ * @param {string} path The part of the request's path that follows the mount point.
+ * @throws {RequestError} No route matches.
+ */
+function findRoute(routes, method, path) {
+  for (const [pattern, route] of Object.entries(routes)) {
+    const expression = pattern.replace(/\/$/, "").replace(/:(\w+)/g, "(?<$1>[^/]+)");
+    const match = new RegExp(`^${expression}/?$`).exec(`${method} ${path}`);
+    if (!match) continue;
+    const params = Object.entries(match.groups ?? {}).map(([name, segment]) => [name, decodeSegment(segment)]);
+    return { route, params: /** @type {Record<string, string>} */ (Object.fromEntries(params)) };
+  }
+  const known = Object.keys(routes).join(", ");
+  throw new RequestError(`the chat handler has no route ${method} ${path || "/"}; it serves ${known}`, 404);
+}
+
+/** @param {string} segment */
+function decodeSegment(segment) {
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    throw new RequestError(`the path segment "${segment}" is not percent-encoded UTF-8`);
+  }
+}

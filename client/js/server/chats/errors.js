@@ -1,0 +1,62 @@
+// The errors that a page can cause, and their responses.
+import { ClusterError } from "../cluster.js";
+
+export const NO_STORE = { "Cache-Control": "no-store" };
+
+/** A request that is invalid or conflicts with the stored chat. The page receives the message. */
+export class RequestError extends Error {
+  /**
+   * @param {string} message
+   * @param {number} [status]
+   */
+  constructor(message, status = 400) {
+    super(message);
+    this.name = "RequestError";
+    /** The HTTP status of the response. */
+    this.status = status;
+  }
+}
+
+/**
+ * Return whether the cluster has rejected a request because the stream does not exist.
+ * @param {unknown} error
+ */
+export function isMissing(error) {
+  return error instanceof ClusterError && ["not_found", "deleted"].includes(error.code);
+}
+
+/**
+ * Throw an error again, unless it means that the stream does not exist.
+ * @param {unknown} error
+ * @returns {undefined}
+ */
+export function ignoreMissing(error) {
+  if (!isMissing(error)) throw error;
+}
+
+/**
+ * Return the response for an error. Throw the error again if it is a fault of the backend, such as a wrong key.
+ * @param {unknown} error
+ * @param {(error: unknown) => void} onError Receives the cause of an outage.
+ */
+export function toErrorResponse(error, onError) {
+  if (error instanceof RequestError) return textResponse(error.message, error.status);
+  if (!(error instanceof ClusterError)) throw error;
+  if (isMissing(error) || error.code === "offset_gone") return textResponse("The chat was deleted.", 409);
+  if (error.code === "quota_exceeded") return textResponse("The storage quota is exhausted.", 413);
+  if (error.status === 413) return textResponse("The message or the chat is too large.", 413);
+  if (!error.isTemporary) throw error;
+  const headers = { "Retry-After": error.headers.get("retry-after") ?? "1" };
+  if (error.status === 429) return textResponse("The server is overloaded, or a rate limit is exceeded.", 429, headers);
+  onError(error);
+  return textResponse("The chat storage is unavailable. Try again.", 503, headers);
+}
+
+/**
+ * @param {string} text
+ * @param {number} status
+ * @param {Record<string, string>} [headers]
+ */
+function textResponse(text, status, headers) {
+  return new Response(text, { status, headers: { ...NO_STORE, "X-Content-Type-Options": "nosniff", ...headers } });
+}

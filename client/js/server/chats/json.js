@@ -1,0 +1,106 @@
+// The JSON of requests and responses: bounded reading, validation and comparison.
+import { NO_STORE, RequestError } from "./errors.js";
+
+/** The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory. */
+export const MAX_CHAT_BYTES = 64 * 2 ** 20;
+/** The maximum nesting of a request. A much deeper message would overflow the stack whenever it is read. */
+export const MAX_DEPTH = 100;
+
+/**
+ * Return a response that no cache may store. Without a value, its status is 204.
+ * @param {unknown} [value]
+ */
+export function respond(value) {
+  if (value === undefined) return new Response(null, { status: 204, headers: NO_STORE });
+  return Response.json(value, { headers: NO_STORE });
+}
+
+/**
+ * Read the body of a request.
+ * @param {Request} request
+ * @returns {Promise<Record<string, any>>}
+ * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
+ */
+export async function readJsonObject(request) {
+  // A form on another site can send the user's cookies, but not this content type.
+  if (!/^application\/json\s*(;|$)/i.test(request.headers.get("content-type") ?? "")) {
+    throw new RequestError("the request must have the header Content-Type: application/json", 415);
+  }
+  let sizeBytes = 0;
+  const limit = new TransformStream({
+    transform(chunk, controller) {
+      sizeBytes += chunk.byteLength;
+      if (sizeBytes > MAX_CHAT_BYTES)
+        throw new RequestError(`The request exceeds ${MAX_CHAT_BYTES / 2 ** 20} MiB.`, 413);
+      controller.enqueue(chunk);
+    },
+  });
+  const body = await new Response(request.body?.pipeThrough(limit)).json().catch((error) => {
+    throw error instanceof RequestError ? error : new RequestError(`the request is not valid JSON: ${error.message}`);
+  });
+  if (!isObject(body)) throw new RequestError("the request must be a JSON object");
+  if (exceedsDepth(body, MAX_DEPTH)) {
+    throw new RequestError(`the request must not be nested more than ${MAX_DEPTH} levels deep`);
+  }
+  return body;
+}
+
+/**
+ * Throw a `RequestError` unless a value is a non-empty array of messages with distinct IDs.
+ * @param {unknown} messages
+ * @param {(message: any) => boolean} isMessage
+ */
+export function validateMessages(messages, isMessage) {
+  if (!Array.isArray(messages) || messages.length === 0 || !messages.every(isMessage)) {
+    throw new RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"');
+  }
+  if (new Set(messages.map(({ id }) => id)).size < messages.length) {
+    throw new RequestError("each message must have a different ID");
+  }
+}
+
+/**
+ * Return whether a JSON value is nested more than `depth` levels deep.
+ * @param {unknown} value
+ * @param {number} depth
+ * @returns {boolean}
+ */
+export function exceedsDepth(value, depth) {
+  if (typeof value !== "object" || value === null) return false;
+  return depth === 0 || Object.values(value).some((child) => exceedsDepth(child, depth - 1));
+}
+
+/**
+ * @param {unknown} value
+ * @returns {value is Record<string, any>}
+ */
+export function isObject(value) {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+/**
+ * Return whether two JSON values are equal, regardless of the order of their keys.
+ * @param {any} first
+ * @param {any} second
+ * @returns {boolean}
+ */
+export function isSame(first, second) {
+  if (first === second) return true;
+  if (Array.isArray(first) && Array.isArray(second)) {
+    return first.length === second.length && first.every((item, index) => isSame(item, second[index]));
+  }
+  if (!isObject(first) || !isObject(second)) return false;
+  const keys = Object.keys(first);
+  if (keys.length !== Object.keys(second).length) return false;
+  return keys.every((key) => Object.hasOwn(second, key) && isSame(first[key], second[key]));
+}
+
+/**
+ * Return a value as it would be after storing it and reading it again.
+ * @template T
+ * @param {T} value
+ * @returns {T}
+ */
+export function copyJson(value) {
+  return JSON.parse(JSON.stringify(value));
+}

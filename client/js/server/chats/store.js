@@ -1,0 +1,352 @@
+// What all chats have in common: their paths, titles, share IDs and expiry, and the list of a user's chats.
+//
+// A chat is the stream `tenants/USER/PREFIX/ID`, whose metadata holds the title and the secret of the share ID. Its
+// other streams are under `ID/-/`, which keeps them on the same shard. A chat is generating while one of those is open.
+// Each has a lease, so the cluster closes it after a crash of the backend.
+import { ClusterError } from "../cluster.js";
+import { decodeBase64Url, encodeBase64Url, encodeHex, encodeUtf8 } from "../encoding.js";
+import { escapeSegment, tenantPrefix, unescapeSegment } from "../paths.js";
+import { ignoreMissing, RequestError } from "./errors.js";
+
+/** @import { ChatSummary } from "../../chat-list.js" */
+/** @import { ListedStream } from "../../connection/listing.js" */
+/** @import { Cluster } from "../cluster.js" */
+
+const MAX_CHAT_ID_BYTES = 256;
+const MAX_TITLE_CHARACTERS = 100;
+const MAX_TTL_SECONDS = 315_000_000;
+/** A long poll renews only the chat's own stream while it waits, and that stream must expire first. */
+const CHILD_TTL_MARGIN_SECONDS = 60;
+/** A share ID is the secret, followed by the owner and the chat ID. */
+const SHARE_ID = /^share_([0-9a-f]{32})([\w-]+)$/;
+
+/**
+ * @typedef {object} Chat
+ * @property {string} user The owner.
+ * @property {string} id
+ * @property {string} path The path of the chat's own stream.
+ * @property {boolean} isShared Whether the request has named the chat by its share ID.
+ */
+
+/**
+ * One response of a read.
+ * @typedef {{items: any[], nextOffset: string, sizeBytes: number, isClosed: boolean, isUpToDate: boolean}} Page
+ */
+
+/** Return 32 random hexadecimal digits. */
+export function createId() {
+  return encodeHex(crypto.getRandomValues(new Uint8Array(16)));
+}
+
+/** @param {unknown} id */
+export function isShareId(id) {
+  return typeof id === "string" && SHARE_ID.test(id);
+}
+
+/** The chats of all users, for one frontend. */
+export class ChatStore {
+  #prefix;
+  #ttlSeconds;
+
+  /**
+   * @param {Cluster} cluster
+   * @param {string} prefix
+   * @param {number} [ttlSeconds]
+   */
+  constructor(cluster, prefix, ttlSeconds) {
+    if (
+      ttlSeconds !== undefined &&
+      !(Number.isInteger(ttlSeconds) && ttlSeconds > 0 && ttlSeconds <= MAX_TTL_SECONDS)
+    ) {
+      throw new TypeError(`ttlSeconds must be an integer from 1 to ${MAX_TTL_SECONDS}, got ${ttlSeconds}`);
+    }
+    this.cluster = cluster;
+    this.#prefix = prefix;
+    this.#ttlSeconds = ttlSeconds;
+  }
+
+  /** Whether chats expire. */
+  get hasTtl() {
+    return this.#ttlSeconds !== undefined;
+  }
+
+  /**
+   * Return a user's chat, which need not exist. This sends no request.
+   * @param {string} user
+   * @param {unknown} id
+   * @returns {Chat}
+   * @throws {RequestError} The ID is invalid, or is a share ID.
+   */
+  open(user, id) {
+    if (isShareId(id)) throw new RequestError("A shared chat is read-only.", 403);
+    if (typeof id !== "string" || id === "" || encodeUtf8(id).length > MAX_CHAT_ID_BYTES) {
+      throw new RequestError(`the chat ID must be a string of 1 to ${MAX_CHAT_ID_BYTES} bytes`);
+    }
+    return { user, id, path: this.prefixOf(user) + escapeSegment(id), isShared: false };
+  }
+
+  /**
+   * Return the chat that a share ID names.
+   * @param {string} shareId
+   * @returns {Promise<Chat>}
+   * @throws {RequestError} The ID is forged or revoked, or the chat no longer exists.
+   */
+  async openShared(shareId) {
+    const notShared = new RequestError("This chat does not exist, or is no longer shared.", 404);
+    const [, secret, name] = SHARE_ID.exec(shareId) ?? [];
+    let chat;
+    try {
+      const [user, id] = JSON.parse(new TextDecoder().decode(decodeBase64Url(name)));
+      chat = this.open(user, id);
+    } catch {
+      throw notShared;
+    }
+    const head = await this.cluster.request("HEAD", chat.path).catch((error) => {
+      if (![400, 414].includes(error.status)) ignoreMissing(error);
+      throw notShared;
+    });
+    // Comparing the digests keeps the duration from revealing the secret.
+    if ((await digest(secret)) !== (await digest(metadataOf(head).shareSecret ?? ""))) throw notShared;
+    return { ...chat, isShared: true };
+  }
+
+  /**
+   * Return the prefix of all streams of a user's chats.
+   * @param {string} user
+   */
+  prefixOf(user) {
+    return `${tenantPrefix(user)}${this.#prefix}/`;
+  }
+
+  /**
+   * Create a chat's own stream unless it exists.
+   * @param {Chat} chat
+   * @param {string} title
+   */
+  async create(chat, title) {
+    const headers = { ...this.#creationHeaders(0), "Stream-Metadata": encodeMetadata({ title: shorten(title) }) };
+    await this.cluster.request("PUT", chat.path, { headers }).catch((error) => {
+      if (!(error instanceof ClusterError && error.code === "config_mismatch")) throw error;
+    });
+  }
+
+  /**
+   * Create a stream under a chat. The chat is generating until that stream is closed.
+   * @param {Chat} chat
+   * @param {string} name
+   * @param {{leaseSeconds: number, initial?: unknown[], final?: unknown[]}} options The stream starts with the messages
+   *   `initial`, and the expiry of its lease appends `final`.
+   */
+  async createChild(chat, name, { leaseSeconds, initial, final }) {
+    const headers = {
+      ...this.#creationHeaders(CHILD_TTL_MARGIN_SECONDS),
+      "Stream-Lease-Duration": String(leaseSeconds),
+      ...(final && { "Stream-Lease-Final-Message": JSON.stringify(final) }),
+    };
+    await this.cluster.request("PUT", childPath(chat, name), { headers, body: initial && JSON.stringify(initial) });
+  }
+
+  /**
+   * Read one page of a JSON stream.
+   * @param {string} path
+   * @param {Record<string, string>} query
+   * @param {AbortSignal} [signal] If it is given, the read is retried until it is aborted.
+   * @returns {Promise<Page>}
+   */
+  async read(path, query, signal) {
+    const response = await this.cluster.request("GET", path, { query, signal, timeoutMs: signal && Infinity });
+    const body = await response.arrayBuffer();
+    return {
+      items: body.byteLength > 0 ? JSON.parse(new TextDecoder().decode(body)) : [],
+      nextOffset: String(response.headers.get("stream-next-offset")),
+      sizeBytes: body.byteLength,
+      isClosed: response.headers.has("stream-closed"),
+      isUpToDate: response.headers.has("stream-up-to-date"),
+    };
+  }
+
+  /**
+   * Yield the pages of a JSON stream up to its tail.
+   * @param {string} path
+   * @param {string} [offset]
+   */
+  async *readPages(path, offset = "-1") {
+    for (;;) {
+      const page = await this.read(path, { offset, paged: "true" });
+      yield page;
+      if (page.isUpToDate || page.isClosed) return;
+      offset = page.nextOffset;
+    }
+  }
+
+  /**
+   * @param {Chat} chat
+   * @param {string} text The text of the chat's first user message.
+   */
+  async setTitle(chat, text) {
+    await this.#updateMetadata(chat, (metadata) => ({ ...metadata, title: shorten(text) }));
+  }
+
+  /**
+   * Return a chat's share ID, and create it if necessary.
+   * @param {Chat} chat
+   */
+  async share(chat) {
+    const metadata = await this.#updateMetadata(chat, (old) => ({
+      ...old,
+      shareSecret: old.shareSecret ?? createId(),
+    })).catch(ignoreMissing);
+    if (!metadata) throw new RequestError("The chat does not exist. Send a message before you share it.", 404);
+    return toShareId(chat.user, chat.id, metadata.shareSecret);
+  }
+
+  /**
+   * Revoke a chat's share ID, if it has one.
+   * @param {Chat} chat
+   */
+  async unshare(chat) {
+    await this.#updateMetadata(chat, (metadata) => ({ ...metadata, shareSecret: undefined })).catch(ignoreMissing);
+  }
+
+  /**
+   * Delete all streams of a chat, which also ends its response in flight.
+   * @param {Chat} chat
+   */
+  async delete(chat) {
+    // The chat's own stream goes first, so that a concurrent request cannot add a response after the listing.
+    await this.cluster.request("DELETE", chat.path).catch(ignoreMissing);
+    await this.#requestAllPages("DELETE", "__ds/prefix", { prefix: childPath(chat, "") });
+  }
+
+  /**
+   * Return the chats of a user that have messages, starting with the one that changed last.
+   * @param {string} user
+   * @returns {Promise<ChatSummary[]>}
+   */
+  async list(user) {
+    const prefix = this.prefixOf(user);
+    const streams = await this.listStreams(prefix);
+    /** @type {Map<string, number>} The start of each response in flight, by the path of its chat. */
+    const startedAtMs = new Map();
+    for (const { path, closed, createdAt } of streams) {
+      if (!closed && path.includes("/-/")) startedAtMs.set(path.split("/-/")[0], Date.parse(createdAt));
+    }
+    const chats = [];
+    for (const { path, metadata, lastAppendAt } of streams) {
+      const segment = path.slice(prefix.length);
+      if (!lastAppendAt || segment.includes("/")) continue;
+      const id = unescapeSegment(segment);
+      chats.push({
+        id,
+        title: String(metadata.title ?? ""),
+        isGenerating: startedAtMs.has(path),
+        updatedAtMs: Math.max(Date.parse(lastAppendAt), startedAtMs.get(path) ?? 0),
+        ...(typeof metadata.shareSecret === "string" && { shareId: toShareId(user, id, metadata.shareSecret) }),
+      });
+    }
+    return chats.sort((first, second) => second.updatedAtMs - first.updatedAtMs);
+  }
+
+  /**
+   * @param {string} prefix
+   * @returns {Promise<ListedStream[]>}
+   */
+  async listStreams(prefix) {
+    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" });
+    return pages.flatMap((page) => page.streams);
+  }
+
+  /**
+   * @param {string} method
+   * @param {string} path
+   * @param {Record<string, string>} query
+   */
+  async #requestAllPages(method, path, query) {
+    const pages = [];
+    /** @type {string | undefined} */
+    let after;
+    do {
+      const response = await this.cluster.request(method, path, { query: after ? { ...query, after } : query });
+      const page = await response.json();
+      pages.push(page);
+      after = page.next;
+    } while (after);
+    return pages;
+  }
+
+  /**
+   * Change a chat's metadata atomically, and return the result.
+   * @param {Chat} chat
+   * @param {(metadata: Record<string, string>) => Record<string, any>} update
+   */
+  async #updateMetadata(chat, update) {
+    for (;;) {
+      const head = await this.cluster.request("HEAD", chat.path);
+      const metadata = update(metadataOf(head));
+      const text = encodeMetadata(metadata);
+      if (text === encodeMetadata(metadataOf(head))) return metadata;
+      const headers = { "Stream-Metadata": text, "If-Match": String(head.headers.get("stream-metadata-version")) };
+      try {
+        await this.cluster.request("PATCH", chat.path, { headers });
+        return metadata;
+      } catch (error) {
+        if (!(error instanceof ClusterError && error.code === "metadata_version_mismatch")) throw error;
+      }
+    }
+  }
+
+  /** @param {number} marginSeconds */
+  #creationHeaders(marginSeconds) {
+    const ttl = this.#ttlSeconds && { "Stream-TTL": String(this.#ttlSeconds + marginSeconds) };
+    return { "Content-Type": "application/json", ...(ttl || {}) };
+  }
+}
+
+/**
+ * Return the path of a stream under a chat.
+ * @param {Chat} chat
+ * @param {string} name
+ */
+export function childPath(chat, name) {
+  return `${chat.path}/-/${name}`;
+}
+
+/**
+ * Return the SHA-256 hash of a text, in hexadecimal.
+ * @param {string} text
+ */
+export async function digest(text) {
+  return encodeHex(new Uint8Array(await crypto.subtle.digest("SHA-256", encodeUtf8(text))));
+}
+
+/**
+ * @param {string} user
+ * @param {string} id
+ * @param {string} secret
+ */
+function toShareId(user, id, secret) {
+  return `share_${secret}${encodeBase64Url(encodeUtf8(JSON.stringify([user, id])))}`;
+}
+
+/** @param {string} text */
+function shorten(text) {
+  const characters = [...text.slice(0, 2 * MAX_TITLE_CHARACTERS)].slice(0, MAX_TITLE_CHARACTERS);
+  return characters.join("").replace(/\p{Surrogate}/gu, "\ufffd");
+}
+
+/**
+ * @param {Response} head
+ * @returns {Record<string, string>}
+ */
+function metadataOf(head) {
+  return JSON.parse(head.headers.get("stream-metadata") ?? "{}");
+}
+
+/**
+ * Encode an object in ASCII, for a header.
+ * @param {object} metadata
+ */
+function encodeMetadata(metadata) {
+  const toEscape = (/** @type {string} */ unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return JSON.stringify(metadata).replace(/[^ -~]/g, toEscape);
+}

@@ -1,0 +1,103 @@
+import type { UIMessage, UIMessageChunk } from "ai";
+export type ChatOptions = import("./chats/backend.js").ChatOptions;
+export type ChatMethods = import("./chats/backend.js").ChatMethods;
+export type ChatSummary = import("../chat-list.js").ChatSummary;
+export type GenerateContext = {
+    /**
+     * The stored conversation, for `convertToModelMessages`.
+     */
+    messages: UIMessage[];
+    /**
+     * Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
+     * disconnect of the page does not abort it.
+     */
+    signal: AbortSignal;
+    /**
+     * The result of `authenticate`.
+     */
+    user: string;
+    chatId: string;
+    /**
+     * The request's JSON, with any fields that the page has added. Do not trust it.
+     */
+    body: Record<string, any>;
+    /**
+     * The request, whose body has been read.
+     */
+    request: Request;
+};
+export type UIMessageChunks = AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>;
+export type AiSdkOptions = {
+    /**
+     * Calls the model, and
+     * returns a stream such as `streamText(...).toUIMessageStream()`.
+     */
+    generate: (context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>;
+    /**
+     * The stream root at which pages with `directFetch` read answers from the cluster.
+     */
+    readUrl?: string | URL;
+};
+export type MessageMethods = {
+    /**
+     * Returns the conversation,
+     * including the stored part of an answer in flight.
+     */
+    messages: (chatId: string, options: {
+        user: string;
+    }) => Promise<UIMessage[]>;
+    /**
+     * Returns the messages and
+     * versions that a page or the backend has removed or replaced.
+     */
+    removedMessages: (chatId: string, options: {
+        user: string;
+    }) => Promise<UIMessage[]>;
+    /**
+     * Replaces the conversation atomically with the result of `update`, which is called again if the chat
+     * changes meanwhile. A change stops the answer in flight.
+     */
+    updateMessages: (chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {
+        user: string;
+    }) => Promise<void>;
+};
+export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
+/**
+ * What `generate` receives.
+ * @typedef {object} GenerateContext
+ * @property {UIMessage[]} messages The stored conversation, for `convertToModelMessages`.
+ * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
+ *   disconnect of the page does not abort it.
+ * @property {string} user The result of `authenticate`.
+ * @property {string} chatId
+ * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+/** @typedef {AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>} UIMessageChunks */
+/**
+ * The options that only the handler for the AI SDK has.
+ * @typedef {object} AiSdkOptions
+ * @property {(context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>} generate Calls the model, and
+ *   returns a stream such as `streamText(...).toUIMessageStream()`.
+ * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
+ */
+/**
+ * The methods with which the backend's own code reads and changes a chat.
+ * @typedef {object} MessageMethods
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ *   including the stored part of an answer in flight.
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
+ *   versions that a page or the backend has removed or replaced.
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
+ *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
+ *   changes meanwhile. A change stops the answer in flight.
+ */
+/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
+/**
+ * Create the backend of the AI SDK's `useChat`, versions 6 and 7. Route all `GET`, `POST` and `DELETE` requests under
+ * `/api/chat` to it.
+ * @param {ChatOptions & AiSdkOptions} options The default `prefix` is `chats`.
+ * @returns {ChatHandler}
+ * @throws {TypeError} An option is invalid.
+ */
+export declare function createChatHandler(options: ChatOptions & AiSdkOptions): ChatHandler;

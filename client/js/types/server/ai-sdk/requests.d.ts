@@ -1,0 +1,47 @@
+import type { Message } from "./messages.js";
+import type { Transcript } from "./transcript.js";
+export type ChatRequest = {
+    messages: Message[];
+    message?: Message;
+    trigger?: string;
+    messageId?: string | null;
+    answerId?: string | null;
+    knownIds?: unknown[];
+};
+/** @import { Message, Part } from "./messages.js" */
+/** @import { Transcript } from "./transcript.js" */
+/**
+ * @typedef {{messages: Message[], message?: Message, trigger?: string, messageId?: string | null,
+ *   answerId?: string | null, knownIds?: unknown[]}} ChatRequest
+ */
+export declare const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
+/**
+ * Return a request of the AI SDK, with a lone `message` as its `messages`.
+ * @param {Record<string, any>} body
+ * @returns {ChatRequest}
+ * @throws {RequestError} The request is invalid.
+ */
+export declare function parseRequest(body: Record<string, any>): ChatRequest;
+/**
+ * Return the messages after a request. The last one is the assistant message that the response extends.
+ * @param {Transcript} transcript
+ * @param {ChatRequest} request
+ * @param {string} responseId The ID of the new response.
+ * @param {string[]} clientTools The names of the tools whose results the page may supply.
+ * @returns {Message[]}
+ * @throws {RequestError} The request is based on an outdated copy of the chat, or supplies what only the backend may.
+ */
+export declare function applyRequest(transcript: Transcript, request: ChatRequest, responseId: string, clientTools: string[]): Message[];
+/**
+ * Return the messages to store for the result of the backend's update function.
+ * @param {Transcript} transcript
+ * @param {Message[]} updated
+ * @param {string} updateId
+ * @throws {RequestError} The result is not a list of messages that pages can load and send back.
+ */
+export declare function applyUpdate(transcript: Transcript, updated: Message[], updateId: string): Message[];
+/**
+ * Return the messages for the model. Providers reject empty messages, and earlier tool calls without a result.
+ * @param {Message[]} conversation
+ */
+export declare function toPrompt(conversation: Message[]): Message[];

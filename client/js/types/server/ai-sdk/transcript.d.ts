@@ -1,0 +1,92 @@
+import type { Message } from "./messages.js";
+export type LogRecord = {
+    /**
+     * The record's ID. The response to a request extends the last message.
+     */
+    responseId: string;
+    /**
+     * Whether the backend made the change. An update has no response.
+     */
+    isUpdate: boolean;
+    /**
+     * The message that the previous response has written, unless it is large.
+     */
+    result: Message | null;
+    /**
+     * The IDs of all responses so far that were too large to copy. Readers need their streams.
+     */
+    retained: string[];
+    /**
+     * The new and changed messages.
+     */
+    messages: Message[];
+    /**
+     * The conversation keeps this many messages, and continues with those in `ids`.
+     */
+    keep: number;
+    ids: string[];
+};
+/** @import { Message } from "./messages.js" */
+/**
+ * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
+ * previous version has the same part at that position.
+ * @typedef {object} LogRecord
+ * @property {string} responseId The record's ID. The response to a request extends the last message.
+ * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
+ * @property {Message | null} result The message that the previous response has written, unless it is large.
+ * @property {string[]} retained The IDs of all responses so far that were too large to copy. Readers need their streams.
+ * @property {Message[]} messages The new and changed messages.
+ * @property {number} keep The conversation keeps this many messages, and continues with those in `ids`.
+ * @property {string[]} ids
+ */
+/** The conversation of a chat, and the messages that have left it. Callers must not modify the messages. */
+export declare class Transcript {
+    #private;
+    /** @type {Message | undefined} The message that the newest response extends, as it was at the start. */
+    extendedMessage: Message | undefined;
+    /** @type {Message | undefined} The last message, with what the newest response has written so far. */
+    result: Message | undefined;
+    /** @type {string[]} */
+    responseIds: string[];
+    /** @type {string[]} */
+    retainedIds: string[];
+    /** @type {string[]} The ID of the newest update and those of all later records. Empty if there was no update. */
+    idsSinceUpdate: string[];
+    /** The ID of the newest response or update, or an empty string. */
+    get newestId(): string;
+    /** The conversation. */
+    get messages(): Message[];
+    /** The messages and versions that are no longer in the conversation. */
+    get removedMessages(): Message[];
+    /**
+     * Return the newest version of a message, even if it is not in the conversation.
+     * @param {string} id
+     */
+    find(id: string): Message | undefined;
+    /**
+     * Return whether the backend has removed a message, or has replaced this version of it.
+     * @param {Message} message
+     */
+    isRevoked(message: Message): boolean;
+    /**
+     * Return the record that makes `messages` the conversation.
+     * @param {Message[]} messages
+     * @param {{responseId: string, isUpdate: boolean, retainsResult: boolean}} options
+     * @returns {LogRecord}
+     */
+    toRecord(messages: Message[], { responseId, isUpdate, retainsResult }: {
+        responseId: string;
+        isUpdate: boolean;
+        retainsResult: boolean;
+    }): LogRecord;
+    /**
+     * Return whether `result` must be read to the end of its response before a record is applied.
+     * @param {LogRecord} record
+     */
+    retainsResult(record: LogRecord): boolean;
+    /**
+     * Apply the next record of the log.
+     * @param {LogRecord} record
+     */
+    apply(record: LogRecord): void;
+}

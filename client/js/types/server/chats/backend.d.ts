@@ -1,0 +1,141 @@
+import { ChatStore } from "./store.js";
+import type { ChatSummary } from "../../chat-list.js";
+import type { Cluster } from "../cluster.js";
+import type { Chat } from "./store.js";
+export type ChatOptions = {
+    cluster: Cluster;
+    /**
+     * Returns
+     * the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
+     */
+    authenticate: (request: Request) => string | null | undefined | Promise<string | null | undefined>;
+    /**
+     * Receives the work that continues after a response, such as
+     * an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
+     */
+    waitUntil?: (promise: Promise<unknown>) => void;
+    /**
+     * The names of the tools whose results a page may supply.
+     */
+    clientTools?: string[];
+    /**
+     * A new chat expires after this long without a read or a write. By default, it never does.
+     */
+    ttlSeconds?: number;
+    /**
+     * The path under which the handler is mounted. The default is `/api/chat`.
+     */
+    api?: string;
+    /**
+     * A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
+     */
+    prefix?: string;
+    /**
+     * An answer fails this long after a crash of its backend. The default is 5.
+     */
+    leaseSeconds?: number;
+    /**
+     * Receives the exceptions of `generate`, and failures of the cluster. The
+     * default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
+     */
+    onError?: (error: unknown) => void;
+};
+export type ChatMethods = {
+    /**
+     * Returns a user's chats, starting with the one
+     * that changed last.
+     */
+    listChats: (options: {
+        user: string;
+    }) => Promise<ChatSummary[]>;
+    /**
+     * Waits for the answers that this process writes, and
+     * stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later polls and
+     * messages get status 503.
+     */
+    close: (options?: {
+        timeoutMs?: number;
+    }) => Promise<void>;
+};
+export type UserContext = {
+    request: Request;
+    query: URLSearchParams;
+    params: Record<string, string>;
+    user: string;
+};
+export type ChatContext = UserContext & {
+    chat: Chat;
+};
+export type Routes = Record<string, (context: ChatContext) => Promise<Response>>;
+/**
+ * The options of every chat handler.
+ * @typedef {object} ChatOptions
+ * @property {Cluster} cluster
+ * @property {(request: Request) => string | null | undefined | Promise<string | null | undefined>} authenticate Returns
+ *   the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
+ * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such as
+ *   an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
+ * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
+ * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never does.
+ * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
+ * @property {string} [prefix] A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
+ * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
+ * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster. The
+ *   default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
+ */
+/**
+ * The methods of every chat handler.
+ * @typedef {object} ChatMethods
+ * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the one
+ *   that changed last.
+ * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes, and
+ *   stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later polls and
+ *   messages get status 503.
+ */
+/**
+ * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
+ * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string}} UserContext
+ * @typedef {UserContext & {chat: Chat}} ChatContext
+ */
+/**
+ * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others a
+ * `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
+ * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
+ */
+/** The state of one chat handler. Any process of the application can serve any request. */
+export declare class ChatBackend {
+    #private;
+    store: ChatStore;
+    clientTools: string[];
+    leaseSeconds: number;
+    onError: (...data: any[]) => void;
+    /**
+     * @param {ChatOptions & {generate: unknown}} options
+     * @param {string} defaultPrefix
+     * @throws {TypeError} An option is invalid.
+     */
+    constructor(options: ChatOptions & {
+        generate: unknown;
+    }, defaultPrefix: string);
+    /**
+     * Return a handler that serves a frontend's routes, and those for the list, sharing and deletion.
+     * @param {Routes} frontendRoutes
+     * @returns {((request: Request) => Promise<Response>) & ChatMethods}
+     */
+    createHandler(frontendRoutes: Routes): ((request: Request) => Promise<Response>) & ChatMethods;
+    /**
+     * Keep the process alive for work that continues after a response, and report its error.
+     * @param {Promise<unknown>} work
+     * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
+     */
+    runInBackground(work: Promise<unknown>, stop?: () => Promise<unknown>): void;
+    /** Throw a `RequestError` if a shutdown has begun. */
+    requireOpen(): void;
+    /**
+     * Run a long poll. Return undefined if a timeout, a disconnect or a shutdown ends it.
+     * @template T
+     * @param {Request} request
+     * @param {(signal: AbortSignal) => Promise<T>} wait
+     */
+    poll<T>(request: Request, wait: (signal: AbortSignal) => Promise<T>): Promise<T | undefined>;
+}

@@ -1,0 +1,48 @@
+/** The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory. */
+export declare const MAX_CHAT_BYTES: number;
+/** The maximum nesting of a request. A much deeper message would overflow the stack whenever it is read. */
+export declare const MAX_DEPTH = 100;
+/**
+ * Return a response that no cache may store. Without a value, its status is 204.
+ * @param {unknown} [value]
+ */
+export declare function respond(value?: unknown): Response;
+/**
+ * Read the body of a request.
+ * @param {Request} request
+ * @returns {Promise<Record<string, any>>}
+ * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
+ */
+export declare function readJsonObject(request: Request): Promise<Record<string, any>>;
+/**
+ * Throw a `RequestError` unless a value is a non-empty array of messages with distinct IDs.
+ * @param {unknown} messages
+ * @param {(message: any) => boolean} isMessage
+ */
+export declare function validateMessages(messages: unknown, isMessage: (message: any) => boolean): void;
+/**
+ * Return whether a JSON value is nested more than `depth` levels deep.
+ * @param {unknown} value
+ * @param {number} depth
+ * @returns {boolean}
+ */
+export declare function exceedsDepth(value: unknown, depth: number): boolean;
+/**
+ * @param {unknown} value
+ * @returns {value is Record<string, any>}
+ */
+export declare function isObject(value: unknown): value is Record<string, any>;
+/**
+ * Return whether two JSON values are equal, regardless of the order of their keys.
+ * @param {any} first
+ * @param {any} second
+ * @returns {boolean}
+ */
+export declare function isSame(first: any, second: any): boolean;
+/**
+ * Return a value as it would be after storing it and reading it again.
+ * @template T
+ * @param {T} value
+ * @returns {T}
+ */
+export declare function copyJson<T>(value: T): T;

@@ -1,0 +1,147 @@
+import type { ChatSummary } from "../../chat-list.js";
+import type { ListedStream } from "../../connection/listing.js";
+import type { Cluster } from "../cluster.js";
+export type Chat = {
+    /**
+     * The owner.
+     */
+    user: string;
+    id: string;
+    /**
+     * The path of the chat's own stream.
+     */
+    path: string;
+    /**
+     * Whether the request has named the chat by its share ID.
+     */
+    isShared: boolean;
+};
+export type Page = {
+    items: any[];
+    nextOffset: string;
+    sizeBytes: number;
+    isClosed: boolean;
+    isUpToDate: boolean;
+};
+/**
+ * @typedef {object} Chat
+ * @property {string} user The owner.
+ * @property {string} id
+ * @property {string} path The path of the chat's own stream.
+ * @property {boolean} isShared Whether the request has named the chat by its share ID.
+ */
+/**
+ * One response of a read.
+ * @typedef {{items: any[], nextOffset: string, sizeBytes: number, isClosed: boolean, isUpToDate: boolean}} Page
+ */
+/** Return 32 random hexadecimal digits. */
+export declare function createId(): string;
+/** @param {unknown} id */
+export declare function isShareId(id: unknown): boolean;
+/** The chats of all users, for one frontend. */
+export declare class ChatStore {
+    #private;
+    cluster: Cluster;
+    /**
+     * @param {Cluster} cluster
+     * @param {string} prefix
+     * @param {number} [ttlSeconds]
+     */
+    constructor(cluster: Cluster, prefix: string, ttlSeconds?: number);
+    /** Whether chats expire. */
+    get hasTtl(): boolean;
+    /**
+     * Return a user's chat, which need not exist. This sends no request.
+     * @param {string} user
+     * @param {unknown} id
+     * @returns {Chat}
+     * @throws {RequestError} The ID is invalid, or is a share ID.
+     */
+    open(user: string, id: unknown): Chat;
+    /**
+     * Return the chat that a share ID names.
+     * @param {string} shareId
+     * @returns {Promise<Chat>}
+     * @throws {RequestError} The ID is forged or revoked, or the chat no longer exists.
+     */
+    openShared(shareId: string): Promise<Chat>;
+    /**
+     * Return the prefix of all streams of a user's chats.
+     * @param {string} user
+     */
+    prefixOf(user: string): string;
+    /**
+     * Create a chat's own stream unless it exists.
+     * @param {Chat} chat
+     * @param {string} title
+     */
+    create(chat: Chat, title: string): Promise<void>;
+    /**
+     * Create a stream under a chat. The chat is generating until that stream is closed.
+     * @param {Chat} chat
+     * @param {string} name
+     * @param {{leaseSeconds: number, initial?: unknown[], final?: unknown[]}} options The stream starts with the messages
+     *   `initial`, and the expiry of its lease appends `final`.
+     */
+    createChild(chat: Chat, name: string, { leaseSeconds, initial, final }: {
+        leaseSeconds: number;
+        initial?: unknown[];
+        final?: unknown[];
+    }): Promise<void>;
+    /**
+     * Read one page of a JSON stream.
+     * @param {string} path
+     * @param {Record<string, string>} query
+     * @param {AbortSignal} [signal] If it is given, the read is retried until it is aborted.
+     * @returns {Promise<Page>}
+     */
+    read(path: string, query: Record<string, string>, signal?: AbortSignal): Promise<Page>;
+    /**
+     * Yield the pages of a JSON stream up to its tail.
+     * @param {string} path
+     * @param {string} [offset]
+     */
+    readPages(path: string, offset?: string): AsyncGenerator<Page, void, unknown>;
+    /**
+     * @param {Chat} chat
+     * @param {string} text The text of the chat's first user message.
+     */
+    setTitle(chat: Chat, text: string): Promise<void>;
+    /**
+     * Return a chat's share ID, and create it if necessary.
+     * @param {Chat} chat
+     */
+    share(chat: Chat): Promise<string>;
+    /**
+     * Revoke a chat's share ID, if it has one.
+     * @param {Chat} chat
+     */
+    unshare(chat: Chat): Promise<void>;
+    /**
+     * Delete all streams of a chat, which also ends its response in flight.
+     * @param {Chat} chat
+     */
+    delete(chat: Chat): Promise<void>;
+    /**
+     * Return the chats of a user that have messages, starting with the one that changed last.
+     * @param {string} user
+     * @returns {Promise<ChatSummary[]>}
+     */
+    list(user: string): Promise<ChatSummary[]>;
+    /**
+     * @param {string} prefix
+     * @returns {Promise<ListedStream[]>}
+     */
+    listStreams(prefix: string): Promise<ListedStream[]>;
+}
+/**
+ * Return the path of a stream under a chat.
+ * @param {Chat} chat
+ * @param {string} name
+ */
+export declare function childPath(chat: Chat, name: string): string;
+/**
+ * Return the SHA-256 hash of a text, in hexadecimal.
+ * @param {string} text
+ */
+export declare function digest(text: string): Promise<string>;
