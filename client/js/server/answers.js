@@ -1,6 +1,6 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
-import { ClusterError, createJsonStream } from "./cluster.js";
+import { ClusterError, createJsonStream, sleep } from "./cluster.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -23,6 +23,8 @@ const IMPOSSIBLE_OFFSET = "0000000000000000_9999999999999999";
 const MAX_EPOCH_STEP = 2 ** 28;
 /** How often a stop requires that no chunk has followed those that it has read. A fast writer must not starve it. */
 const CONDITIONAL_STOP_ATTEMPTS = 5;
+/** How long an AI SDK source may stay silent after its `finish` chunk, which is when `onFinish` runs. */
+const FINISH_TIMEOUT_MS = 30_000;
 /** How many of a chat's last events are searched for its latest message. */
 const LATEST_EVENT_COUNT = 20;
 
@@ -71,7 +73,7 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
   // headers, its request succeeds only as a duplicate of the append that has closed the stream.
   const helperHeaders = { ...cluster.headers, ...CLOSE_HEADERS, "Stream-Expected-Offset": IMPOSSIBLE_OFFSET };
   const writeUrl = cluster.urlOf(path);
-  const source = writer.toSource(async (signal) => endToolCallsOnInterruption(await generate(signal)));
+  const source = writer.toSource(async (signal) => endToolCallsOnInterruption(endAfterFinish(await generate(signal))));
   return { source, stream: { writeUrl, readUrl, headers: helperHeaders, createIfMissing: false } };
 }
 
@@ -193,6 +195,40 @@ function ttlHeaders(ttlSeconds) {
     throw new TypeError(`ttlSeconds must be a positive integer, got ${ttlSeconds}`);
   }
   return { "Stream-TTL": String(ttlSeconds) };
+}
+
+/**
+ * End a source that hangs after its `finish` chunk, so that a hung callback does not keep a complete answer open.
+ * @param {AsyncIterable<any>} chunks
+ */
+async function* endAfterFinish(chunks) {
+  const iterator = chunks[Symbol.asyncIterator]();
+  try {
+    let next = await iterator.next();
+    while (!next.done) {
+      yield next.value;
+      next = await (next.value.type === "finish" ? nextOrEnd(iterator) : iterator.next());
+    }
+  } finally {
+    // This would hang together with the source, so it is not awaited.
+    iterator.return?.().catch(() => {});
+  }
+}
+
+/**
+ * @param {AsyncIterator<any>} iterator
+ * @returns {Promise<IteratorResult<any>>}
+ */
+async function nextOrEnd(iterator) {
+  const timer = new AbortController();
+  const next = await Promise.race([sleep(FINISH_TIMEOUT_MS, timer.signal), iterator.next()]).finally(() =>
+    timer.abort(),
+  );
+  if (next) return next;
+  console.error(
+    `the source of an answer did not end within ${FINISH_TIMEOUT_MS} ms of its finish chunk; check onFinish`,
+  );
+  return { done: true, value: undefined };
 }
 
 /**

@@ -330,6 +330,20 @@ for (const protect of [protectAnswer, protectChatRun]) {
   });
 }
 
+it("completes an AI SDK answer whose source hangs after its finish chunk", async (context) => {
+  const path = newPath();
+  const logError = context.mock.method(console, "error", () => {});
+  await FORMATS["AI SDK"].answer(cluster, path, async function* () {
+    context.mock.timers.enable({ apis: ["setTimeout"] });
+    yield { type: "finish" };
+    context.mock.timers.tick(30_000);
+    context.mock.timers.reset();
+    await new Promise(() => {});
+  });
+  assert.deepEqual(await read(path), [{ type: "finish" }]);
+  assert.ok(logError.mock.calls.some((call) => /check onFinish/.test(call.arguments[0])));
+});
+
 it("lets the official AI SDK helper report the final offset", async () => {
   const path = newPath();
   const response = await FORMATS["AI SDK"].answer(cluster, path, async function* () {
