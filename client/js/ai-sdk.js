@@ -1,6 +1,6 @@
 // Keeps a `Chat` of Vercel's AI SDK equal to the chat that the backend stores, through the backend's routes.
 
-import { withSilenceTimeout } from "./connection/timeouts.js";
+import { closeDeadConnections, sendWithTimeouts } from "./connection/timeouts.js";
 
 export { syncChatList } from "./chat-list.js";
 export { directFetch } from "./direct-fetch.js";
@@ -74,6 +74,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   let announcedId = "";
   /** @type {{announcedId: string, lastMessage: unknown, isLive: boolean} | undefined} The state after the last load. */
   let loaded;
+  const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout: () => closeDeadConnections(fetch, api) };
   const prototype = Object.getPrototypeOf(chat);
   /** @param {any[]} messages */
   const show = (messages) => Reflect.set(prototype, "messages", messages, chat);
@@ -99,19 +100,13 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   /** @param {string} path */
   async function request(path, method = "GET", cancel = signal) {
     const url = `${api}/${encodeURIComponent(chat.id)}${path}`;
-    const timeout = new AbortController();
-    const onTimeout = () => timeout.abort(new Error(`${method} ${url} timed out after ${RESPONSE_TIMEOUT_MS} ms`));
-    const timer = setTimeout(onTimeout, RESPONSE_TIMEOUT_MS);
-    const init =
-      method === "GET"
-        ? { signal: AbortSignal.any([signal, cancel, timeout.signal]) }
-        : { method, keepalive: true, signal: timeout.signal };
-    const response = await fetch(url, init).finally(() => clearTimeout(timer));
+    const init = method === "GET" ? { signal: AbortSignal.any([signal, cancel]) } : { method, keepalive: true };
+    const response = await sendWithTimeouts((options) => fetch(url, options), init, timeouts);
     if (!response.ok) {
       const { status } = response;
       throw Object.assign(new Error(`${method} ${url} failed: ${status} ${await response.text()}`), { status });
     }
-    return response.status === 204 ? null : withSilenceTimeout(response).json();
+    return response.status === 204 ? null : response.json();
   }
 
   /** @param {() => Promise<void>} step */
@@ -265,7 +260,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const responseId = chat.messages.filter(isStreaming).at(-1)?.metadata.responseId;
     await Promise.all([stop(), responseId && request(`/stop?response_id=${responseId}`, "POST")]);
   };
-  detectDeadNetwork(chat);
+  detectDeadNetwork(chat, timeouts);
   repeat(watch);
   repeat(load);
   repeat(leaveUnloadedTurn);
@@ -280,16 +275,18 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
 const watchedTransports = new WeakSet();
 
 /**
- * Make a chat's responses fail when the backend's keep-alive comments stop, so that `syncChat` resumes them.
+ * Make a chat's requests fail when their response or its keep-alive comments are overdue, so that `syncChat` recovers.
  * The AI SDK has no timeout, and no public way to reach a chat's transport.
  * @param {any} chat
+ * @param {Parameters<typeof sendWithTimeouts>[2]} timeouts
  */
-function detectDeadNetwork({ transport }) {
+function detectDeadNetwork({ transport }, timeouts) {
   if (!transport || !("fetch" in transport) || watchedTransports.has(transport)) return;
   watchedTransports.add(transport);
   const send = transport.fetch;
   /** @type {typeof fetch} */
-  const watchedFetch = async (input, init) => withSilenceTimeout(await (send ?? fetch)(input, init));
+  const watchedFetch = (input, init = {}) =>
+    sendWithTimeouts((options) => (send ?? fetch)(input, options), init, timeouts);
   transport.fetch = watchedFetch;
 }
 

@@ -4,6 +4,7 @@ import { createStreamDB } from "@durable-streams/state/db";
 import { encodePath } from "./connection/read.js";
 import { getTransport } from "./connection/transport.js";
 import { createAction } from "./stream-db/actions.js";
+import { createAppendOptions } from "./stream-db/appends.js";
 import { followState } from "./stream-db/follow.js";
 
 /** @import { ActionDefinition, ActionMap, StreamDB, StreamStateDefinition } from "@durable-streams/state/db" */
@@ -35,7 +36,8 @@ const MAX_TIMEOUT_MS = 2 ** 31 - 1;
  * @property {string} path The stream's path below the stream root, without percent-encoding.
  * @property {State} state The result of `createStateSchema`.
  * @property {(context: {db: Database<State>, stream: StreamDB<State>["stream"]}) => Actions} [actions] Returns the
- *   optimistic actions, as for `createStreamDB`. `stream` is the official client's handle, for appends.
+ *   optimistic actions, as for `createStreamDB`. `stream` is the official client's handle. Its `append` stores
+ *   an event exactly once.
  * @property {(error: Error) => void} [onError] Receives the error that has stopped the database. By default, it is
  *   logged. A refusal by the server is a `ReadError`.
  */
@@ -109,7 +111,7 @@ export function connectStreamDB({ connection, path, state, actions, onError = co
 
   if (actions) {
     // This handle comes from StreamDB's own version of the official client, which need not be installed separately.
-    const streamOptions = { url, fetch: connection.fetch, contentType: "application/json" };
+    const streamOptions = { url, contentType: "application/json", ...createAppendOptions(connection) };
     const { stream } = createStreamDB({ streamOptions, state: {} });
     for (const [name, definition] of Object.entries(actions({ db, stream }))) {
       db.actions[name] = createAction(definition);

@@ -1,7 +1,7 @@
 // The delay between the attempts of a request.
 
-const MIN_BACKOFF_MS = 100;
-const MAX_BACKOFF_MS = 5000;
+export const MIN_BACKOFF_MS = 100;
+export const MAX_BACKOFF_MS = 5000;
 
 /** @param {number} failures The number of consecutive failures. */
 export function backoffMs(failures) {

@@ -151,7 +151,10 @@ export class Multiplexer {
     // Timers stop while the device sleeps, but the wall clock does not, so this also fires right after waking.
     const watchdog = setInterval(() => {
       const [unavailableSince = Infinity] = health.unavailableSince.values();
-      if (Date.now() > health.deadline) retry(new Error(`${root} does not respond`));
+      if (Date.now() > health.deadline) {
+        retry(new Error(`${root} does not respond`));
+        transport.closeDeadConnections(root, this.#init.credentials);
+      }
       if (Date.now() > unavailableSince + UNAVAILABLE_TIMEOUT_MS && transport.roots.length > 1) {
         retry(new Error(`${root} cannot serve some of the streams`));
       }
@@ -281,7 +284,10 @@ export class Multiplexer {
   async #renewToken(read) {
     await this.#transport.renewToken();
     this.#forbiddenReads.add(read);
-    if (this.#reads.size > 0) this.#reopenSoon();
+    if (this.#reads.size === 0) return;
+    // The current request may have the old token, and its next 403 would be final.
+    this.#abort();
+    this.#reopenSoon();
   }
 
   /** End the reads of `fetch` without an error, which makes their callers send plain requests. */

@@ -2,36 +2,49 @@
 
 /** How long a response may be silent. Multiplexed reads and chat backends send a comment every 5 seconds. */
 export const SILENCE_TIMEOUT_MS = 13_000;
-/** How long a read may wait for its response. The server holds it for up to 15 seconds during an election. */
-const RESPONSE_TIMEOUT_MS = 20_000;
+/** A request gets extra time to upload its body at this rate. */
+const MIN_UPLOAD_BYTES_PER_MS = 32;
+/** The number of HTTP/1.1 connections that a browser keeps to one host. */
+const BROWSER_POOL_SIZE = 6;
+const PROBE_TIMEOUT_MS = 1000;
 
 /**
- * Send a read that is not live. It fails with a `TypeError`, as after any network error, if the server is silent.
+ * Send a request. It fails with a `TypeError`, as after any network error, if the server is silent.
  * @param {(init: RequestInit) => Promise<Response>} send
  * @param {RequestInit} init
+ * @param {object} options
+ * @param {number} options.responseMs How long to wait for the response, in addition to the time for the upload.
+ * @param {number} [options.silenceMs] How long to wait for each part of the response's body.
+ * @param {() => void} options.onTimeout
  */
-export async function sendWithTimeouts(send, init) {
+export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout }) {
   const request = new AbortController();
   const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
-  const timer = setTimeout(() => request.abort(silenceError(RESPONSE_TIMEOUT_MS)), RESPONSE_TIMEOUT_MS);
+  const bodyBytes = typeof init.body === "string" || init.body instanceof Uint8Array ? init.body.length : 0;
+  const timeoutMs = responseMs + Math.round(bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
+  const timer = setTimeout(() => {
+    request.abort(silenceError(timeoutMs));
+    onTimeout();
+  }, timeoutMs);
   const response = await send({ ...init, signal }).finally(() => clearTimeout(timer));
-  return withSilenceTimeout(response);
+  return withSilenceTimeout(response, silenceMs, onTimeout);
 }
 
 /**
  * Return a successful response with a body that fails with a `TypeError` if the server is silent.
  * @param {Response} response
  */
-export function withSilenceTimeout(response) {
+export function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}) {
   if (response.status !== 200 || !response.body) return response;
   const reader = response.body.getReader();
   /** @type {UnderlyingDefaultSource<Uint8Array>} */
   const source = {
     async pull(controller) {
       const timer = setTimeout(() => {
-        controller.error(silenceError(SILENCE_TIMEOUT_MS));
+        controller.error(silenceError(silenceMs));
         reader.cancel().catch(() => {});
-      }, SILENCE_TIMEOUT_MS);
+        onTimeout();
+      }, silenceMs);
       const chunk = await reader.read().finally(() => clearTimeout(timer));
       if (chunk.done) controller.close();
       else controller.enqueue(chunk.value);
@@ -40,6 +53,26 @@ export function withSilenceTimeout(response) {
   };
   const limited = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
   return Object.defineProperties(limited, { url: { value: response.url }, redirected: { value: response.redirected } });
+}
+
+/**
+ * Make a browser close its idle connections to a server, if they are dead.
+ *
+ * After one connection has died, the idle ones are probably dead too, and each would cost a retry another timeout.
+ * A browser closes the connection of an aborted request, so this function sends a short-lived request on each.
+ * Node.js closes its idle connections after a few seconds.
+ * @param {typeof fetch} send
+ * @param {string} url Any URL of the server.
+ * @param {RequestCredentials} [credentials] Requests with and without credentials use separate connections.
+ */
+export function closeDeadConnections(send, url, credentials) {
+  if (!globalThis.location) return;
+  // Nodes serve this file without a token. Any other server's 404 is as good.
+  const probeUrl = new URL("/durable-streams.js", new URL(url, globalThis.location.href)).href;
+  const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
+  for (let count = 0; count < BROWSER_POOL_SIZE; count++) {
+    send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {});
+  }
 }
 
 /** @param {number} durationMs */

@@ -1,6 +1,6 @@
 // HTTP requests with credentials and failover.
 
-import { sendWithTimeouts } from "./timeouts.js";
+import { closeDeadConnections, sendWithTimeouts } from "./timeouts.js";
 import { TokenCache } from "./token-cache.js";
 
 /** @import { Connection, ConnectionState, Options } from "./connect.js" */
@@ -9,6 +9,12 @@ import { TokenCache } from "./token-cache.js";
 
 /** The key of a connection's transport. It is global, because the connection may come from the bundle on a node. */
 export const TRANSPORT = Symbol.for("durable-streams-cluster.transport");
+
+/** The server holds a read for up to 15 seconds during an election. */
+const READ_TIMEOUTS = { responseMs: 20_000 };
+/** A live read that is not multiplexed can also be silent for a long poll, which lasts 30 seconds by default. */
+const LIVE_READ_TIMEOUTS = { responseMs: 45_000, silenceMs: 45_000 };
+const IDEMPOTENT_WRITE_TIMEOUTS = { responseMs: 10_000 };
 
 /** The sender of HTTP requests. It chooses the server and adds the token. */
 export class Transport {
@@ -109,18 +115,29 @@ export class Transport {
   }
 
   /**
+   * Prepare the retry of a request that has timed out.
+   * @param {string} root
+   */
+  closeDeadConnections(root, credentials = this.#options.credentials) {
+    closeDeadConnections(this.fetch, root, credentials);
+  }
+
+  /**
    * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
    * @param {string} url
    * @param {RequestInit} init
+   * @param {{isIdempotent?: boolean}} [options] An idempotent write has a timeout, because its caller can repeat it.
    */
-  async sendWithFailover(url, init) {
+  async sendWithFailover(url, init, { isIdempotent = false } = {}) {
     const isRead = /^(GET|HEAD)$/i.test(init.method ?? "GET");
-    const isLive = new URL(this.root + url).searchParams.has("live");
+    let timeouts = isIdempotent ? IDEMPOTENT_WRITE_TIMEOUTS : undefined;
+    if (isRead) timeouts = new URL(this.root + url).searchParams.has("live") ? LIVE_READ_TIMEOUTS : READ_TIMEOUTS;
     for (let attemptsLeft = isRead ? this.roots.length - 1 : 0; ; attemptsLeft--) {
       const root = this.root;
       try {
         const send = (/** @type {RequestInit} */ options) => this.send(root + url, options);
-        const response = await (isRead && !isLive ? sendWithTimeouts(send, init) : send(init));
+        const onTimeout = () => this.closeDeadConnections(root, init.credentials);
+        const response = await (timeouts ? sendWithTimeouts(send, init, { ...timeouts, onTimeout }) : send(init));
         if (![502, 503, 504].includes(response.status)) return response;
         this.failOver(root);
         if (attemptsLeft === 0) return response;

@@ -43,7 +43,7 @@ export async function* followState(connection, path, url, types, signal) {
         yield builder.take();
         await pollWhile(connection, `${url}?offset=now`, (status) => status === 404 || status === 410, signal);
       } else {
-        // A cluster that was restored from a backup responds with 400 to an offset that it has not reached.
+        // A deployment that has replaced the original one responds with 400 if none of its appends ends at the offset.
         const isOffsetLost = offset !== "-1" && (error.status === 410 || error.status === 400);
         if (!isOffsetLost) throw error;
       }

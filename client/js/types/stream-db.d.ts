@@ -41,7 +41,8 @@ export type Options<State extends StreamStateDefinition, Actions extends Record<
     state: State;
     /**
      * Returns the
-     * optimistic actions, as for `createStreamDB`. `stream` is the official client's handle, for appends.
+     * optimistic actions, as for `createStreamDB`. `stream` is the official client's handle. Its `append` stores
+     * an event exactly once.
      */
     actions?: (context: {
         db: Database<State>;
@@ -72,7 +73,8 @@ export type Options<State extends StreamStateDefinition, Actions extends Record<
  * @property {string} path The stream's path below the stream root, without percent-encoding.
  * @property {State} state The result of `createStateSchema`.
  * @property {(context: {db: Database<State>, stream: StreamDB<State>["stream"]}) => Actions} [actions] Returns the
- *   optimistic actions, as for `createStreamDB`. `stream` is the official client's handle, for appends.
+ *   optimistic actions, as for `createStreamDB`. `stream` is the official client's handle. Its `append` stores
+ *   an event exactly once.
  * @property {(error: Error) => void} [onError] Receives the error that has stopped the database. By default, it is
  *   logged. A refusal by the server is a `ReadError`.
  */

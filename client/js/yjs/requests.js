@@ -6,9 +6,6 @@ import { DocumentError } from "./errors.js";
 
 /** @import { Connection } from "../connection/connect.js" */
 
-/** A write is repeated after this time, plus the time to upload it at the minimum rate. Yjs ignores duplicates. */
-const WRITE_TIMEOUT_MS = 10_000;
-const MIN_UPLOAD_BYTES_PER_MS = 32;
 /** A browser rejects `keepalive` requests above 64 KiB in total. */
 const MAX_KEEPALIVE_BYTES = 1024;
 const BINARY = { "content-type": "application/octet-stream" };
@@ -25,7 +22,9 @@ export class DocumentClient {
   #connection;
   #transport;
   #label;
-  #url;
+  #root;
+  /** The document's URL, relative to the stream root. */
+  #path;
   #onChange;
 
   /**
@@ -41,7 +40,8 @@ export class DocumentClient {
     this.#onChange = onChange;
     const root = this.#transport.roots.find((each) => each.endsWith("/v1/stream/"));
     if (!root) throw new TypeError("cannot locate Yjs documents: the connection's URL must end with /v1/stream/");
-    this.#url = new URL(`../yjs/${service}/docs/${name}`, root).href;
+    this.#root = root;
+    this.#path = `../yjs/${service}/docs/${name}`;
 
     let wasReconnecting = connection.state === "reconnecting";
     this.#transport.watchState((state) => {
@@ -79,12 +79,11 @@ export class DocumentClient {
   /**
    * Read one page of the document or of its awareness stream, or start a live read.
    * @param {URLSearchParams} query
-   * @param {AbortSignal | null} [signal]
    */
-  async read(query, signal) {
+  async read(query) {
     if (!query.has("live")) query.set("paged", "true");
     // A cached page could belong to a deleted document.
-    const response = await this.#request("read", query, { cache: "no-store", signal });
+    const response = await this.#request("read", query, { cache: "no-store" });
     if (!query.has("awareness")) this.#streamId ??= response.headers.get("stream-id");
     return response;
   }
@@ -98,7 +97,7 @@ export class DocumentClient {
     // With `keepalive`, the update that announces a departure outlives the page.
     const init = { method: "POST", headers: BINARY, body, keepalive: body.length <= MAX_KEEPALIVE_BYTES };
     if (!this.#stopped.signal.aborted) return this.#request("publish the awareness state in", query, init);
-    return this.#connection.fetch(`${this.#url}?${query}`, { ...init, signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) });
+    return this.#send(query, init, []);
   }
 
   /**
@@ -107,13 +106,13 @@ export class DocumentClient {
    * @param {RequestInit} init
    */
   async #request(verb, query, init) {
-    const signals = [this.#stopped.signal, ...(init.signal ? [init.signal] : [])];
+    const stopped = this.#stopped.signal;
     try {
       for (let failures = 0; ; failures++) {
-        for (const signal of signals) signal.throwIfAborted();
+        stopped.throwIfAborted();
         const recovery = this.#recovery.signal;
         // The connection itself restarts a live read.
-        const attemptSignals = query.has("live") ? signals : [...signals, recovery];
+        const attemptSignals = query.has("live") ? [stopped] : [stopped, recovery];
         let delayMs = backoffMs(failures);
         try {
           const response = await this.#send(query, init, attemptSignals);
@@ -123,7 +122,7 @@ export class DocumentClient {
           const problem = await response.json().catch(() => null);
           throw new DocumentError(`${verb} ${this.#label}`, { ...problem?.error, status: response.status });
         } catch (error) {
-          for (const signal of signals) signal.throwIfAborted();
+          stopped.throwIfAborted();
           if (error instanceof DocumentError && !this.#transport.isTransient(error)) throw error;
           queueMicrotask(() => this.#transport.onRetry(/** @type {Error} */ (error)));
         }
@@ -133,7 +132,7 @@ export class DocumentClient {
           // A long-poll read would not reveal the recovery until the next update.
           query.delete("live");
         }
-        await sleep(delayMs, [...signals, recovery]);
+        await sleep(delayMs, [stopped, recovery]);
       }
     } finally {
       if (this.#failing.delete(init)) this.#onChange();
@@ -147,27 +146,21 @@ export class DocumentClient {
    * @param {AbortSignal[]} signals
    */
   async #send(query, init, signals) {
-    const url = `${this.#url}?${query}`.replace(/\?$/, "");
-    // The provider ends an event stream with its own signal.
-    if (query.get("live") === "sse") return this.#connection.fetch(url, init);
+    const path = `${this.#path}?${query}`.replace(/\?$/, "");
+    const url = new URL(path, this.#root).href;
+    if (query.get("live") === "sse") return this.#connection.fetch(url, { ...init, signal: this.#stopped.signal });
 
     const request = new AbortController();
     const unlink = onAbort(signals, (reason) => request.abort(reason));
-    const { root } = this.#transport;
-    const bodyBytes = init.body instanceof Uint8Array ? init.body.length : 0;
-    const timeoutMs = Math.round(WRITE_TIMEOUT_MS + bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
-    const onTimeout = () => {
-      this.#transport.failOver(root);
-      request.abort(new Error(`${root} did not respond to a write within ${timeoutMs} ms`));
-    };
-    // The connection limits the silence of reads.
-    const timer = init.method ? setTimeout(onTimeout, timeoutMs) : undefined;
+    const options = { ...init, signal: request.signal };
     try {
-      const response = await this.#connection.fetch(url, { ...init, signal: request.signal });
+      // Yjs ignores an update that arrives twice.
+      const response = await (init.method
+        ? this.#transport.sendWithFailover(path, options, { isIdempotent: true })
+        : this.#connection.fetch(url, options));
       const body = await response.arrayBuffer();
       return new Response(body.byteLength > 0 ? body : null, response);
     } finally {
-      clearTimeout(timer);
       unlink();
     }
   }

@@ -6,7 +6,6 @@
 
 import { YjsProvider } from "@durable-streams/y-durable-streams";
 import * as Y from "yjs";
-import { DocumentError } from "./errors.js";
 import { Outbox } from "./outbox.js";
 import { ignoreRequest, interceptRequests } from "./provider-fetch.js";
 import { DocumentClient } from "./requests.js";
@@ -50,7 +49,8 @@ const loadedDocs = new WeakSet();
  * @typedef {object} YjsSession
  * @property {YjsState} state The current state.
  * @property {Error | undefined} error The cause of the state `failed`. It is a `DocumentError` if the server refused.
- * @property {boolean} hasUnsavedChanges Whether the server may lack local changes.
+ * @property {boolean} hasUnsavedChanges Whether the server may lack local changes. If so, the browser asks the user
+ *   before it leaves the page, until `close` is called.
  * @property {Awareness | undefined} awareness The option of the same name, for editors that expect a provider.
  * @property {() => Promise<void>} whenSynced Waits until the document is loaded and all local changes are stored. It
  *   keeps waiting during an outage, and rejects if the session has failed or is closed.
@@ -124,6 +124,7 @@ class Session {
       .connect()
       .then(() => this.#finishLoading())
       .catch((error) => this.#stop(error));
+    globalThis.addEventListener?.("beforeunload", this.#onBeforeUnload);
     globalThis.addEventListener?.("pagehide", this.#onPageHide);
     globalThis.addEventListener?.("pageshow", this.#onPageShow);
     this.#report();
@@ -164,6 +165,8 @@ class Session {
     } finally {
       clearTimeout(timer);
       this.#stop();
+      this.#options.doc.off("update", this.#onLocalUpdate);
+      globalThis.removeEventListener?.("beforeunload", this.#onBeforeUnload);
     }
   }
 
@@ -192,11 +195,12 @@ class Session {
       if (query.get("offset") === "snapshot") return new Response();
       // The retained updates show at once who is present.
       if (isAwareness && query.get("offset") === "now") query.set("offset", "-1");
-      return await this.#client.read(query, init.signal);
+      // The provider aborts its read when the page is hidden. Its signal is ignored, because the provider never reads
+      // again if two consecutive reads are aborted.
+      return await this.#client.read(query);
     } catch (error) {
-      if (error instanceof DocumentError) this.#stop(error);
-      if (this.#isStopped) return ignoreRequest(init);
-      throw error; // The provider has aborted its read, because the page is hidden.
+      this.#stop(/** @type {Error} */ (error));
+      return ignoreRequest(init);
     }
   }
 
@@ -224,6 +228,8 @@ class Session {
   #onLocalUpdate = (update, origin) => {
     if (origin === this) return;
     this.#outbox.push(update);
+    // The user can edit after a failure. One unsent update is enough for `hasUnsavedChanges`.
+    if (this.#isStopped) this.#options.doc.off("update", this.#onLocalUpdate);
     this.#report();
   };
 
@@ -235,6 +241,11 @@ class Session {
       // An observer has failed after the update was applied. The provider would skip the rest of its page.
       console.error(error);
     }
+  };
+
+  /** @param {Event} event */
+  #onBeforeUnload = (event) => {
+    if (this.hasUnsavedChanges) event.preventDefault();
   };
 
   #onPageHide = () => {
@@ -273,7 +284,6 @@ class Session {
     this.#isStopped = true;
     this.error = error;
     this.#client.stop();
-    this.#options.doc.off("update", this.#onLocalUpdate);
     this.#replica.off("update", this.#onRemoteUpdate);
     globalThis.removeEventListener?.("pagehide", this.#onPageHide);
     globalThis.removeEventListener?.("pageshow", this.#onPageShow);

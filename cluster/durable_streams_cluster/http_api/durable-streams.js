@@ -630,24 +630,33 @@ function sortsBefore(path, other) {
 
 // client/js/connection/timeouts.js
 var SILENCE_TIMEOUT_MS = 13e3;
-var RESPONSE_TIMEOUT_MS = 2e4;
-async function sendWithTimeouts(send, init) {
+var MIN_UPLOAD_BYTES_PER_MS = 32;
+var BROWSER_POOL_SIZE = 6;
+var PROBE_TIMEOUT_MS = 1e3;
+async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout }) {
   const request = new AbortController();
   const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
-  const timer = setTimeout(() => request.abort(silenceError(RESPONSE_TIMEOUT_MS)), RESPONSE_TIMEOUT_MS);
+  const bodyBytes = typeof init.body === "string" || init.body instanceof Uint8Array ? init.body.length : 0;
+  const timeoutMs = responseMs + Math.round(bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
+  const timer = setTimeout(() => {
+    request.abort(silenceError(timeoutMs));
+    onTimeout();
+  }, timeoutMs);
   const response = await send({ ...init, signal }).finally(() => clearTimeout(timer));
-  return withSilenceTimeout(response);
+  return withSilenceTimeout(response, silenceMs, onTimeout);
 }
-function withSilenceTimeout(response) {
+function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {
+}) {
   if (response.status !== 200 || !response.body) return response;
   const reader = response.body.getReader();
   const source = {
     async pull(controller) {
       const timer = setTimeout(() => {
-        controller.error(silenceError(SILENCE_TIMEOUT_MS));
+        controller.error(silenceError(silenceMs));
         reader.cancel().catch(() => {
         });
-      }, SILENCE_TIMEOUT_MS);
+        onTimeout();
+      }, silenceMs);
       const chunk = await reader.read().finally(() => clearTimeout(timer));
       if (chunk.done) controller.close();
       else controller.enqueue(chunk.value);
@@ -656,6 +665,15 @@ function withSilenceTimeout(response) {
   };
   const limited = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
   return Object.defineProperties(limited, { url: { value: response.url }, redirected: { value: response.redirected } });
+}
+function closeDeadConnections(send, url, credentials) {
+  if (!globalThis.location) return;
+  const probeUrl = new URL("/durable-streams.js", new URL(url, globalThis.location.href)).href;
+  const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
+  for (let count = 0; count < BROWSER_POOL_SIZE; count++) {
+    send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {
+    });
+  }
 }
 function silenceError(durationMs) {
   return new TypeError(`network error: the server was silent for ${durationMs} ms`);
@@ -776,7 +794,10 @@ var Multiplexer = class {
     };
     const watchdog = setInterval(() => {
       const [unavailableSince = Infinity] = health.unavailableSince.values();
-      if (Date.now() > health.deadline) retry(new Error(`${root} does not respond`));
+      if (Date.now() > health.deadline) {
+        retry(new Error(`${root} does not respond`));
+        transport.closeDeadConnections(root, this.#init.credentials);
+      }
       if (Date.now() > unavailableSince + UNAVAILABLE_TIMEOUT_MS && transport.roots.length > 1) {
         retry(new Error(`${root} cannot serve some of the streams`));
       }
@@ -896,7 +917,9 @@ var Multiplexer = class {
   async #renewToken(read) {
     await this.#transport.renewToken();
     this.#forbiddenReads.add(read);
-    if (this.#reads.size > 0) this.#reopenSoon();
+    if (this.#reads.size === 0) return;
+    this.#abort();
+    this.#reopenSoon();
   }
   /** End the reads of `fetch` without an error, which makes their callers send plain requests. */
   #fallBack() {
@@ -1003,6 +1026,9 @@ var TokenCache = class {
 
 // client/js/connection/transport.js
 var TRANSPORT = /* @__PURE__ */ Symbol.for("durable-streams-cluster.transport");
+var READ_TIMEOUTS = { responseMs: 2e4 };
+var LIVE_READ_TIMEOUTS = { responseMs: 45e3, silenceMs: 45e3 };
+var IDEMPOTENT_WRITE_TIMEOUTS = { responseMs: 1e4 };
 var Transport = class {
   /** The time until which live reads use plain requests. */
   fallbackUntil = 0;
@@ -1089,18 +1115,28 @@ var Transport = class {
     if (this.root === failedRoot) this.root = this.roots[(this.roots.indexOf(failedRoot) + 1) % this.roots.length];
   }
   /**
+   * Prepare the retry of a request that has timed out.
+   * @param {string} root
+   */
+  closeDeadConnections(root, credentials = this.#options.credentials) {
+    closeDeadConnections(this.fetch, root, credentials);
+  }
+  /**
    * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
    * @param {string} url
    * @param {RequestInit} init
+   * @param {{isIdempotent?: boolean}} [options] An idempotent write has a timeout, because its caller can repeat it.
    */
-  async sendWithFailover(url, init) {
+  async sendWithFailover(url, init, { isIdempotent = false } = {}) {
     const isRead = /^(GET|HEAD)$/i.test(init.method ?? "GET");
-    const isLive = new URL(this.root + url).searchParams.has("live");
+    let timeouts = isIdempotent ? IDEMPOTENT_WRITE_TIMEOUTS : void 0;
+    if (isRead) timeouts = new URL(this.root + url).searchParams.has("live") ? LIVE_READ_TIMEOUTS : READ_TIMEOUTS;
     for (let attemptsLeft = isRead ? this.roots.length - 1 : 0; ; attemptsLeft--) {
       const root = this.root;
       try {
         const send = (options) => this.send(root + url, options);
-        const response = await (isRead && !isLive ? sendWithTimeouts(send, init) : send(init));
+        const onTimeout = () => this.closeDeadConnections(root, init.credentials);
+        const response = await (timeouts ? sendWithTimeouts(send, init, { ...timeouts, onTimeout }) : send(init));
         if (![502, 503, 504].includes(response.status)) return response;
         this.failOver(root);
         if (attemptsLeft === 0) return response;

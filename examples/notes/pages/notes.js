@@ -35,16 +35,12 @@ awareness.on("change", () => {
 })
 
 const { url, service, name } = await (await fetch("/api/config")).json()
-const session = connectYjs({ connection: connect({ url }), service, name, doc, awareness, onStateChange })
+connectYjs({ connection: connect({ url }), service, name, doc, awareness, onStateChange })
 
 function onStateChange(state, error) {
   document.body.className = state
   document.querySelector("output").textContent = error?.message ?? state
 }
-
-addEventListener("beforeunload", (event) => {
-  if (session.hasUnsavedChanges) event.preventDefault()
-})
 
 const notes = doc.getText("notes")
 const keys = keymap.of([...yUndoManagerKeymap, ...defaultKeymap])

@@ -331,6 +331,21 @@ test("a forbidden read is repeated once with a new token", async () => {
   assert.equal(tokens, 3);
 });
 
+test("a request with the old token cannot end a read whose token has been renewed", async () => {
+  let resolveToken;
+  const token = mock.fn(() => new Promise((resolve) => (resolveToken = resolve)), () => "t1", { times: 1 });
+  const { collectStream } = open({ token });
+  const shared = collectStream("shared");
+  await (await nextRequest()).send("shared", "error", FORBIDDEN);
+  collectStream("other");
+  const stale = await nextRequest();
+  resolveToken("t2");
+  await advance();
+  assert.ok(stale.init.signal.aborted);
+  assert.equal((await nextRequest()).authorization, "Bearer t2");
+  assert.deepEqual(shared, []);
+});
+
 test("a forbidden request is repeated once, and a failed renewal keeps the previous token", async () => {
   const token = mock.fn(() => Promise.reject(new Error("the backend is down")), () => "t1", { times: 1 });
   const { read } = open({ token });
@@ -539,6 +554,16 @@ test("syncChat ends a response only after the backend's comments have stopped", 
   endSync();
 });
 
+test("syncChat ends a request of the chat that gets no response", async () => {
+  const chat = Object.create({ id: "1", status: "submitted", messages: [], transport: { fetch } });
+  const endSync = syncChat(chat, { fetch });
+  const outcomes = [];
+  chat.transport.fetch("/api/chat", { method: "POST", body: "{}" }).catch((error) => outcomes.push(error.name));
+  await advance(61_000);
+  endSync();
+  assert.deepEqual(outcomes, ["TypeError"]);
+});
+
 test("directFetch reads an answer with the token, and continues it after a broken connection", async () => {
   const send = directFetch({ url: A, fetch, token: () => "t", onRetry: () => {} });
   const answer = send("/api/chat", { method: "POST" }).then((response) => response.text());
@@ -624,6 +649,22 @@ test("falls back to plain requests for a while if the server lacks the extension
   await advance(60_000);
   read("c?live=sse");
   assert.ok((await nextRequest()).isMultiplexed);
+});
+
+test("a plain live read outlasts a long poll, but fails on a dead network", async () => {
+  const { read } = open();
+  const errors = [];
+  read("a?live=long-poll").catch((error) => errors.push(error.name));
+  await (await nextRequest()).respond(404);
+  read("b?live=sse")
+    .then((response) => response.text())
+    .catch((error) => errors.push(error.name));
+  await advance();
+  await requests[2].write(": keep-alive\n\n");
+  await advance(40_000);
+  assert.deepEqual(errors, []);
+  await advance(6000);
+  assert.deepEqual(errors, ["TypeError", "TypeError"]);
 });
 
 test("an invalid prefix does not end the reads that are running", async () => {

@@ -31,13 +31,15 @@ class Page {
   errors = [];
   requests = [];
   getToken = () => mint(signingKey, { read: this.path, append: this.path, subject: this.path.slice(-36) });
+  /** Sends the page's requests. */
+  fetch = fetch;
   #network = new AbortController();
 
   open(t, { url = root, actions } = {}) {
     const send = (input, init) => {
       this.requests.push(init.method ?? "GET");
       const signals = [this.#network.signal, init.signal].filter(Boolean);
-      return fetch(input, { ...init, signal: AbortSignal.any(signals) });
+      return this.fetch(input, { ...init, signal: AbortSignal.any(signals) });
     };
     const connection = connect({ url, token: () => this.getToken(), fetch: send, onRetry() {} });
     const onError = (error) => this.errors.push(error);
@@ -153,6 +155,20 @@ describe("connectStreamDB", { concurrency: true }, () => {
     await page.expect({ a: 2, b: 3, c: 2 });
   });
 
+  test("loads the rows again if the server rejects the page's offset as invalid", async (t) => {
+    const page = await openPage(t);
+    await page.whileOffline(async () => {
+      await page.append(upsert("c", { n: 1 }));
+      page.fetch = (input, init) => {
+        const request = JSON.parse(init.body);
+        const [entry] = request.streams;
+        entry.offset = entry.offset?.replace(/_\d+$/, "_0000000000000001"); // No append ends there.
+        return fetch(input, { ...init, body: JSON.stringify(request) });
+      };
+    });
+    await page.expect({ a: 1, b: 1, c: 1 });
+  });
+
   test("follows the successor of a closed stream", async (t) => {
     const page = await openPage(t);
     const headers = { ...JSON_TYPE, "stream-closed": "true" };
@@ -264,6 +280,32 @@ describe("connectStreamDB", { concurrency: true }, () => {
     await page.db.actions.set({ id: "a", n: 2, send }).isPersisted.promise;
     await page.expect({ a: 2, b: 1 });
     assert.equal(await page.db.utils.awaitTxId("10"), true);
+  });
+
+  test("a repeated append does not overwrite a newer change", async (t) => {
+    const page = await openPage(t);
+    const set = (n) => {
+      const send = (stream) => stream.append(JSON.stringify(upsert("a", { n }, `${n}`))).then(() => `${n}`);
+      return page.db.actions.set({ id: "a", n, send }).isPersisted.promise;
+    };
+    page.fetch = async (input, init) => {
+      page.fetch = fetch;
+      await fetch(input, init);
+      await page.append(upsert("a", { n: 3 }));
+      throw new TypeError("the response was lost");
+    };
+    await set(2);
+    await page.append(upsert("b", { n: 2 }));
+    await page.expect({ a: 3, b: 2 });
+
+    page.fetch = async () => {
+      page.fetch = fetch;
+      return new Response("<h1>Log in</h1>");
+    };
+    await set(4);
+    await page.recreate();
+    await set(5);
+    await page.expect({ a: 5 });
   });
 });
 

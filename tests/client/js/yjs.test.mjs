@@ -240,6 +240,16 @@ test("stops after a forbidden write", async () => {
   assert.equal(page.states.at(-1), "failed");
 });
 
+test("counts an edit after a failure as unsaved", async () => {
+  const page = await open("after-failure");
+  await administer("DELETE", "after-failure");
+  await page.reaches("failed");
+  assert.equal(page.session.hasUnsavedChanges, false);
+  page.text.insert(0, "a");
+  assert.equal(page.session.hasUnsavedChanges, true);
+  await assert.rejects(page.session.close(), /unsaved changes/);
+});
+
 test("a read-only session follows the document and writes nothing", async () => {
   const author = await open("viewer");
   const viewer = await open("viewer", { grant: { read: "yjs/test/" }, readOnly: true });

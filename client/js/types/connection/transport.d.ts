@@ -53,11 +53,19 @@ export declare class Transport {
     /** @param {string} failedRoot Concurrent failures of one server advance only once. */
     failOver(failedRoot: string): void;
     /**
+     * Prepare the retry of a request that has timed out.
+     * @param {string} root
+     */
+    closeDeadConnections(root: string, credentials?: RequestCredentials | undefined): void;
+    /**
      * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
      * @param {string} url
      * @param {RequestInit} init
+     * @param {{isIdempotent?: boolean}} [options] An idempotent write has a timeout, because its caller can repeat it.
      */
-    sendWithFailover(url: string, init: RequestInit): Promise<Response>;
+    sendWithFailover(url: string, init: RequestInit, { isIdempotent }?: {
+        isIdempotent?: boolean;
+    }): Promise<Response>;
     /**
      * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
      * token.

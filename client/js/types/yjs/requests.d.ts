@@ -20,9 +20,8 @@ export declare class DocumentClient {
     /**
      * Read one page of the document or of its awareness stream, or start a live read.
      * @param {URLSearchParams} query
-     * @param {AbortSignal | null} [signal]
      */
-    read(query: URLSearchParams, signal?: AbortSignal | null): Promise<Response>;
+    read(query: URLSearchParams): Promise<Response>;
     /**
      * Publish an awareness update.
      * @param {URLSearchParams} query

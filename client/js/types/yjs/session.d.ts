@@ -50,7 +50,8 @@ export type YjsSession = {
      */
     error: Error | undefined;
     /**
-     * Whether the server may lack local changes.
+     * Whether the server may lack local changes. If so, the browser asks the user
+     * before it leaves the page, until `close` is called.
      */
     hasUnsavedChanges: boolean;
     /**
@@ -93,7 +94,8 @@ export type YjsSession = {
  * @typedef {object} YjsSession
  * @property {YjsState} state The current state.
  * @property {Error | undefined} error The cause of the state `failed`. It is a `DocumentError` if the server refused.
- * @property {boolean} hasUnsavedChanges Whether the server may lack local changes.
+ * @property {boolean} hasUnsavedChanges Whether the server may lack local changes. If so, the browser asks the user
+ *   before it leaves the page, until `close` is called.
  * @property {Awareness | undefined} awareness The option of the same name, for editors that expect a provider.
  * @property {() => Promise<void>} whenSynced Waits until the document is loaded and all local changes are stored. It
  *   keeps waiting during an outage, and rejects if the session has failed or is closed.
