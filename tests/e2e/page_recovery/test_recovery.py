@@ -46,12 +46,20 @@ class Proxy:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator["Proxy"]:
-        async with await asyncio.start_server(self._serve, LOOPBACK, 0) as server:
+        tasks: list[asyncio.Task[None]] = []
+
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._writers.append(writer)
+            tasks.append(asyncio.create_task(self._serve(reader, writer)))
+
+        async with await asyncio.start_server(accept, LOOPBACK, 0) as server:
             self.url = f"http://{LOOPBACK}:{server.sockets[0].getsockname()[1]}"
             try:
                 yield self
             finally:
+                server.close()
                 self.go_offline()
+                await asyncio.gather(*tasks)
 
     def kill_connections(self) -> None:
         """Discard all further data of the existing connections, without closing them."""
@@ -66,7 +74,6 @@ class Proxy:
         self._is_down = False
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._writers.append(writer)
         target_reader, target_writer = await asyncio.open_connection(LOOPBACK, self._target_port)
         self._writers.append(target_writer)
         if self._is_down:
