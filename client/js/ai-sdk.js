@@ -32,8 +32,8 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
  * @typedef {object} SyncOptions
  * @property {string} [api] The base URL of the backend's routes. The default is `/api/chat`.
  * @property {typeof fetch} [fetch] Sends the requests, for example with extra headers.
- * @property {(error: unknown) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
- *   If the backend has responded, the error has its `status`, such as 401 after a logout.
+ * @property {(error: Error & {status?: number}) => void} [onRetry] Receives each failure that is being retried. By
+ *   default, it is logged. If the backend has responded, the error has its `status`, such as 401 after a logout.
  */
 
 /**
@@ -44,7 +44,8 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
  * the chat changes elsewhere.
  * @param {Chat} chat
  * @param {SyncOptions} [options]
- * @returns {() => void} A function that ends the synchronization.
+ * @returns {() => void} A function that ends the synchronization. It disconnects the page from a response in flight,
+ *   which continues on the server.
  */
 export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, onRetry = console.warn } = {}) {
   const controller = new AbortController();
@@ -116,7 +117,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
         await step();
         await sleep(CHECK_INTERVAL_MS);
       } catch (error) {
-        if (!signal.aborted) onRetry(error);
+        if (!signal.aborted) onRetry(/** @type {Error} */ (error));
         await sleep(RETRY_DELAY_MS);
       }
     }
@@ -194,6 +195,15 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     if (!storedIds.has(last.id) && last.id !== requestedAnswerId) await stop();
   }
 
+  /** Release the connection of a response in flight. Otherwise, a user who switches chats would soon use up all six. */
+  async function disconnect() {
+    // An abort before the response has begun could lose the user's message.
+    do await sleep(CHECK_INTERVAL_MS);
+    while (isBusy() && !isStreaming(chat.messages.at(-1)));
+    const isSyncedAgain = Object.hasOwn(chat, "messages");
+    if (!isSyncedAgain && isStreaming(chat.messages.at(-1))) await stop();
+  }
+
   /** Return the messages of a failed request. They stay on the page, so that `regenerate()` can send them again. */
   function unsentMessages() {
     return chat.messages.filter(({ id }) => failure?.questionIds.includes(id) && !storedIds.has(id));
@@ -268,6 +278,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     controller.abort();
     Object.assign(chat, { sendMessage, regenerate, stop });
     Reflect.deleteProperty(chat, "messages");
+    disconnect();
   };
 }
 

@@ -18,19 +18,27 @@ const RETRY_DELAY_MS = 1000;
 
 /**
  * Load the signed-in user's chats, and report them again after each change.
- * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While the
- *   user is logged out, the list is empty.
- * @param {{api?: string, fetch?: typeof globalThis.fetch, onRetry?: (error: unknown) => void}} [options] `api` is the URL of the
- *   chat handler, by default `/api/chat`. `fetch` sends the requests. `onRetry` receives each failure that is being
- *   retried, with the `status` of the response if there was one. By default, it is logged.
+ *
+ * It pauses while the tab is hidden, because a browser opens only six connections to a host over HTTP/1.1.
+ * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While
+ *   the user is logged out, the list is empty.
+ * @param {{api?: string, fetch?: typeof globalThis.fetch, onRetry?: (error: Error & {status?: number}) => void}} [options]
+ *   `api` is the URL of the chat handler, by default `/api/chat`. `fetch` sends the requests. `onRetry` receives each
+ *   failure that is being retried, with the `status` of the response if there was one. By default, it is logged.
  * @returns {() => void} A function that ends the synchronization.
  */
 export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.fetch, onRetry = console.warn } = {}) {
-  const controller = new AbortController();
-  const { signal } = controller;
+  const { document } = globalThis;
+  let request = new AbortController();
+  let hasEnded = false;
   let version = "";
 
-  async function poll() {
+  function abortIfHidden() {
+    if (document.hidden) request.abort();
+  }
+
+  /** @param {AbortSignal} signal */
+  async function poll(signal) {
     const url = `${api}?after=${version}`;
     const response = await sendWithTimeouts((init) => fetch(url, init), { signal });
     const { status } = response;
@@ -48,18 +56,24 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
   }
 
   async function run() {
-    while (!signal.aborted) {
+    while (!hasEnded) {
+      request = new AbortController();
       let delayMs = REFRESH_INTERVAL_MS;
       try {
-        await poll();
+        if (!document?.hidden) await poll(request.signal);
       } catch (error) {
-        if (!signal.aborted) onRetry(error);
+        if (!request.signal.aborted) onRetry(/** @type {Error} */ (error));
         delayMs = RETRY_DELAY_MS;
       }
       await new Promise((resolve) => setTimeout(resolve, delayMs));
     }
   }
 
+  document?.addEventListener("visibilitychange", abortIfHidden);
   run();
-  return () => controller.abort();
+  return () => {
+    hasEnded = true;
+    request.abort();
+    document?.removeEventListener("visibilitychange", abortIfHidden);
+  };
 }

@@ -91,6 +91,7 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
     "scenario",
     [
         "change_between_history_and_resume",
+        "ended_sync_leaves_response_running",
         "stop_does_not_restart_continuation",
         "synced_page_removes_only_what_it_has_shown",
         "synced_page_keeps_local_change",

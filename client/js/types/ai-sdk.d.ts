@@ -22,10 +22,12 @@ export type SyncOptions = {
      */
     fetch?: typeof fetch;
     /**
-     * Receives each failure that is being retried. By default, it is logged.
-     * If the backend has responded, the error has its `status`, such as 401 after a logout.
+     * Receives each failure that is being retried. By
+     * default, it is logged. If the backend has responded, the error has its `status`, such as 401 after a logout.
      */
-    onRetry?: (error: unknown) => void;
+    onRetry?: (error: Error & {
+        status?: number;
+    }) => void;
 };
 /**
  * The members of the AI SDK's `Chat` that `syncChat` uses.
@@ -44,8 +46,8 @@ export type SyncOptions = {
  * @typedef {object} SyncOptions
  * @property {string} [api] The base URL of the backend's routes. The default is `/api/chat`.
  * @property {typeof fetch} [fetch] Sends the requests, for example with extra headers.
- * @property {(error: unknown) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
- *   If the backend has responded, the error has its `status`, such as 401 after a logout.
+ * @property {(error: Error & {status?: number}) => void} [onRetry] Receives each failure that is being retried. By
+ *   default, it is logged. If the backend has responded, the error has its `status`, such as 401 after a logout.
  */
 /**
  * Load a chat, and keep it up to date with other tabs and across broken connections.
@@ -55,6 +57,7 @@ export type SyncOptions = {
  * the chat changes elsewhere.
  * @param {Chat} chat
  * @param {SyncOptions} [options]
- * @returns {() => void} A function that ends the synchronization.
+ * @returns {() => void} A function that ends the synchronization. It disconnects the page from a response in flight,
+ *   which continues on the server.
  */
 export declare function syncChat(chat: Chat, { api, fetch, onRetry }?: SyncOptions): () => void;

@@ -28,15 +28,19 @@ export type ChatSummary = {
  */
 /**
  * Load the signed-in user's chats, and report them again after each change.
- * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While the
- *   user is logged out, the list is empty.
- * @param {{api?: string, fetch?: typeof globalThis.fetch, onRetry?: (error: unknown) => void}} [options] `api` is the URL of the
- *   chat handler, by default `/api/chat`. `fetch` sends the requests. `onRetry` receives each failure that is being
- *   retried, with the `status` of the response if there was one. By default, it is logged.
+ *
+ * It pauses while the tab is hidden, because a browser opens only six connections to a host over HTTP/1.1.
+ * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While
+ *   the user is logged out, the list is empty.
+ * @param {{api?: string, fetch?: typeof globalThis.fetch, onRetry?: (error: Error & {status?: number}) => void}} [options]
+ *   `api` is the URL of the chat handler, by default `/api/chat`. `fetch` sends the requests. `onRetry` receives each
+ *   failure that is being retried, with the `status` of the response if there was one. By default, it is logged.
  * @returns {() => void} A function that ends the synchronization.
  */
 export declare function syncChatList(onChange: (chats: ChatSummary[]) => void, { api, fetch, onRetry }?: {
     api?: string;
     fetch?: typeof globalThis.fetch;
-    onRetry?: (error: unknown) => void;
+    onRetry?: (error: Error & {
+        status?: number;
+    }) => void;
 }): () => void;

@@ -26,6 +26,10 @@ def test_verifies_webhook_requests() -> None:
     npm.run_script(HERE / "webhooks.test.mjs", [])
 
 
+def test_chat_list_pauses_in_hidden_tab() -> None:
+    npm.run_script(HERE / "chat_list.test.mjs", [])
+
+
 def test_official_client_shares_one_request() -> None:
     with running_server() as server:
         npm.run_script(HERE / "official_client.mjs", [server.url, "multiplexed"])

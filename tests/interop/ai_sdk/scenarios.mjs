@@ -49,6 +49,23 @@ const scenarios = {
     }
   },
 
+  async ended_sync_leaves_response_running() {
+    for (const options of VARIANTS.map(newChat)) {
+      const page = new Page(options).sync()
+      const sent = page.chat.sendMessage({ text: "text hangs 0" })
+      page.endSync()
+      await sent
+      const reader = new Page(options).sync()
+      await showsText(reader)
+      await eventually(() => assert.equal(reader.chat.status, "streaming"))
+      reader.endSync()
+      await eventually(() => assert.ok(!reader.isReceiving))
+      const stored = await storedMessages(options.id)
+      assert.equal(statusOf(stored), "streaming")
+      await stopResponse(options.id, stored.at(-1))
+    }
+  },
+
   async stop_does_not_restart_continuation() {
     for (const options of VARIANTS.map(newChat)) {
       const page = new Page(options)
