@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.driver.watchdog import TICK_S
-from durable_streams_cluster.raft import Remove, Role
+from durable_streams_cluster.raft import RaftConfig, Remove, Role
 from durable_streams_cluster.service.expiry import NEW_LEADER_GRACE_MS
 from durable_streams_cluster.streams.commands import Append, Create, Expire
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
@@ -37,7 +39,10 @@ def run_scenario(main: Callable[[Cluster], Coroutine[Any, Any, None]]) -> None:
         await main(cluster)
 
     with simulated_environment() as loop:
-        loop.run_until_complete(run(SingleShardWorld(3, loop).cluster))
+        world = SingleShardWorld(3, loop)
+        # With the seed's own threshold of half a second, a leader would hand over during the scripted stalls.
+        world.settings = replace(world.settings, stall_ticks=RaftConfig().stall_ticks)
+        loop.run_until_complete(run(world.cluster))
 
 
 async def request(node: Node, call: Callable[[NodeProcess], Coroutine[Any, Any, Any]]) -> Any:

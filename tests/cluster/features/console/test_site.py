@@ -52,7 +52,8 @@ async def test_page_allows_scripts_only_by_fresh_nonce() -> None:
 
 
 async def test_serves_every_file_and_revalidates_it() -> None:
-    names = {str(path.relative_to(STATIC_DIR)) for path in STATIC_DIR.rglob("*.*")} - {"index.html"}
+    paths = set(STATIC_DIR.rglob("*.*")) - set(STATIC_DIR.rglob("*.d.ts"))  # Only the type checker reads declarations.
+    names = {str(path.relative_to(STATIC_DIR)) for path in paths} - {"index.html"}
     async with serving() as client:
         for name in names:
             response = await client.get(f"/console/{name}")
