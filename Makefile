@@ -156,6 +156,9 @@ nightly-browser: node $(VENV)/.nightly ## Example applications, the Python tutor
 nightly-ai-frontends: node $(VENV)/.nightly ## The AI SDK and TanStack AI in Node.js, with generated sequences of user actions
 	$(NIGHTLY)
 
+nightly-ai-typescript: node $(VENV)/.nightly ## The same sequences of user actions against the TypeScript chat backends
+	$(NIGHTLY)
+
 nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing
 	@$(REQUIRE) chromium=chromium redis-server=redis-server
 	$(NIGHTLY)

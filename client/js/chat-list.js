@@ -1,10 +1,12 @@
 // Keeps a page's list of chats up to date, through the routes of a JavaScript chat handler.
 
-import { sendWithTimeouts } from "./connection/timeouts.js";
+import { closeDeadConnections, sendWithTimeouts } from "./connection/timeouts.js";
 
 /** The pause between two requests. One response covers all changes during the pause. */
 const REFRESH_INTERVAL_MS = 250;
 const RETRY_DELAY_MS = 1000;
+/** How long a request may wait for its response. It exceeds the duration of the backend's long poll. */
+const RESPONSE_TIMEOUT_MS = 30_000;
 
 /**
  * An entry of a user's chat list.
@@ -29,6 +31,7 @@ const RETRY_DELAY_MS = 1000;
  */
 export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.fetch, onRetry = console.warn } = {}) {
   const { document } = globalThis;
+  const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout: () => closeDeadConnections(fetch, api) };
   let request = new AbortController();
   let hasEnded = false;
   let version = "";
@@ -40,7 +43,7 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
   /** @param {AbortSignal} signal */
   async function poll(signal) {
     const url = `${api}?after=${version}`;
-    const response = await sendWithTimeouts((init) => fetch(url, init), { signal });
+    const response = await sendWithTimeouts((init) => fetch(url, init), { signal }, timeouts);
     const { status } = response;
     if (status === 204) return;
     if (status === 401 && version) {

@@ -15,8 +15,6 @@ from tests.client.ai.corpus import STREAMS
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, running_server
 
-pytestmark = pytest.mark.nightly(part="ai-frontends")
-
 PROJECT = Path(__file__).parent / "ai_sdk"
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
 SEQUENCE_COUNT = 500
@@ -34,6 +32,8 @@ BACKENDS = {
     },
 }
 """What the pages can ask of each backend. Only the Python backend serves the official transport, here ``proxied``."""
+PYTHON = pytest.param("python", marks=pytest.mark.nightly(part="ai-frontends"))
+TYPESCRIPT = pytest.param("typescript", marks=pytest.mark.nightly(part="ai-typescript"))
 
 
 @contextlib.contextmanager
@@ -70,7 +70,7 @@ def running_application(folder: Path, language: str) -> Iterator[dict[str, Any]]
         yield {"backends": urls, "readUrl": node.stream(""), "firstBackendPid": backends[0].pid, **BACKENDS[language]}
 
 
-@pytest.fixture(scope="module", params=BACKENDS)
+@pytest.fixture(scope="module", params=[PYTHON, TYPESCRIPT])
 def application(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
     with running_application(tmp_path_factory.mktemp("application"), request.param) as config:
         yield config
@@ -110,13 +110,13 @@ def test_scenario(application: dict[str, Any], scenario: str) -> None:
     run("scenarios.mjs", 120, **application, scenario=scenario)
 
 
-@pytest.mark.parametrize("application", ["python"], indirect=True)
+@pytest.mark.parametrize("application", [PYTHON], indirect=True)
 def test_pages_show_converted_provider_streams(application: dict[str, Any]) -> None:
     recordings = [stream.name for stream in STREAMS]
     run("scenarios.mjs", 120, **application, scenario="provider_recordings", recordings=recordings)
 
 
-@pytest.mark.parametrize("language", BACKENDS)
+@pytest.mark.parametrize("language", [PYTHON, TYPESCRIPT])
 def test_pages_recover_from_killed_backend(tmp_path: Path, language: str) -> None:
     with running_application(tmp_path, language) as config:
         run("scenarios.mjs", 120, **config, scenario="killed_backend")

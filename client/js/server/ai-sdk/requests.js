@@ -3,7 +3,15 @@
 // A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so
 // it supplies only the order of the messages, the user's messages, and the answers to pending tool calls.
 import { RequestError } from "../chats/errors.js";
-import { copyJson, exceedsDepth, isObject, isSame, MAX_DEPTH, validateMessages } from "../chats/json.js";
+import {
+  copyJson,
+  exceedsDepth,
+  isObject,
+  isSame,
+  MAX_DEPTH,
+  replaceLoneSurrogates,
+  validateMessages,
+} from "../chats/json.js";
 import { createId } from "../chats/store.js";
 import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
@@ -251,7 +259,7 @@ function isReplayable(part) {
  * @param {Message[]} conversation
  */
 export function toPrompt(conversation) {
-  const messages = copyJson(conversation);
+  const messages = replaceLoneSurrogates(conversation);
   for (const message of messages) {
     for (const part of message.parts.filter(isTool)) {
       if (isUnfinishedTool(part) && message !== messages.at(-1)) {

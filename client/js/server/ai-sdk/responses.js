@@ -149,6 +149,8 @@ export function replayResponse(chunks) {
 export function followResponse({ store, onError }, path, builder, replay) {
   const reading = new AbortController();
   let offset = "-1";
+  /** @type {ReturnType<typeof setInterval> | undefined} */
+  let timer;
 
   async function readChunks() {
     try {
@@ -168,7 +170,7 @@ export function followResponse({ store, onError }, path, builder, replay) {
       if (replay.length > 0) controller.enqueue(encodeUtf8(encodeEvents(replay)));
     },
     async pull(controller) {
-      const timer = setInterval(() => controller.enqueue(encodeUtf8(": keep-alive\n\n")), KEEP_ALIVE_INTERVAL_MS);
+      timer = setInterval(() => controller.enqueue(encodeUtf8(": keep-alive\n\n")), KEEP_ALIVE_INTERVAL_MS);
       /** @type {Chunk[]} */
       let chunks = [];
       try {
@@ -179,7 +181,10 @@ export function followResponse({ store, onError }, path, builder, replay) {
       controller.enqueue(encodeUtf8(encodeEvents(chunks) + (builder.terminal ? DONE_EVENT : "")));
       if (builder.terminal) controller.close();
     },
-    cancel: () => reading.abort(),
+    cancel() {
+      clearInterval(timer);
+      reading.abort();
+    },
   });
   return new Response(body, { headers: SSE_HEADERS });
 }

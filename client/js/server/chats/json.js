@@ -104,3 +104,16 @@ export function isSame(first, second) {
 export function copyJson(value) {
   return JSON.parse(JSON.stringify(value));
 }
+
+/**
+ * Return a copy of a JSON value whose strings can be encoded as UTF-8. A stop can fall between the halves of a
+ * surrogate pair, and providers reject a prompt that has only one half.
+ * @template T
+ * @param {T} value
+ * @returns {T}
+ */
+export function replaceLoneSurrogates(value) {
+  return JSON.parse(JSON.stringify(value), (_, item) =>
+    typeof item === "string" ? item.replace(/\p{Surrogate}/gu, "\ufffd") : item,
+  );
+}

@@ -7,6 +7,7 @@ import { ClusterError } from "../cluster.js";
 import { decodeBase64Url, encodeBase64Url, encodeHex, encodeUtf8 } from "../encoding.js";
 import { escapeSegment, tenantPrefix, unescapeSegment } from "../paths.js";
 import { ignoreMissing, RequestError } from "./errors.js";
+import { replaceLoneSurrogates } from "./json.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { ListedStream } from "../../connection/listing.js" */
@@ -101,7 +102,7 @@ export class ChatStore {
     } catch {
       throw notShared;
     }
-    const head = await this.cluster.request("HEAD", chat.path).catch((error) => {
+    const head = await this.#head(chat).catch((error) => {
       if (![400, 414].includes(error.status)) ignoreMissing(error);
       throw notShared;
     });
@@ -180,6 +181,7 @@ export class ChatStore {
   }
 
   /**
+   * Store a chat's title. Call this after each change: an append does not wake the live lists, but new metadata does.
    * @param {Chat} chat
    * @param {string} text The text of the chat's first user message.
    */
@@ -281,17 +283,27 @@ export class ChatStore {
    */
   async #updateMetadata(chat, update) {
     for (;;) {
-      const head = await this.cluster.request("HEAD", chat.path);
+      const head = await this.#head(chat);
       const metadata = update(metadataOf(head));
-      const text = encodeMetadata(metadata);
-      if (text === encodeMetadata(metadataOf(head))) return metadata;
-      const headers = { "Stream-Metadata": text, "If-Match": String(head.headers.get("stream-metadata-version")) };
+      const version = String(head.headers.get("stream-metadata-version"));
+      const headers = { "Stream-Metadata": encodeMetadata(metadata), "If-Match": version };
       try {
         await this.cluster.request("PATCH", chat.path, { headers });
         return metadata;
       } catch (error) {
         if (!(error instanceof ClusterError && error.code === "metadata_version_mismatch")) throw error;
       }
+    }
+  }
+
+  /** @param {Chat} chat */
+  async #head(chat) {
+    try {
+      return await this.cluster.request("HEAD", chat.path);
+    } catch (error) {
+      // The response has no body, and therefore no error code.
+      if (error instanceof ClusterError && [404, 410].includes(error.status)) error.code = "not_found";
+      throw error;
     }
   }
 
@@ -331,7 +343,7 @@ function toShareId(user, id, secret) {
 /** @param {string} text */
 function shorten(text) {
   const characters = [...text.slice(0, 2 * MAX_TITLE_CHARACTERS)].slice(0, MAX_TITLE_CHARACTERS);
-  return characters.join("").replace(/\p{Surrogate}/gu, "\ufffd");
+  return replaceLoneSurrogates(characters.join(""));
 }
 
 /**

@@ -46,3 +46,11 @@ export declare function isSame(first: any, second: any): boolean;
  * @returns {T}
  */
 export declare function copyJson<T>(value: T): T;
+/**
+ * Return a copy of a JSON value whose strings can be encoded as UTF-8. A stop can fall between the halves of a
+ * surrogate pair, and providers reject a prompt that has only one half.
+ * @template T
+ * @param {T} value
+ * @returns {T}
+ */
+export declare function replaceLoneSurrogates<T>(value: T): T;

@@ -103,6 +103,7 @@ export declare class ChatStore {
      */
     readPages(path: string, offset?: string): AsyncGenerator<Page, void, unknown>;
     /**
+     * Store a chat's title. Call this after each change: an append does not wake the live lists, but new metadata does.
      * @param {Chat} chat
      * @param {string} text The text of the chat's first user message.
      */

@@ -1,0 +1,363 @@
+// `createChatHandler` against a real node. tests/interop/test_ai_sdk.py checks the rules that pages depend on.
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { syncChatList } from "durable-streams-cluster/ai-sdk";
+import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
+import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
+
+const [url, signingKey] = process.argv.slice(2);
+const cluster = new Cluster({ url, signingKey });
+const textOf = (message) => message.parts.map((part) => part.text ?? "").join("");
+const question = (text) => ({ id: crypto.randomUUID(), role: "user", parts: [{ type: "text", text }] });
+
+function createGate() {
+  let open;
+  const opened = new Promise((resolve) => (open = resolve));
+  return { open, opened };
+}
+
+/** Return a `generate` that yields the deltas. At a promise among them, it waits for that promise or for a stop. */
+function answerWith(...deltas) {
+  return async function* ({ signal }) {
+    const stopped = new Promise((resolve) => signal.addEventListener("abort", resolve));
+    yield { type: "text-start", id: "t" };
+    for (const delta of deltas) {
+      if (typeof delta === "string") yield { type: "text-delta", id: "t", delta };
+      else await Promise.race([delta, stopped]);
+    }
+    yield { type: "text-end", id: "t" };
+  };
+}
+
+/** A handler, and the requests of one new user. */
+class Application {
+  errors = [];
+
+  constructor({ user = crypto.randomUUID(), ...options } = {}) {
+    this.user = user;
+    this.handler = createChatHandler({
+      cluster,
+      authenticate: (request) => request.headers.get("x-user"),
+      generate: answerWith("Hello"),
+      onError: (error) => this.errors.push(error),
+      ...options,
+    });
+  }
+
+  call(method, path, { body, user = this.user, headers, signal } = {}) {
+    const allHeaders = { "content-type": "application/json", "x-user": user, ...headers };
+    const text = typeof body === "string" ? body : JSON.stringify(body);
+    return this.handler(new Request(`http://app/api/chat${path}`, { method, headers: allHeaders, body: text, signal }));
+  }
+
+  start(id, text = "Hi") {
+    return this.call("POST", "", { body: { id, message: question(text) } });
+  }
+
+  async send(id, text) {
+    const response = await this.start(id, text);
+    assert.equal(response.status, 200);
+    return response.text();
+  }
+
+  messages(id) {
+    return this.handler.messages(id, { user: this.user });
+  }
+
+  async listPaths() {
+    const response = await cluster.request("GET", "", { query: { prefix: tenantPrefix(this.user) } });
+    return (await response.json()).streams.map(({ path }) => path);
+  }
+
+  /** Follow the chat list, and return a function that waits until it has the expected titles and states. */
+  followList(context) {
+    let shown;
+    let changed = createGate();
+    const fetch = async (path, { signal }) => {
+      const response = await this.call("GET", path.replace("/api/chat", ""), { signal });
+      // The next poll would find a change that this one has missed.
+      if (response.status === 204 && !signal.aborted) this.errors.push("a poll has timed out");
+      return response;
+    };
+    function onChange(chats) {
+      shown = JSON.stringify(chats.map(({ title, isGenerating }) => [title, isGenerating]));
+      changed.open();
+      changed = createGate();
+    }
+    context.after(syncChatList(onChange, { fetch }));
+    return async (...expected) => {
+      while (shown !== JSON.stringify(expected)) await changed.opened;
+      assert.deepEqual(this.errors, []);
+    };
+  }
+}
+
+/** Return a cluster whose requests pass through `intercept(init, send)`. */
+function faultyCluster(intercept) {
+  return new Cluster({ url, signingKey, fetch: (target, init) => intercept(init, () => fetch(target, init)) });
+}
+
+describe("createChatHandler", { concurrency: 4, timeout: 90_000 }, () => {
+  it("lists titles and answers in flight, newest first, until the user logs out", async (context) => {
+    const gate = createGate();
+    const app = new Application({ generate: answerWith(gate.opened) });
+    const shows = app.followList(context);
+    await shows();
+    const response = await app.start("a/b", "Grüße 😀");
+    await shows(["Grüße 😀", true]);
+    gate.open();
+    await response.text();
+    await shows(["Grüße 😀", false]);
+    await app.send("second", "😀".repeat(101));
+    await shows(["😀".repeat(100), false], ["Grüße 😀", false]);
+    await app.handler.updateMessages("a/b", (messages) => messages.slice(0, 1), { user: app.user });
+    await shows(["Grüße 😀", false], ["😀".repeat(100), false]);
+    const chats = await app.handler.listChats({ user: app.user });
+    assert.deepEqual([chats[0].id, chats[1].id], ["a/b", "second"]);
+    await app.call("DELETE", "/a%2Fb");
+    await shows(["😀".repeat(100), false]);
+    const { user } = app;
+    app.user = "";
+    await app.call("POST", "/second/share", { user });
+    await shows();
+  });
+
+  it("lists a chat as idle after a crash of its backend", async (context) => {
+    let isDead = false;
+    const dying = faultyCluster((_, send) => (isDead ? new Promise(() => {}) : send()));
+    const app = new Application({ cluster: dying, generate: answerWith(createGate().opened), leaseSeconds: 3 });
+    const survivor = new Application({ user: app.user });
+    const shows = survivor.followList(context);
+    await (await app.start("c")).body.cancel();
+    await shows(["Hi", true]);
+    isDead = true;
+    await shows(["Hi", false]);
+    assert.equal((await survivor.messages("c"))[1].metadata.responseStatus, "failed");
+  });
+
+  it("lets anyone read a shared chat, and nobody write through its share ID", async () => {
+    const gate = createGate();
+    const app = new Application({ generate: answerWith("Hel", gate.opened, "lo"), readUrl: url });
+    assert.equal((await app.call("POST", "/c/share")).status, 404);
+    await app.start("c");
+    const { shareId } = await (await app.call("POST", "/c/share")).json();
+    assert.deepEqual(await (await app.call("POST", "/c/share")).json(), { shareId });
+    assert.equal((await app.handler.listChats({ user: app.user }))[0].shareId, shareId);
+    const visit = (path) => app.call("GET", path, { user: "" });
+    const live = await visit(`/${shareId}/stream`);
+    gate.open();
+    assert.match(await live.text(), /"Hel".*"lo".*finished/s);
+    const { messages, responseId } = await (await visit(`/${shareId}`)).json();
+    assert.deepEqual(messages.map(textOf), ["Hi", "Hello"]);
+    assert.deepEqual(await (await visit(`/${shareId}/changes?after=`)).json(), { responseId });
+
+    const writes = [
+      ["POST", "", { id: shareId, message: question("Hi") }],
+      ["POST", `/${shareId}/stop?response_id=${responseId}`],
+      ["POST", `/${shareId}/share`],
+      ["DELETE", `/${shareId}/share`],
+      ["DELETE", `/${shareId}`],
+    ];
+    for (const [method, path, body] of writes) {
+      assert.equal((await app.call(method, path, { body, user: "" })).status, 401);
+      assert.equal((await app.call(method, path, { body, user: "bob" })).status, 403);
+    }
+
+    await app.start("private");
+    const secret = shareId.slice(0, "share_".length + 32);
+    const encode = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
+    const names = [[app.user, "private"], [app.user, "missing"], ["u".repeat(5000), "c"], [1, 2], null];
+    for (const name of names) assert.equal((await visit(`/${secret}${encode(name)}`)).status, 404);
+    assert.equal((await visit(`/share_${"0".repeat(32)}${encode([app.user, "c"])}`)).status, 404);
+    await app.call("DELETE", "/c/share");
+    assert.notDeepEqual(await (await app.call("POST", "/c/share")).json(), { shareId });
+    assert.equal((await visit(`/${shareId}`)).status, 404);
+  });
+
+  it("keeps the chats of users apart", async () => {
+    const app = new Application();
+    await app.send("c");
+    assert.deepEqual(await (await app.call("GET", "/c", { user: "bob" })).json(), { messages: [], responseId: "" });
+    for (const path of ["", "/c", "/c/stream", "/c/changes"]) {
+      assert.equal((await app.call("GET", path, { user: "" })).status, 401);
+    }
+  });
+
+  it("removes an expired chat from the list, and lets its responses expire after it", async (context) => {
+    const app = new Application({ ttlSeconds: 3 });
+    const shows = app.followList(context);
+    await app.send("c");
+    const response = await cluster.request("HEAD", (await app.listPaths())[1]);
+    assert.equal(response.headers.get("stream-ttl"), "63");
+    await shows(["Hi", false]);
+    await shows();
+    assert.deepEqual(await app.messages("c"), []);
+  });
+
+  it("deletes all streams of a chat, and cancels its model call", async () => {
+    const app = new Application({ generate: answerWith(createGate().opened) });
+    const response = await app.start("c");
+    assert.equal((await app.call("DELETE", "/c")).status, 204);
+    assert.match(await response.text(), /"error"/);
+    await app.handler.close({ timeoutMs: Infinity });
+    assert.deepEqual([await app.listPaths(), app.errors], [[], []]);
+  });
+
+  it("finishes an answer after a disconnect, before waitUntil and close settle", async () => {
+    for (const method of ["waitUntil", "close"]) {
+      const gate = createGate();
+      const promises = [];
+      const waitUntil = (promise) => promises.push(promise);
+      const app = new Application({ generate: answerWith(gate.opened, "Hello"), waitUntil });
+      await (await app.start("c")).body.cancel();
+      const waiting = method === "close" ? app.handler.close() : Promise.all(promises);
+      const stored = waiting.then(() => app.messages("c"));
+      await app.messages("c");
+      gate.open();
+      assert.equal((await stored)[1].metadata.responseStatus, "finished");
+    }
+  });
+
+  it("stops the answers that a shutdown cannot wait for, and ends the polls", async () => {
+    const app = new Application({ generate: answerWith("Hel", createGate().opened) });
+    await (await app.start("c")).body.cancel();
+    const { responseId } = await (await app.call("GET", "/c")).json();
+    const poll = app.call("GET", `/c/changes?after=${responseId}`);
+    await app.messages("c");
+    await app.handler.close({ timeoutMs: 0 });
+    assert.deepEqual(await (await poll).json(), { responseId });
+    assert.equal((await app.messages("c"))[1].metadata.responseStatus, "stopped");
+    assert.equal((await app.start("c")).status, 503);
+  });
+
+  it("sends comments while the model is silent", async () => {
+    const gate = createGate();
+    const app = new Application({ generate: answerWith(gate.opened) });
+    for await (const text of (await app.start("c")).body.pipeThrough(new TextDecoderStream())) {
+      if (text.startsWith(": keep-alive")) gate.open();
+    }
+  });
+
+  it("stores everything once if the response to each write is lost", async () => {
+    const seen = new Set();
+    const lossy = faultyCluster(async ({ method, headers, body }, send) => {
+      const response = await send();
+      const key = JSON.stringify([method, response.url, ...headers, String(body)]);
+      if (["GET", "HEAD"].includes(method) || seen.has(key)) return response;
+      seen.add(key);
+      throw new Error("scripted loss");
+    });
+    const app = new Application({ cluster: lossy, generate: answerWith("Hel", sleep(100), "lo") });
+    for (const text of ["1", "2"]) await app.send("c", text);
+    await app.handler.close();
+    assert.deepEqual((await app.messages("c")).map(textOf), ["1", "Hello", "2", "Hello"]);
+    assert.deepEqual([await app.handler.removedMessages("c", { user: app.user }), app.errors], [[], []]);
+  });
+
+  it("refuses a request whose chat is deleted and created again before its commit", async () => {
+    const other = new Application();
+    await other.send("c", "old");
+    let isReplaced = false;
+    const racing = faultyCluster(async ({ headers }, send) => {
+      if (headers.has("stream-expected-offset") && !isReplaced) {
+        isReplaced = true;
+        await other.call("DELETE", "/c");
+        await other.send("c", "new");
+      }
+      return send();
+    });
+    const app = new Application({ cluster: racing, user: other.user });
+    assert.equal((await app.start("c", "stale")).status, 409);
+    assert.deepEqual((await app.messages("c")).map(textOf), ["new", "Hello"]);
+  });
+
+  it("continues a chat after answers that exceed the size of an append", async () => {
+    const deltas = Array(20).fill("x".repeat(100_000));
+    const app = new Application({ generate: answerWith(...deltas) });
+    for (const text of ["1", "2", "3"]) await app.send("c", text);
+    const lengths = (await app.messages("c")).map((message) => textOf(message).length);
+    assert.deepEqual(lengths, [1, 2_000_000, 1, 2_000_000, 1, 2_000_000]);
+  });
+
+  it("joins a character that is split between deltas, and keeps lone surrogates from the model", async () => {
+    let prompt;
+    function generate(context) {
+      prompt = context.messages;
+      return answerWith("\ud83d", sleep(100), "\ude00", "\ud83d")(context);
+    }
+    const app = new Application({ generate });
+    for (const text of ["\ud800", "2"]) await app.send("c", text);
+    assert.deepEqual(prompt.map(textOf), ["\ufffd", "😀\ufffd", "2"]);
+  });
+
+  it("fails an answer whose source is invalid, and hides the cause from the page", async () => {
+    const deep = JSON.parse(`${"[".repeat(95)}${"]".repeat(95)}`);
+    const sources = [
+      [() => Promise.reject(new Error("secret")), /secret/],
+      [() => new Response("text"), /must return a stream/],
+      [() => ReadableStream.from(["text"]), /must return UI message chunks/],
+      [() => ReadableStream.from([{ type: "text-delta", id: "t", text: "x" }]), /must return UI message chunks/],
+      [() => ReadableStream.from([{ type: "data-x", data: deep }]), /nested/],
+      [answerWith("x".repeat(2 * 2 ** 20)), /413/],
+    ];
+    for (const [generate, cause] of sources) {
+      const app = new Application({ generate });
+      assert.match(await app.send("c"), /"errorText":"The answer was interrupted."/);
+      await app.handler.close();
+      assert.match(String(app.errors), cause);
+      assert.match(await new Application({ user: app.user }).send("c"), /finished/);
+    }
+  });
+
+  it("keeps the metadata of the source, except for the reserved fields", async () => {
+    const start = { type: "start", messageId: "own", messageMetadata: { model: "m", responseId: "own" } };
+    const finish = { type: "finish", messageMetadata: { tokens: 1, responseStatus: "stopped" } };
+    const app = new Application({ generate: () => ReadableStream.from([start, finish]) });
+    await app.send("c");
+    const { messages, responseId } = await (await app.call("GET", "/c")).json();
+    assert.deepEqual(messages[1].metadata, { model: "m", tokens: 1, responseId, responseStatus: "finished" });
+  });
+
+  it("accepts a tool's result from a page only for a client tool, and never its input", async () => {
+    const prompts = [];
+    function generate({ messages }) {
+      prompts.push(messages);
+      const call = { type: "tool-input-available", toolCallId: "1", toolName: "pay", input: 1 };
+      return ReadableStream.from(messages.length === 1 ? [call] : []);
+    }
+    const app = new Application({ generate });
+    await app.send("c");
+    const [, answer] = await app.messages("c");
+    const parts = [{ ...answer.parts[0], state: "output-available", input: 2, output: 3 }];
+    const body = { id: "c", message: { ...answer, parts } };
+    assert.equal((await app.call("POST", "", { body })).status, 400);
+    await (await new Application({ user: app.user, generate, clientTools: ["pay"] }).call("POST", "", { body })).text();
+    assert.deepEqual(prompts[1][1].parts, [{ ...parts[0], input: 1 }]);
+  });
+
+  it("rejects invalid requests, and lists no chat for them", async () => {
+    const app = new Application();
+    const message = question("Hi");
+    const bodies = [
+      ["{", 400],
+      ["[]", 400],
+      [{ message }, 400],
+      [{ id: "x".repeat(257), message }, 400],
+      [{ id: "c", messages: [] }, 400],
+      [{ id: "c", messages: [message, message] }, 400],
+      [{ id: "c", message: { ...message, parts: [{ type: "tool-pay" }] } }, 400],
+      [{ id: "c", message, knownIds: 1 }, 400],
+      [`{"id":"c","deep":${"[".repeat(5000)}${"]".repeat(5000)}}`, 400],
+      [{ id: "c", message: question("x".repeat(2 * 2 ** 20)) }, 413],
+      [" ".repeat(65 * 2 ** 20), 413],
+    ];
+    for (const [body, status] of bodies) assert.equal((await app.call("POST", "", { body })).status, status);
+    const headers = { "content-type": "text/plain" };
+    assert.equal((await app.call("POST", "", { body: { id: "c", message }, headers })).status, 415);
+    assert.equal((await app.call("POST", "/c/stop?response_id=..")).status, 400);
+    assert.equal((await app.call("GET", "/%ff")).status, 400);
+    assert.equal((await app.call("GET", "/c/unknown")).status, 404);
+    assert.deepEqual(await app.handler.listChats({ user: app.user }), []);
+  });
+});

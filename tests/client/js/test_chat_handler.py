@@ -1,0 +1,20 @@
+"""The entry point ``durable-streams-cluster/server/ai-sdk``: the list, sharing, expiry, shutdown and limits."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support import npm
+from tests.support.server_process import running_server
+
+pytestmark = pytest.mark.nightly(part="interop")
+
+KEY = "k" * 40
+
+
+def test_chat_handler(tmp_path: Path) -> None:
+    auth_file = tmp_path / "auth.toml"
+    auth_file.touch(0o600)
+    auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
+    with running_server("--in-memory", auth_file=str(auth_file), max_append_bytes="1MiB") as node:
+        npm.run_script(Path(__file__).parent / "chat_handler.test.mjs", [node.stream(""), KEY], timeout_s=120)
