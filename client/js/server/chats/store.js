@@ -282,9 +282,11 @@ export class ChatStore {
    * @param {(metadata: Record<string, string>) => Record<string, any>} update
    */
   async #updateMetadata(chat, update) {
-    for (;;) {
+    for (let isRetry = false; ; isRetry = true) {
       const head = await this.#head(chat);
       const metadata = update(metadataOf(head));
+      // The conflict may have been with an earlier attempt whose response was lost.
+      if (isRetry && encodeMetadata(metadata) === encodeMetadata(metadataOf(head))) return metadata;
       const version = String(head.headers.get("stream-metadata-version"));
       const headers = { "Stream-Metadata": encodeMetadata(metadata), "If-Match": version };
       try {
