@@ -128,6 +128,7 @@ nav:
           - reference/javascript/durable-streams.md
           - reference/javascript/server.md
           - reference/javascript/server/ai-sdk.md
+          - reference/javascript/server/tanstack.md
           - reference/javascript/ai-sdk.md
           - reference/javascript/stream-db.md
           - reference/javascript/tanstack.md

@@ -1,12 +1,20 @@
-// A connection adapter for TanStack AI 1.x, whose backend is the Python SDK's `ChatSessions`.
+// A connection adapter for TanStack AI 1.x, whose backend is `createChatHandler` or Python's `ChatSessions`.
 // The requests are specified in docs/reference/tanstack-ai.md. SPDX-License-Identifier: Apache-2.0
-import { withSilenceTimeout } from "./connection/timeouts.js";
+import { closeDeadConnections, sendWithTimeouts, withSilenceTimeout } from "./connection/timeouts.js";
 import { connect, ReadError } from "./durable-streams.js";
+
+export { syncChatList } from "./chat-list.js";
+
+/** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 
 const RESPONSE_STARTED = "durable-streams.response-started";
 const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+const INTERRUPT_BINDING = "tanstack:interruptBinding";
 const RETRY_MS = 1000;
 const HISTORY_TIMEOUT_MS = 30_000;
+/** The backend holds a long poll for up to 15 seconds. */
+const POLL_TIMEOUT_MS = 30_000;
+const VISIBILITY_CHECK_MS = 250;
 const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
 /** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
 const INTERMEDIATE = { type: "RUN_FINISHED", finishReason: "tool_calls", outcome: undefined };
@@ -34,14 +42,14 @@ const CANCELLED = { finishReason: "stop", outcome: { type: "cancelled" } };
 
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
- * @param {import("./durable-streams.js").Options & {api: string}} options `api` is the backend's URL for the chat,
- *   without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the backend.
+ * @param {Partial<import("./durable-streams.js").Options> & {api: string}} options `api` is the backend's URL for the
+ *   chat, without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the
+ *   backend. Without `url`, the page reads through `createChatHandler`.
  * @returns {ChatConnection}
  */
 export function chatConnection({ api, ...options }) {
   const onRetry = options.onRetry ?? console.warn;
-  const streams = connect(options);
-  const root = String([options.url].flat()[0]).replace(/\/?$/, "/");
+  const streams = options.url ? connect({ ...options, url: options.url }) : undefined;
   const state = new ClientState();
   let reading = new AbortController();
   /** @type {Promise<History | undefined> | undefined} The reply to the page's request, until the page shows it. */
@@ -75,6 +83,36 @@ export function chatConnection({ api, ...options }) {
   }
 
   /**
+   * Wait for the events after an offset.
+   * @param {string} path
+   * @param {string} offset
+   * @param {AbortSignal} signal
+   */
+  function readEvents(path, offset, signal) {
+    const query = new URLSearchParams({ offset, live: "long-poll" });
+    if (!streams) return pollBackend(`${api}/events?${query}`, signal);
+    const root = String([options.url].flat()[0]).replace(/\/?$/, "/");
+    const url = root + path.split("/").map(encodeURIComponent).join("/");
+    return streams.fetch(`${url}?${query}`, { signal }).then(checkStatus);
+  }
+
+  /**
+   * @param {string} url
+   * @param {AbortSignal} signal
+   */
+  async function pollBackend(url, signal) {
+    const onTimeout = () => closeDeadConnections(options.fetch ?? fetch, api, options.credentials);
+    const timeouts = { responseMs: POLL_TIMEOUT_MS, onTimeout };
+    const page = await sendWithTimeouts((init) => callBackend(url, init), { signal }, timeouts);
+    // An idle, hidden tab pauses, because a browser opens only six connections to a host over HTTP/1.1.
+    while (page.status === 204 && !state.isRunning && globalThis.document?.hidden) {
+      await new Promise((resolve) => setTimeout(resolve, VISIBILITY_CHECK_MS));
+      signal.throwIfAborted();
+    }
+    return page;
+  }
+
+  /**
    * Yield the history and the events after it, until another page replaces messages.
    * @param {AbortSignal} signal
    */
@@ -93,11 +131,9 @@ export function chatConnection({ api, ...options }) {
     canRetry = false;
     lastResponseId = history.lastResponseId;
 
-    const url = root + history.path.split("/").map(encodeURIComponent).join("/");
     for (let offset = history.offset; ; ) {
       appliedOffset = offset;
-      const query = new URLSearchParams({ offset, live: "long-poll" });
-      const page = await streams.fetch(`${url}?${query}`, { signal }).then(checkStatus);
+      const page = await readEvents(history.path, offset, signal);
       offset = page.headers.get("stream-next-offset") ?? offset;
       /** @type {any[]} */
       const events = page.status === 204 ? [] : await page.json();
@@ -117,7 +153,8 @@ export function chatConnection({ api, ...options }) {
           event.type === "RUN_FINISHED" &&
           (lastResponseId === answeredId || events.slice(index).map(customName).includes(RESPONSE_STARTED));
         if (isReplay && TERMINAL_TYPES.includes(event.type)) yield { ...event, ...INTERMEDIATE };
-        else yield isAnswered ? { ...event, ...CANCELLED } : event;
+        else if (isAnswered) yield { ...event, ...CANCELLED };
+        else yield lastResponseId === accepted?.responseId ? bindInterrupts(event, state.requestedId) : event;
       }
       if (page.headers.has("stream-closed")) throw new ReadError({ status: 410, message: "the chat is closed" });
     }
@@ -147,7 +184,7 @@ export function chatConnection({ api, ...options }) {
   /** @type {ChatConnection["send"]} */
   async function send(messages, data, _signal, { runId, clientTools: tools, resume, headers: runHeaders }) {
     const headers = { ...runHeaders, "content-type": "application/json" };
-    const isToolResult = messages.at(-1)?.role === "assistant" && !resume;
+    const isToolResult = resume ? resume.every(isClientToolResult) : messages.at(-1)?.role === "assistant";
     if (isToolResult) answeredId = lastResponseId;
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     reading.abort();
@@ -189,6 +226,10 @@ class ClientState {
   /** @type {Set<string>} */
   #activityIds = new Set();
 
+  get isRunning() {
+    return this.#runIds.size > 0;
+  }
+
   /** @param {any} event */
   observe({ type, runId, messageId }) {
     if (type === "RUN_STARTED") this.#runIds.add(runId);
@@ -202,6 +243,9 @@ class ClientState {
     const activities = [...this.#activityIds].map((id) => ({ id, role: "user", parts: [] }));
     if (activities.length > 0) yield { type: "MESSAGES_SNAPSHOT", messages: [...messages, ...activities] };
     yield { type: "MESSAGES_SNAPSHOT", messages };
+    for (const { id, role } of messages) {
+      if (role === "activity") this.#activityIds.add(id);
+    }
   }
 
   /** End the active runs, but not the page's request. */
@@ -223,6 +267,24 @@ class ClientState {
     if (this.requestedId) yield* emptyRun(this.requestedId, CANCELLED);
     yield* emptyRun(resetId, CANCELLED);
   }
+}
+
+/**
+ * Bind the interrupts of an event to a page's request. TanStack AI cannot resolve those that name another run.
+ * @param {any} event
+ * @param {string} interruptedRunId
+ */
+function bindInterrupts(event, interruptedRunId) {
+  for (const interrupt of event.outcome?.interrupts ?? []) {
+    const binding = interrupt.metadata?.[INTERRUPT_BINDING];
+    if (binding) binding.interruptedRunId = interruptedRunId;
+  }
+  return event;
+}
+
+/** @param {{interruptId: string}} resolution */
+function isClientToolResult({ interruptId }) {
+  return interruptId.startsWith("client_tool_");
 }
 
 /** @param {any} event */

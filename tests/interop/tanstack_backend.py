@@ -1,6 +1,6 @@
 """A backend process for test_tanstack_sequences.py. The last word of a question selects the model's behavior.
 
-Usage: python -m tests.interop.tanstack_backend LISTENER_FD HTTP_URL GRPC_ADDRESS SIGNING_KEY
+Usage: python -m tests.interop.tanstack_backend GRPC_ADDRESS LISTENER_FD HTTP_URL SIGNING_KEY
 """
 
 import asyncio
@@ -133,7 +133,7 @@ def is_own_stream(request: Request, path: str) -> bool:
     return path.startswith(tenant_prefix(request.cookies["user"]))
 
 
-async def main(listener_fd: str, url: str, address: str, key: str) -> None:
+async def main(address: str, listener_fd: str, url: str, key: str) -> None:
     token = tokens.mint(key, allow=["all:tenants/"])
     async with (
         Client(address, token=token) as client,

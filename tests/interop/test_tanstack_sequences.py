@@ -21,20 +21,32 @@ pytestmark = pytest.mark.nightly(part="ai-frontends")
 PROJECT = Path(__file__).parent / "ai_frontends"
 
 
-def test_prompt_matches_page_and_tabs_agree(tmp_path: Path) -> None:
+@pytest.mark.parametrize("language", ["python", "typescript"])
+def test_prompt_matches_page_and_tabs_agree(tmp_path: Path, language: str) -> None:
     key = secrets.token_hex(32)
     auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
+    log_file = tmp_path / "backends.log"
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(running_server("--in-memory", "--auth-file", str(auth_file)))
+        # Pages get a generic text for every failure, so only the log shows an unexpected one.
+        stack.callback(lambda: print(log_file.read_text()))
+        log = stack.enter_context(log_file.open("a"))
+        if language == "python":
+            program = [sys.executable, "-m", "tests.interop.tanstack_backend", f"{LOOPBACK}:{server.ports['grpc']}"]
+        else:
+            folder = stack.enter_context(npm.workspace(PROJECT / "backend.mjs", PROJECT / "model.mjs", project=PROJECT))
+            program = [*npm.commands()[0], str(folder / "backend.mjs")]
         backend_urls = []
         for _ in range(2):
             with socket.create_server((LOOPBACK, 0)) as listener:
-                arguments = [str(listener.fileno()), server.url, f"{LOOPBACK}:{server.ports['grpc']}", key]
-                command = [sys.executable, "-m", "tests.interop.tanstack_backend", *arguments]
-                backend = stack.enter_context(subprocess.Popen(command, cwd=npm.ROOT, pass_fds=[listener.fileno()]))
+                command = [*program, str(listener.fileno()), server.url, key]
+                backend = subprocess.Popen(command, cwd=npm.ROOT, pass_fds=[listener.fileno()], stderr=log)
+                stack.enter_context(backend)
                 stack.callback(backend.kill)
                 backend_urls.append(f"http://{LOOPBACK}:{listener.getsockname()[1]}")
-        seeds = os.environ.get("TANSTACK_SEEDS", "0:500")
-        print(npm.run_script(PROJECT / "sequences.mjs", [seeds, server.url, *backend_urls], 900, PROJECT))
+        arguments = [language, os.environ.get("TANSTACK_SEEDS", "0:500"), server.url, *backend_urls]
+        print(npm.run_script(PROJECT / "sequences.mjs", arguments, 900, PROJECT))
+        if language == "typescript":
+            assert not log_file.read_text()

@@ -28,6 +28,7 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  *   It receives the offset after the previous append, and the options for any request that it sends.
  * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
+ * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => string} serialize
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
@@ -48,7 +49,7 @@ export class AnswerWriter {
   #cluster;
   #path;
   #format;
-  #sequence = 0;
+  #sequence;
   /** @type {string | undefined} */
   #nextOffset;
   /** Aborted with the first error. That ends the model call and all requests. */
@@ -71,6 +72,7 @@ export class AnswerWriter {
     this.#cluster = cluster;
     this.#path = path;
     this.#format = format;
+    this.#sequence = format.firstSequence ?? 0;
   }
 
   /**

@@ -1,3 +1,5 @@
+export { syncChatList } from "./chat-list.js";
+export type ChatSummary = import("./chat-list.js").ChatSummary;
 export type ChatConnection = {
     /**
      * Called by TanStack AI.
@@ -44,10 +46,11 @@ export type History = {
  */
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
- * @param {import("./durable-streams.js").Options & {api: string}} options `api` is the backend's URL for the chat,
- *   without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the backend.
+ * @param {Partial<import("./durable-streams.js").Options> & {api: string}} options `api` is the backend's URL for the
+ *   chat, without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the
+ *   backend. Without `url`, the page reads through `createChatHandler`.
  * @returns {ChatConnection}
  */
-export declare function chatConnection({ api, ...options }: import("./durable-streams.js").Options & {
+export declare function chatConnection({ api, ...options }: Partial<import("./durable-streams.js").Options> & {
     api: string;
 }): ChatConnection;

@@ -1,6 +1,6 @@
 // Drives two tabs through random actions, and compares them with each other, a fresh page and the stored messages.
 // Also compares each prompt that the model receives with the page that has sent the request.
-// Usage: node sequences.mjs FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
+// Usage: node sequences.mjs python|typescript FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
 import assert from "node:assert/strict"
 import { createHash, randomUUID } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
@@ -8,7 +8,9 @@ import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
 import { ChatClient } from "tanstack-1"
 import { chatConnection } from "durable-streams-cluster/tanstack"
 
-const [seeds, cluster, ...backends] = process.argv.slice(2)
+const [language, seeds, cluster, ...backends] = process.argv.slice(2)
+/** Only the Python backend has ReadProxy, and serves the official transport. */
+const IS_PYTHON = language === "python"
 const STEP_COUNT = 8
 const CONCURRENCY = 8
 const MAX_FAILURES = 5
@@ -129,7 +131,7 @@ class Chat {
   }
 }
 
-/** A page. Tab 0 reads through ReadProxy with a cookie, and tab 1 from the cluster with short-lived tokens. */
+/** A page. Tab 0 reads through the backend with a cookie, and tab 1 from the cluster with short-lived tokens. */
 class Tab {
   tokenCount = 0
   isLoaded = false
@@ -144,7 +146,8 @@ class Tab {
   constructor(chat, index, history) {
     this.chat = chat
     const token = () => (this.tokenCount++, chat.get("/token"))
-    const reads = index === 0 ? { url: `${backends[0]}/streams` } : { url: `${cluster}/v1/stream/`, token }
+    const proxyUrl = IS_PYTHON ? `${backends[0]}/streams` : undefined
+    const reads = index === 0 ? { url: proxyUrl } : { url: `${cluster}/v1/stream/`, token }
     const api = backends[index] + chat.path
     const options = history
       ? this.#useOfficialTransport(api, `${backends[index]}/streams`, history)
@@ -179,8 +182,9 @@ class Tab {
     const { chat } = this
     const headers = new Headers(init.headers)
     if (!url.startsWith(cluster)) headers.set("cookie", chat.cookie)
-    if (!url.includes(chat.path)) {
+    if (!url.includes(chat.path) || url.includes("/events?")) {
       const response = await fetch(url, { ...init, headers })
+      if (!response.body) return response
       const transform = async (bytes, output) => (await this.#lag, output.enqueue(bytes))
       return new Response(response.body.pipeThrough(new TransformStream({ transform })), response)
     }
@@ -333,10 +337,11 @@ async function failAndRetry(tab, action, text, pick) {
 }
 
 async function runSequence(seed, trace) {
+  // The Python backend uses pydantic-ai for these chats.
   const isAgent = seed % 3 === 0
   const chat = new Chat(`${isAgent ? "agent" : "model"} ä%41?#${seed}`, `user${seed}`)
   // The official transport sends neither tools nor approvals, and its page must reload after a conflict.
-  const isOfficial = seed % 5 === 4
+  const isOfficial = IS_PYTHON && seed % 5 === 4
   // The library's own `stop` disables client tools and approvals in its tab, and does not tell the connection.
   chat.usesLibraryStop = seed % 10 === 3
   const behaviors = [...BEHAVIORS, ...HANGING_BEHAVIORS, ...(isAgent ? AGENT_BEHAVIORS : [])].filter(
@@ -374,7 +379,7 @@ async function runSequence(seed, trace) {
     tabs.push(await open(seed % 2))
     await assertAgree(chat, tabs)
     await assertRecoverable(chat)
-    count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "pydantic-ai" : "a model"}`)
+    count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "backend tools" : "a model"}`)
   } finally {
     for (const tab of tabs) tab.close()
   }

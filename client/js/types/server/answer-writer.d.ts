@@ -14,6 +14,10 @@ export type AnswerFormat = {
      */
     endHeaders: Record<string, string>;
     /**
+     * The sequence number of the first append. The default is 0.
+     */
+    firstSequence?: number;
+    /**
      * The type of the chunk that marks an answer as complete.
      */
     finishType: string;
@@ -42,6 +46,7 @@ export type AnswerFormat = {
  *   It receives the offset after the previous append, and the options for any request that it sends.
  * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
+ * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => string} serialize
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.

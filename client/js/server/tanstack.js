@@ -1,0 +1,182 @@
+// A chat backend for TanStack AI. docs/reference/tanstack-ai.md specifies its routes. SPDX-License-Identifier: Apache-2.0
+import { ChatBackend } from "./chats/backend.js";
+import { NO_STORE, RequestError } from "./chats/errors.js";
+import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
+import { createId } from "./chats/store.js";
+import { ClusterError } from "./cluster.js";
+import { customEvent, customName, MESSAGES_REPLACED, STOPPED } from "./tanstack/events.js";
+import { ChatLog } from "./tanstack/log.js";
+import { parseRequest, planRequest, planUpdate, toPrompt } from "./tanstack/requests.js";
+import { endResponse, ResponseWriter } from "./tanstack/responses.js";
+
+/** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
+/** @import { ChatContext } from "./chats/backend.js" */
+/** @import { Message } from "./tanstack/transcript.js" */
+
+/** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
+/** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
+
+/**
+ * The options of `chat()` that belong to one response.
+ * @typedef {object} ChatParams
+ * @property {UIMessage[]} messages The stored conversation.
+ * @property {string} threadId The chat ID.
+ * @property {string} runId The response ID.
+ * @property {AbortController} abortController Aborted by a stop, but not by a disconnect of the page.
+ * @property {RunAgentResumeItem[]} [resume] The page's answers to interrupts, such as approvals.
+ * @property {string} [parentRunId] The response that has raised those interrupts.
+ */
+
+/**
+ * What `generate` receives.
+ * @typedef {object} GenerateContext
+ * @property {ChatParams} params Pass all of them to `chat()`.
+ * @property {string} user The result of `authenticate`.
+ * @property {string} chatId
+ * @property {Record<string, any>} body The request's JSON. `data` has the page's `forwardedProps`, and `tools` its tool
+ *   definitions. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+
+/**
+ * The options that only the handler for TanStack AI has.
+ * @typedef {object} TanStackOptions
+ * @property {(context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>} generate
+ *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
+ */
+
+/**
+ * The methods with which the backend's own code reads and changes a chat.
+ * @typedef {object} MessageMethods
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ *   including the stored part of an answer in flight.
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
+ *   versions that a page or the backend has removed or replaced.
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
+ *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
+ *   changes meanwhile. A change stops the answer in flight.
+ */
+
+/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
+
+/**
+ * Create the backend of `chatConnection`, for TanStack AI 1.x. Route all `GET`, `POST` and `DELETE` requests under
+ * `/api/chat` to it.
+ * @param {ChatOptions & TanStackOptions} options The default `prefix` is `sessions`.
+ * @returns {ChatHandler}
+ * @throws {TypeError} An option is invalid.
+ */
+export function createChatHandler(options) {
+  const backend = new ChatBackend(options, "sessions");
+  const { store, clientTools } = backend;
+
+  /** @param {ChatContext} context */
+  async function send({ request, user, chat }) {
+    backend.requireOpen();
+    const body = await readJsonObject(request);
+    const parsed = parseRequest(body);
+    const log = await ChatLog.open(backend, chat);
+    const runId = createId();
+    const writer = new ResponseWriter(backend, chat, runId);
+    const plan = () => planRequest(log.transcript, parsed, clientTools);
+    const previousResponseId = await log.startResponse(runId, plan).catch(retryIfExpired);
+    const [history] = await Promise.all([log.historyBefore(runId), writer.prepare().catch(retryIfExpired)]);
+
+    const writing = writer.write((signal) => {
+      const abortController = new AbortController();
+      signal.addEventListener("abort", () => abortController.abort());
+      const messages = toUIMessages(toPrompt(history.messages));
+      const continuation = parsed.resume.length > 0 ? { resume: parsed.resume, parentRunId: previousResponseId } : {};
+      const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
+      return options.generate({ params, user, chatId: chat.id, body, request });
+    });
+    backend.runInBackground(writing, () => endResponse(backend, chat, runId, STOPPED));
+    return Response.json({ ...history, previousResponseId }, { status: 202, headers: NO_STORE });
+  }
+
+  /** @param {ChatContext} context */
+  async function loadHistory({ chat }) {
+    const log = await ChatLog.open(backend, chat);
+    return respond(await log.history());
+  }
+
+  /** @param {ChatContext} context */
+  async function stop({ chat, params }) {
+    await endResponse(backend, chat, params.responseId, STOPPED);
+    return respond();
+  }
+
+  /**
+   * Serve a long poll for the events up to the tail. After a replacement, a page loads the history instead, so the
+   * response has no other events. The holder of a share ID thus cannot read removed messages.
+   * @param {ChatContext} context
+   */
+  async function serveEvents({ request, chat, query }) {
+    const poll = { offset: query.get("offset") ?? "", live: "long-poll" };
+    let page = await backend.poll(request, (signal) => store.read(chat.path, poll, signal).catch(rejectInvalidOffset));
+    if (!page?.items.length) return respond();
+    let events = page.items;
+    if (!page.isUpToDate) {
+      for await (page of store.readPages(chat.path, page.nextOffset)) events = events.concat(page.items);
+    }
+    const isReplaced = events.some((event) => customName(event) === MESSAGES_REPLACED);
+    const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
+    response.headers.set("Stream-Next-Offset", page.nextOffset);
+    response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
+    return response;
+  }
+
+  /** @type {MessageMethods} */
+  const methods = {
+    async messages(chatId, { user }) {
+      const { transcript } = await ChatLog.read(backend, store.open(user, chatId));
+      return toUIMessages(transcript.messages);
+    },
+    async removedMessages(chatId, { user }) {
+      const { transcript } = await ChatLog.read(backend, store.open(user, chatId));
+      /** @type {Message[]} */
+      const removed = [];
+      for (const message of transcript.removed) {
+        const isKnown = (/** @type {Message} */ other) => other.id === message.id && isSame(other, message);
+        if (!transcript.messages.some(isKnown) && !removed.some(isKnown)) removed.push(message);
+      }
+      return toUIMessages(removed);
+    },
+    async updateMessages(chatId, update, { user }) {
+      const log = await ChatLog.open(backend, store.open(user, chatId));
+      const { transcript } = log;
+      await log.update(createId(), () => planUpdate(transcript, update(toUIMessages(copyJson(transcript.messages)))));
+    },
+  };
+  const handler = backend.createHandler({
+    "GET /:id": loadHistory,
+    "POST /:id": send,
+    "GET /:id/events": serveEvents,
+    "POST /:id/stop/:responseId": stop,
+  });
+  return Object.assign(handler, methods);
+}
+
+/** @param {Message[]} messages */
+function toUIMessages(messages) {
+  return /** @type {UIMessage[]} */ (messages);
+}
+
+/**
+ * @param {unknown} error
+ * @returns {never}
+ */
+function retryIfExpired(error) {
+  if (!(error instanceof ClusterError && error.code === "lease_expired")) throw error;
+  throw new RequestError("The chat storage was unavailable for too long. Try again.", 503);
+}
+
+/**
+ * @param {unknown} error
+ * @returns {never}
+ */
+function rejectInvalidOffset(error) {
+  if (!(error instanceof ClusterError && error.status === 400)) throw error;
+  throw new RequestError('"offset" must be the offset of the history, or the Stream-Next-Offset of the previous poll');
+}

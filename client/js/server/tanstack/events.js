@@ -1,0 +1,225 @@
+// The AG-UI events that are stored for one response. Performs no I/O.
+//
+// A response is one run, whose ID is the response ID. Each model call in it is a turn, and the first message of a turn
+// has a fixed ID. Any process can therefore end the response, and all pages give its messages the same IDs.
+import { exceedsDepth, MAX_DEPTH } from "../chats/json.js";
+
+/** @typedef {{type: string, [field: string]: any}} Event */
+
+export const RESPONSE_STARTED = "durable-streams.response-started";
+export const RESPONSE_ENDED = "durable-streams.response-ended";
+/**
+ * The event that keeps the first `keep` messages, and replaces the others with the list `add`. An item of that list is
+ * a message, or the ID of a stored one. `approvals` has the user's decisions, and `byBackend` marks an update.
+ */
+export const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+
+const ERROR_TEXT = "The answer was interrupted.";
+/** The end of a failed run. Its message keeps the metadata across reloads. */
+export const FAILED = { type: "RUN_ERROR", message: ERROR_TEXT, metadata: { error: ERROR_TEXT } };
+/** The end of a stopped run. Pages do not execute its tool calls. */
+export const STOPPED = { type: "RUN_FINISHED", finishReason: "stop", outcome: { type: "cancelled" } };
+
+/** The maximum nesting of an event. It leaves room for the message and the request around it. */
+const MAX_EVENT_DEPTH = MAX_DEPTH - 10;
+/** `chat()` sends a snapshot of its prompt with each interrupt. It would replace the stored conversation. */
+const DROPPED_TYPES = ["MESSAGES_SNAPSHOT", "RAW", "RUN_STARTED"];
+const MESSAGE_TYPES = /^(TEXT_MESSAGE_|REASONING_|TOOL_CALL_START|TOOL_CALL_CHUNK)/;
+
+/**
+ * @param {string} name
+ * @param {unknown} value
+ * @returns {Event}
+ */
+export function customEvent(name, value) {
+  return { type: "CUSTOM", name, value };
+}
+
+/** @param {Event} event */
+export function customName(event) {
+  return event.type === "CUSTOM" ? event.name : undefined;
+}
+
+/**
+ * Return the events that end a response in any state. Pages ignore the start of a run or a message that they have.
+ * Without a message, they would attach an error to the question, and would stay in the status "streaming".
+ * @param {{threadId: string, runId: string}} run
+ * @param {number} turn
+ * @param {Event} terminal
+ * @returns {Event[]}
+ */
+export function interruptionEvents(run, turn, terminal) {
+  const start = { type: "RUN_STARTED", ...run };
+  return [start, messageStart(run.runId, turn), { ...terminal, ...run }, customEvent(RESPONSE_ENDED, run.runId)];
+}
+
+/**
+ * Mark a tool's result as text if its JSON is too deeply nested to be part of a request.
+ * @param {Event} event A `TOOL_CALL_RESULT`.
+ */
+export function limitResultDepth(event) {
+  try {
+    if (!exceedsDepth(JSON.parse(event.content), MAX_EVENT_DEPTH)) return event;
+  } catch {
+    return event;
+  }
+  const tanstack = { ...event.metadata?.tanstack, toolResultKind: "text" };
+  return { ...event, metadata: { ...event.metadata, tanstack } };
+}
+
+/** Converts the events of `generate` to the stored events of one response. */
+export class ResponseEncoder {
+  /** The number of completed turns. */
+  turn = 0;
+  #run;
+  #clientTools;
+  /** @type {Event | undefined} A `RUN_FINISHED`, which ends only a turn if another event follows it. */
+  #finish;
+  /** The latest turn whose first message has started. */
+  #startedTurn = -1;
+  /** @type {string | undefined} The source's ID for the first message of this turn. */
+  #sourceMessageId;
+  /** @type {Set<string>} The calls of this turn that have no result. */
+  #openCallIds = new Set();
+
+  /**
+   * @param {{threadId: string, runId: string}} run
+   * @param {string[]} clientTools
+   */
+  constructor(run, clientTools) {
+    this.#run = run;
+    this.#clientTools = clientTools;
+  }
+
+  /** @returns {Event[]} */
+  start() {
+    return [{ type: "RUN_STARTED", ...this.#run }];
+  }
+
+  /**
+   * @param {Event} source
+   * @returns {Event[]}
+   * @throws {Error} The event is invalid, or reports a failure.
+   */
+  encode(source) {
+    if (DROPPED_TYPES.includes(source?.type)) return [];
+    const event = sanitize(source);
+    const events = this.#finish ? this.#startNextTurn(this.#finish) : [];
+    if (event.type === "RUN_FINISHED") {
+      this.#finish = event;
+      return events;
+    }
+    if (needsMessage(event) && this.#startedTurn < this.turn) {
+      this.#startedTurn = this.turn;
+      events.push(messageStart(this.#run.runId, this.turn));
+    }
+    if (event.subagentRunId) return [...events, event];
+    if (event.type === "TOOL_CALL_START" && !event.metadata?.providerExecuted) this.#openCallIds.add(event.toolCallId);
+    if (event.type === "TOOL_CALL_RESULT") this.#openCallIds.delete(event.toolCallId);
+    return [...events, this.#renameMessage(event)];
+  }
+
+  /**
+   * Return the last events after the source has ended.
+   * @returns {Event[]}
+   */
+  finish() {
+    // An aborted `chat()` ends without this event.
+    if (!this.#finish) return this.interrupt(STOPPED);
+    /** @type {Event} */
+    const terminal = { ...this.#finish, ...this.#run };
+    // This reason tells a page that another turn follows, so it would wait forever.
+    if ((terminal.finishReason ?? terminal.metadata?.tanstack?.finishReason) === "tool_calls")
+      terminal.finishReason = null;
+    const interrupts = terminal.outcome?.interrupts ?? [];
+    if (this.#startedTurn < 0 && interrupts.length === 0) return this.interrupt(terminal);
+    if (interrupts.length > 0 && this.#waitsOnlyForClientTools(interrupts)) terminal.outcome = { type: "success" };
+    return [terminal, customEvent(RESPONSE_ENDED, this.#run.runId)];
+  }
+
+  /** @param {Event} terminal */
+  interrupt(terminal) {
+    return interruptionEvents(this.#run, this.turn, terminal);
+  }
+
+  /**
+   * `chat()` does not start another run for the next model call, so other pages would show the chat as idle.
+   * @param {Event} finish
+   */
+  #startNextTurn(finish) {
+    this.turn++;
+    this.#finish = undefined;
+    this.#sourceMessageId = undefined;
+    this.#openCallIds.clear();
+    return [{ ...finish, ...this.#run, finishReason: "tool_calls", outcome: undefined }, ...this.start()];
+  }
+
+  /** @param {Event} event */
+  #renameMessage(event) {
+    const field = event.type.startsWith("TEXT_MESSAGE_") ? "messageId" : "parentMessageId";
+    this.#sourceMessageId ??= event[field];
+    if (!event[field] || event[field] !== this.#sourceMessageId) return event;
+    return { ...event, [field]: toMessageId(this.#run.runId, this.turn) };
+  }
+
+  /**
+   * Return whether pages can continue without the interrupts. A page then asks for the approval of a client tool itself,
+   * and only the page that gets it executes the tool. With interrupts, every open page would.
+   * @param {any[]} interrupts
+   */
+  #waitsOnlyForClientTools(interrupts) {
+    if (interrupts.length !== this.#openCallIds.size) return false;
+    return interrupts.every(
+      ({ toolCallId, metadata }) => this.#openCallIds.has(toolCallId) && this.#clientTools.includes(metadata?.toolName),
+    );
+  }
+}
+
+/**
+ * Check an event, and remove the fields that pages must not see or that would make the stream grow quadratically.
+ * @param {Event} source
+ * @returns {Event}
+ */
+function sanitize(source) {
+  if (typeof source?.type !== "string") {
+    throw new TypeError("generate must return AG-UI events, such as the result of chat() without toServerSentEvents");
+  }
+  // A provider's message can contain secrets, so only `onError` receives it.
+  if (source.type === "RUN_ERROR") throw new Error(source.message, { cause: source });
+  if (String(customName(source)).startsWith("durable-streams.")) {
+    throw new TypeError(`the event name "${source.name}" is reserved for the chat handler; choose another name`);
+  }
+  const { rawEvent, ...event } = source;
+  if (exceedsDepth(event, MAX_EVENT_DEPTH)) {
+    throw new TypeError(`an event must not be nested more than ${MAX_EVENT_DEPTH} levels deep`);
+  }
+  if (event.type === "TEXT_MESSAGE_CONTENT") return { ...event, content: undefined };
+  return event.type === "TOOL_CALL_RESULT" ? limitResultDepth(event) : event;
+}
+
+/**
+ * Return whether an event belongs to an assistant message of the conversation. Without one, a page would create a
+ * message with a random ID.
+ * @param {Event} event
+ */
+function needsMessage(event) {
+  if (event.type === "SUBAGENT_STARTED") return !event.parentSubagentRunId;
+  if (event.subagentRunId) return false;
+  return MESSAGE_TYPES.test(event.type) || String(customName(event)).startsWith("structured-output.");
+}
+
+/**
+ * @param {string} responseId
+ * @param {number} turn
+ */
+function messageStart(responseId, turn) {
+  return { type: "TEXT_MESSAGE_START", messageId: toMessageId(responseId, turn), role: "assistant" };
+}
+
+/**
+ * @param {string} responseId
+ * @param {number} turn
+ */
+function toMessageId(responseId, turn) {
+  return `${responseId}-${turn}`;
+}

@@ -1,0 +1,232 @@
+// The stream of a TanStack AI chat. A request is stored with the start of its response in one conditional append, so
+// requests are serialized across processes. Each response has a producer, whose ID is the response ID.
+import { hasEnded } from "../answer-writer.js";
+import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
+import { MAX_CHAT_BYTES } from "../chats/json.js";
+import { ClusterError } from "../cluster.js";
+import { customEvent, interruptionEvents, RESPONSE_ENDED, RESPONSE_STARTED, STOPPED } from "./events.js";
+import { Transcript } from "./transcript.js";
+
+/** @import { ChatBackend } from "../chats/backend.js" */
+/** @import { Chat } from "../chats/store.js" */
+/** @import { Event } from "./events.js" */
+
+/** The maximum number of attempts to store a request while other requests change the chat. */
+const MAX_ATTEMPTS = 20;
+/** The producer epoch that fences the writer of a response, whose epoch is 0. */
+const STOP_EPOCH = 1;
+
+/**
+ * @param {string} responseId
+ * @param {number} [epoch]
+ */
+export function producerHeaders(responseId, epoch = 0) {
+  return { "Producer-Id": responseId, "Producer-Epoch": String(epoch) };
+}
+
+/** The events of a chat up to the offset `tail`, and the writes that depend on them. */
+export class ChatLog {
+  transcript = new Transcript();
+  tail = "-1";
+  #sizeBytes = 0;
+  #backend;
+  #chat;
+
+  /**
+   * @param {ChatBackend} backend
+   * @param {Chat} chat
+   */
+  constructor(backend, chat) {
+    this.#backend = backend;
+    this.#chat = chat;
+  }
+
+  /**
+   * Read a chat. A missing one is empty.
+   * @param {ChatBackend} backend
+   * @param {Chat} chat
+   */
+  static async read(backend, chat) {
+    const log = new ChatLog(backend, chat);
+    await log.#catchUp().catch(ignoreMissing);
+    return log;
+  }
+
+  /**
+   * Read a chat, and create it if it is missing.
+   * @param {ChatBackend} backend
+   * @param {Chat} chat
+   */
+  static async open(backend, chat) {
+    const log = new ChatLog(backend, chat);
+    try {
+      await log.#catchUp();
+    } catch (error) {
+      if (!isMissing(error) || chat.isShared) throw error;
+      await backend.store.create(chat, "");
+      await log.#catchUp();
+    }
+    return log;
+  }
+
+  /**
+   * Return the initial state of a page. The page must replay a response that is in flight or waits for it, in order to
+   * execute its tools or to ask for approval.
+   */
+  async history() {
+    const { messages, activeId, latestId, interrupts, pendingCalls } = this.transcript;
+    if (activeId || interrupts.size > 0 || pendingCalls.size > 0) return this.historyBefore(latestId);
+    return { messages, path: this.#chat.path, offset: this.tail, lastResponseId: latestId, responseId: latestId };
+  }
+
+  /**
+   * Return the state from which a page replays a response.
+   * @param {string} responseId
+   */
+  async historyBefore(responseId) {
+    const { path } = this.#chat;
+    const start = this.transcript.starts.get(responseId);
+    if (!start) throw new RequestError("The chat was deleted.", 409);
+    const { nextOffset } = await this.#backend.store.read(path, { offset: start.appendOffset, limit: "1" });
+    return { messages: start.messages, path, offset: nextOffset, lastResponseId: responseId, responseId };
+  }
+
+  /**
+   * Store a page's request and start a response, whose producer then holds a lease and has used sequence number 0.
+   * @param {string} responseId
+   * @param {() => Event[]} plan
+   * @returns {Promise<string>} The ID of the previous response.
+   */
+  async startResponse(responseId, plan) {
+    if (this.#sizeBytes > MAX_CHAT_BYTES) throw new RequestError("The chat is too large. Start a new one.", 413);
+    const producer = producerHeaders(responseId);
+    let hasLease = false;
+    try {
+      return await this.#commit(responseId, async () => {
+        const events = plan();
+        // Until the response has started, the final message must not disturb another response.
+        await this.#acquireLease(producer, [customEvent(RESPONSE_ENDED, responseId)]);
+        hasLease = true;
+        return [...events, this.#startEvent(responseId)];
+      });
+    } catch (error) {
+      // If the request was stored after all, the release is a duplicate, and the lease's expiry ends the response.
+      if (hasLease) this.#backend.runInBackground(this.#releaseLease(producer).catch(() => {}));
+      throw error;
+    }
+  }
+
+  /**
+   * Store an update by the backend, unless it is empty. Its empty response makes a page stale until it has read it.
+   * @param {string} updateId
+   * @param {() => Event[]} plan
+   */
+  async update(updateId, plan) {
+    await this.#commit(updateId, async () => {
+      const events = plan();
+      return events.length > 0 ? [...events, this.#startEvent(updateId), customEvent(RESPONSE_ENDED, updateId)] : [];
+    });
+  }
+
+  /**
+   * End a response if it is in flight, regardless of which process writes it.
+   * @param {string} responseId
+   * @param {Event} terminal
+   */
+  async endResponse(responseId, terminal) {
+    const { transcript } = this;
+    if (!responseId || responseId !== transcript.activeId) return;
+    const run = { threadId: this.#chat.id, runId: responseId };
+    // Concurrent requests share this producer, so the cluster stores only one of their batches.
+    const producer = producerHeaders(responseId, STOP_EPOCH);
+    try {
+      await this.#acquireLease(producer, interruptionEvents(run, transcript.turn, terminal));
+      // The writer could append until it was fenced.
+      await this.#catchUp();
+      const isInFlight = responseId === transcript.activeId;
+      await this.#releaseLease(producer, isInFlight ? interruptionEvents(run, transcript.turn, terminal) : undefined);
+    } catch (error) {
+      if (!hasEnded(error)) throw error;
+    }
+  }
+
+  /**
+   * Append the planned events at the tail, after stopping the response in flight. Return the previous response's ID.
+   * @param {string} id
+   * @param {() => Promise<Event[]>} plan
+   */
+  async #commit(id, plan) {
+    const { transcript } = this;
+    const oldTitle = transcript.title;
+    for (let attempt = 0; attempt < MAX_ATTEMPTS; attempt++) {
+      const previousId = transcript.latestId;
+      // This comes first, because a request that is rejected must not stop a response.
+      const events = await plan();
+      if (events.length === 0) return previousId;
+      if (transcript.activeId) await this.endResponse(transcript.activeId, STOPPED);
+      else await this.#appendAtTail(id, events);
+      await this.#catchUp();
+      if (!transcript.starts.has(id)) continue;
+      if (transcript.title !== oldTitle) {
+        this.#backend.runInBackground(this.#backend.store.setTitle(this.#chat, transcript.title).catch(ignoreMissing));
+      }
+      return previousId;
+    }
+    throw new RequestError("other requests keep changing the chat; try again", 409);
+  }
+
+  /**
+   * Append events unless the chat has changed. The next read shows whether they were stored.
+   * @param {string} id
+   * @param {Event[]} events
+   */
+  async #appendAtTail(id, events) {
+    const headers = { ...producerHeaders(id), "Producer-Seq": "0", "Stream-Expected-Offset": this.tail };
+    try {
+      await this.#request("POST", headers, JSON.stringify(events));
+    } catch (error) {
+      // A retry is fenced if the first attempt was stored, and another request has stopped its response since.
+      if (!(error instanceof ClusterError && ["offset_mismatch", "producer_fenced"].includes(error.code))) throw error;
+    }
+  }
+
+  /** @param {string} id */
+  #startEvent(id) {
+    return { ...customEvent(RESPONSE_STARTED, id), appendOffset: this.tail };
+  }
+
+  /**
+   * @param {Record<string, string>} producer
+   * @param {Event[]} finalEvents
+   */
+  async #acquireLease(producer, finalEvents) {
+    const lease = { "Stream-Lease": "acquire", "Stream-Lease-Duration": String(this.#backend.leaseSeconds) };
+    await this.#request("PATCH", { ...producer, ...lease }, JSON.stringify(finalEvents));
+  }
+
+  /**
+   * @param {Record<string, string>} producer
+   * @param {Event[]} [events]
+   */
+  async #releaseLease(producer, events) {
+    const headers = { ...producer, "Producer-Seq": "0", "Stream-Lease": "release" };
+    await this.#request("POST", headers, events && JSON.stringify(events));
+  }
+
+  /**
+   * @param {string} method
+   * @param {Record<string, string>} headers
+   * @param {string} [body]
+   */
+  #request(method, headers, body) {
+    return this.#backend.store.cluster.request(method, this.#chat.path, { headers, body });
+  }
+
+  async #catchUp() {
+    for await (const page of this.#backend.store.readPages(this.#chat.path, this.tail)) {
+      this.transcript.extend(page.items);
+      this.tail = page.nextOffset;
+      this.#sizeBytes += page.sizeBytes;
+    }
+  }
+}

@@ -1,0 +1,135 @@
+// The writing of one response to a chat's stream.
+import { AnswerWriter, hasEnded } from "../answer-writer.js";
+import { ignoreMissing } from "../chats/errors.js";
+import { childPath } from "../chats/store.js";
+import { ClusterError, sleep } from "../cluster.js";
+import { FAILED, ResponseEncoder } from "./events.js";
+import { ChatLog, producerHeaders } from "./log.js";
+
+/** @import { Generate } from "../answer-writer.js" */
+/** @import { ChatBackend } from "../chats/backend.js" */
+/** @import { Chat } from "../chats/store.js" */
+/** @import { Event } from "./events.js" */
+
+const HEARTBEAT_INTERVAL_MS = 1000;
+
+/**
+ * End a response if it is in flight.
+ * @param {ChatBackend} backend
+ * @param {Chat} chat
+ * @param {string} responseId
+ * @param {Event} terminal
+ */
+export async function endResponse(backend, chat, responseId, terminal) {
+  const log = await ChatLog.read(backend, chat);
+  await log.endResponse(responseId, terminal);
+}
+
+/** The writer of a response that `ChatLog.startResponse` has started. */
+export class ResponseWriter {
+  #backend;
+  #chat;
+  #responseId;
+  #encoder;
+  /** The turn that the lease's final message ends. */
+  #finalTurn = 0;
+
+  /**
+   * @param {ChatBackend} backend
+   * @param {Chat} chat
+   * @param {string} responseId
+   */
+  constructor(backend, chat, responseId) {
+    this.#backend = backend;
+    this.#chat = chat;
+    this.#responseId = responseId;
+    this.#encoder = new ResponseEncoder({ threadId: chat.id, runId: responseId }, backend.clientTools);
+  }
+
+  /** Make the expiry of the lease end the run with an error. This must precede the reply, after which a page waits. */
+  async prepare() {
+    const headers = { ...producerHeaders(this.#responseId), "Stream-Lease": "renew" };
+    try {
+      await this.#backend.store.cluster.request("PATCH", this.#chat.path, { headers, body: this.#finalMessage() });
+    } catch (error) {
+      // Another request may have stopped the response already.
+      if (!(error instanceof ClusterError && error.code === "producer_fenced")) throw error;
+    }
+  }
+
+  /**
+   * Store the model's events, and list the chat as generating meanwhile.
+   * @param {Generate} generate
+   */
+  async write(generate) {
+    const producer = producerHeaders(this.#responseId);
+    const writer = new AnswerWriter(this.#backend.store.cluster, this.#chat.path, {
+      appendHeaders: async () => producer,
+      leaseHeaders: producer,
+      endHeaders: { "Stream-Lease": "release" },
+      firstSequence: 1,
+      finishType: "end",
+      serialize: ({ events }) => JSON.stringify(events).slice(1, -1),
+      storeFailure: () => endResponse(this.#backend, this.#chat, this.#responseId, FAILED),
+      planFinalMessage: () => (this.#finalTurn < this.#encoder.turn ? { before: this.#finalMessage() } : {}),
+    });
+    const ended = new AbortController();
+    this.#backend.runInBackground(this.#markGenerating(ended.signal));
+    const source = writer.toSource((signal) => {
+      signal.addEventListener("abort", () => ended.abort());
+      return this.#encode(generate, signal);
+    });
+    try {
+      await source.next().catch(ignoreMissing);
+    } finally {
+      ended.abort();
+    }
+  }
+
+  /**
+   * Yield groups of events, each of which is stored atomically.
+   * @param {Generate} generate
+   * @param {AbortSignal} signal
+   */
+  async *#encode(generate, signal) {
+    const encoder = this.#encoder;
+    yield { events: encoder.start() };
+    try {
+      for await (const event of await generate(signal)) {
+        // After a stop, the writer discards what it receives, and waits for the source's callbacks.
+        const events = signal.aborted ? [event] : encoder.encode(event);
+        if (events.length > 0) yield { events };
+      }
+      yield { type: "end", events: encoder.finish() };
+    } catch (error) {
+      if (signal.aborted) throw error;
+      this.#backend.onError(error);
+      yield { type: "end", events: encoder.interrupt(FAILED) };
+    }
+  }
+
+  #finalMessage() {
+    this.#finalTurn = this.#encoder.turn;
+    return JSON.stringify(this.#encoder.interrupt(FAILED));
+  }
+
+  /**
+   * Keep an empty stream open under the chat, because a listing does not show the leases of producers.
+   * @param {AbortSignal} signal
+   */
+  async #markGenerating(signal) {
+    const { store, leaseSeconds } = this.#backend;
+    const path = childPath(this.#chat, this.#responseId);
+    await store.createChild(this.#chat, this.#responseId, { leaseSeconds });
+    try {
+      for (;;) {
+        await sleep(HEARTBEAT_INTERVAL_MS, signal);
+        await store.cluster.request("PATCH", path, { headers: { "Stream-Lease": "renew" }, signal });
+      }
+    } catch (error) {
+      if (!signal.aborted && !hasEnded(error)) throw error;
+    } finally {
+      await store.cluster.request("DELETE", path).catch(ignoreMissing);
+    }
+  }
+}

@@ -1,0 +1,173 @@
+// The state of a TanStack AI chat, built from its events by TanStack AI's own processor. Performs no I/O.
+import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
+import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
+
+/** @import { Event } from "./events.js" */
+
+/** @typedef {{type: string, [field: string]: any}} Part */
+/** @typedef {{id: string, role: string, parts: Part[], name?: string, metadata?: any}} Message */
+
+/**
+ * The start of a response. An update by the backend counts as an empty response.
+ * @typedef {object} Start
+ * @property {Message[]} messages The conversation at that point.
+ * @property {string} appendOffset The offset of the append that ends with the start event.
+ */
+
+/**
+ * The backend's decision on a message that it has replaced or removed.
+ * @typedef {object} Override
+ * @property {Part[][]} withdrawnParts The parts of each earlier version, which no page may bring back.
+ * @property {Message | undefined} replacement The backend's version, unless it has removed the message.
+ */
+
+/** The messages and responses of a chat. Messages are never modified, so a changed message is another object. */
+export class Transcript {
+  /** @type {Message[]} */
+  messages = [];
+  /** @type {Message[]} The messages and versions that have left the conversation. Some may have returned since. */
+  removed = [];
+  /** @type {Map<string, Override>} */
+  overrides = new Map();
+  /** @type {Map<string, Start>} */
+  starts = new Map();
+  /** The ID of the latest response, or an empty string. */
+  latestId = "";
+  /** The ID of the response in flight, or an empty string. */
+  activeId = "";
+  /** The number of turns that the latest response has completed. */
+  turn = 0;
+  /** @type {Event | undefined} The latest end of a run in the latest response. */
+  #terminal;
+  /** @type {Message[]} The messages before those of the processor, which copies its whole list for each event. */
+  #earlier = [];
+  #processor = new StreamProcessor();
+
+  /** @param {Event[]} events */
+  extend(events) {
+    for (const event of events) this.#apply(event);
+    this.messages = this.#collect();
+  }
+
+  /** The text of the first user message. */
+  get title() {
+    const parts = this.messages.find(({ role }) => role === "user")?.parts ?? [];
+    return parts.flatMap((part) => (part.type === "text" ? [part.content] : [])).join(" ");
+  }
+
+  /** The latest version of each message by its ID, including the messages that have been removed. */
+  get versions() {
+    return indexById([...this.removed, ...this.messages]);
+  }
+
+  /** @returns {Map<string, any>} The interrupts that wait for a page, by their IDs. */
+  get interrupts() {
+    return indexById(this.#terminal?.outcome?.interrupts ?? []);
+  }
+
+  /** The tool calls that wait for a page, by their IDs. */
+  get pendingCalls() {
+    const isFinished = !this.activeId && this.#terminal?.type === "RUN_FINISHED";
+    return findUnansweredCalls(isFinished && this.#terminal?.outcome?.type !== "cancelled" ? this.messages : []);
+  }
+
+  /** @param {Event} event */
+  #apply(event) {
+    const name = customName(event);
+    if (name === RESPONSE_STARTED) {
+      const messages = this.#collect();
+      this.starts.set(event.value, { messages, appendOffset: event.appendOffset });
+      this.latestId = event.value;
+      this.activeId = event.value;
+      this.turn = 0;
+      this.#terminal = undefined;
+      // A response changes only the messages after the last question.
+      this.#load(messages, messages.map(({ role }) => role).lastIndexOf("user") + 1);
+    } else if (name === RESPONSE_ENDED) {
+      if (event.value !== this.activeId) return;
+      this.activeId = "";
+      this.#load(this.#collect());
+    } else if (name === MESSAGES_REPLACED) {
+      this.#replace(event.value);
+    } else {
+      if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") this.#terminal = event;
+      if (event.type === "RUN_FINISHED") this.turn++;
+      try {
+        this.#processor.processChunk(restoreInboundChunk(/** @type {any} */ (event)));
+      } catch {
+        // A malformed event must not make the chat unreadable.
+      }
+    }
+  }
+
+  /** @param {{keep: number, add: (Message | string)[], approvals?: [string, boolean][], byBackend?: boolean}} change */
+  #replace({ keep, add, approvals = [], byBackend }) {
+    const old = this.#collect();
+    const versions = indexById([...this.removed, ...old]);
+    const added = add.flatMap((item) => (typeof item === "string" ? (versions.get(item) ?? []) : item));
+    const messages = [...old.slice(0, keep), ...added];
+    const current = indexById(messages);
+    const removed = old.filter((message) => current.get(message.id) !== message);
+    this.removed = this.removed.concat(removed);
+    this.#load(messages);
+    for (const [id, isApproved] of approvals) this.#processor.addToolApprovalResponse(id, isApproved);
+    if (!byBackend) return;
+    // The backend may have restored a message.
+    for (const [id, override] of this.overrides) override.replacement ??= current.get(id);
+    for (const { id } of removed) {
+      const withdrawnParts = this.removed.filter((version) => version.id === id).map(({ parts }) => parts);
+      this.overrides.set(id, { withdrawnParts, replacement: current.get(id) });
+    }
+  }
+
+  /**
+   * @param {Message[]} messages
+   * @param {number} [firstIndex] The first message that the following events can change.
+   */
+  #load(messages, firstIndex = 0) {
+    this.#earlier = messages.slice(0, firstIndex);
+    this.#processor = new StreamProcessor({ initialMessages: /** @type {any[]} */ (messages.slice(firstIndex)) });
+  }
+
+  /** @returns {Message[]} */
+  #collect() {
+    return [...this.#earlier, ...this.#processor.getMessages().map(withoutCreatedAt)];
+  }
+}
+
+/**
+ * @template {{id: string}} T
+ * @param {T[]} items
+ */
+export function indexById(items) {
+  return new Map(items.map((item) => [item.id, item]));
+}
+
+/**
+ * @param {Message[]} messages
+ * @param {string} type
+ * @returns {any[]}
+ */
+export function findParts(messages, type) {
+  return messages.flatMap(({ parts }) => parts.filter((part) => part?.type === type));
+}
+
+/**
+ * Return the calls without a result by their IDs. If a model reuses an ID, a result belongs to the last call.
+ * @param {Message[]} messages
+ * @returns {Map<string, any>}
+ */
+export function findUnansweredCalls(messages) {
+  const calls = [...indexById(findParts(messages, "tool-call")).values()];
+  return indexById(calls.filter((call) => call.output === undefined && !call.metadata?.providerExecuted));
+}
+
+/**
+ * Remove the time that the processor has taken from the clock.
+ * @param {any} message
+ */
+function withoutCreatedAt(message) {
+  if (!("createdAt" in message)) return message;
+  const { createdAt, ...rest } = message;
+  return rest;
+}

@@ -1,0 +1,132 @@
+import type { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai";
+export type ChatOptions = import("./chats/backend.js").ChatOptions;
+export type ChatMethods = import("./chats/backend.js").ChatMethods;
+export type ChatSummary = import("../chat-list.js").ChatSummary;
+export type ChatParams = {
+    /**
+     * The stored conversation.
+     */
+    messages: UIMessage[];
+    /**
+     * The chat ID.
+     */
+    threadId: string;
+    /**
+     * The response ID.
+     */
+    runId: string;
+    /**
+     * Aborted by a stop, but not by a disconnect of the page.
+     */
+    abortController: AbortController;
+    /**
+     * The page's answers to interrupts, such as approvals.
+     */
+    resume?: RunAgentResumeItem[];
+    /**
+     * The response that has raised those interrupts.
+     */
+    parentRunId?: string;
+};
+export type GenerateContext = {
+    /**
+     * Pass all of them to `chat()`.
+     */
+    params: ChatParams;
+    /**
+     * The result of `authenticate`.
+     */
+    user: string;
+    chatId: string;
+    /**
+     * The request's JSON. `data` has the page's `forwardedProps`, and `tools` its tool
+     * definitions. Do not trust it.
+     */
+    body: Record<string, any>;
+    /**
+     * The request, whose body has been read.
+     */
+    request: Request;
+};
+export type TanStackOptions = {
+    /**
+     *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
+     */
+    generate: (context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>;
+};
+export type MessageMethods = {
+    /**
+     * Returns the conversation,
+     * including the stored part of an answer in flight.
+     */
+    messages: (chatId: string, options: {
+        user: string;
+    }) => Promise<UIMessage[]>;
+    /**
+     * Returns the messages and
+     * versions that a page or the backend has removed or replaced.
+     */
+    removedMessages: (chatId: string, options: {
+        user: string;
+    }) => Promise<UIMessage[]>;
+    /**
+     * Replaces the conversation atomically with the result of `update`, which is called again if the chat
+     * changes meanwhile. A change stops the answer in flight.
+     */
+    updateMessages: (chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {
+        user: string;
+    }) => Promise<void>;
+};
+export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
+/** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
+/** @import { ChatContext } from "./chats/backend.js" */
+/** @import { Message } from "./tanstack/transcript.js" */
+/** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
+/** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
+/**
+ * The options of `chat()` that belong to one response.
+ * @typedef {object} ChatParams
+ * @property {UIMessage[]} messages The stored conversation.
+ * @property {string} threadId The chat ID.
+ * @property {string} runId The response ID.
+ * @property {AbortController} abortController Aborted by a stop, but not by a disconnect of the page.
+ * @property {RunAgentResumeItem[]} [resume] The page's answers to interrupts, such as approvals.
+ * @property {string} [parentRunId] The response that has raised those interrupts.
+ */
+/**
+ * What `generate` receives.
+ * @typedef {object} GenerateContext
+ * @property {ChatParams} params Pass all of them to `chat()`.
+ * @property {string} user The result of `authenticate`.
+ * @property {string} chatId
+ * @property {Record<string, any>} body The request's JSON. `data` has the page's `forwardedProps`, and `tools` its tool
+ *   definitions. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+/**
+ * The options that only the handler for TanStack AI has.
+ * @typedef {object} TanStackOptions
+ * @property {(context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>} generate
+ *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
+ */
+/**
+ * The methods with which the backend's own code reads and changes a chat.
+ * @typedef {object} MessageMethods
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ *   including the stored part of an answer in flight.
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
+ *   versions that a page or the backend has removed or replaced.
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
+ *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
+ *   changes meanwhile. A change stops the answer in flight.
+ */
+/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
+/**
+ * Create the backend of `chatConnection`, for TanStack AI 1.x. Route all `GET`, `POST` and `DELETE` requests under
+ * `/api/chat` to it.
+ * @param {ChatOptions & TanStackOptions} options The default `prefix` is `sessions`.
+ * @returns {ChatHandler}
+ * @throws {TypeError} An option is invalid.
+ */
+export declare function createChatHandler(options: ChatOptions & TanStackOptions): ChatHandler;

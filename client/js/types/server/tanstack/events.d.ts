@@ -1,0 +1,82 @@
+export type Event = {
+    type: string;
+    [field: string]: any;
+};
+/** @typedef {{type: string, [field: string]: any}} Event */
+export declare const RESPONSE_STARTED = "durable-streams.response-started";
+export declare const RESPONSE_ENDED = "durable-streams.response-ended";
+/**
+ * The event that keeps the first `keep` messages, and replaces the others with the list `add`. An item of that list is
+ * a message, or the ID of a stored one. `approvals` has the user's decisions, and `byBackend` marks an update.
+ */
+export declare const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+/** The end of a failed run. Its message keeps the metadata across reloads. */
+export declare const FAILED: {
+    type: string;
+    message: string;
+    metadata: {
+        error: string;
+    };
+};
+/** The end of a stopped run. Pages do not execute its tool calls. */
+export declare const STOPPED: {
+    type: string;
+    finishReason: string;
+    outcome: {
+        type: string;
+    };
+};
+/**
+ * @param {string} name
+ * @param {unknown} value
+ * @returns {Event}
+ */
+export declare function customEvent(name: string, value: unknown): Event;
+/** @param {Event} event */
+export declare function customName(event: Event): any;
+/**
+ * Return the events that end a response in any state. Pages ignore the start of a run or a message that they have.
+ * Without a message, they would attach an error to the question, and would stay in the status "streaming".
+ * @param {{threadId: string, runId: string}} run
+ * @param {number} turn
+ * @param {Event} terminal
+ * @returns {Event[]}
+ */
+export declare function interruptionEvents(run: {
+    threadId: string;
+    runId: string;
+}, turn: number, terminal: Event): Event[];
+/**
+ * Mark a tool's result as text if its JSON is too deeply nested to be part of a request.
+ * @param {Event} event A `TOOL_CALL_RESULT`.
+ */
+export declare function limitResultDepth(event: Event): Event;
+/** Converts the events of `generate` to the stored events of one response. */
+export declare class ResponseEncoder {
+    #private;
+    /** The number of completed turns. */
+    turn: number;
+    /**
+     * @param {{threadId: string, runId: string}} run
+     * @param {string[]} clientTools
+     */
+    constructor(run: {
+        threadId: string;
+        runId: string;
+    }, clientTools: string[]);
+    /** @returns {Event[]} */
+    start(): Event[];
+    /**
+     * @param {Event} source
+     * @returns {Event[]}
+     * @throws {Error} The event is invalid, or reports a failure.
+     */
+    encode(source: Event): Event[];
+    /**
+     * Return the last events after the source has ended.
+     * @returns {Event[]}
+     */
+    finish(): Event[];
+    /** @param {Event} terminal */
+    interrupt(terminal: Event): Event[];
+}

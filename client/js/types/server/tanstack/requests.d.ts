@@ -1,0 +1,40 @@
+import type { Event } from "./events.js";
+import type { Message, Transcript } from "./transcript.js";
+export type Resolution = {
+    interruptId: string;
+    status: "resolved" | "cancelled";
+    payload?: any;
+};
+export type PageRequest = {
+    sent: Message[];
+    lastResponseId: string;
+    resume: Resolution[];
+};
+/**
+ * @param {Record<string, any>} body
+ * @returns {PageRequest}
+ * @throws {RequestError} The request is invalid.
+ */
+export declare function parseRequest({ messages, lastResponseId, resume }: Record<string, any>): PageRequest;
+/**
+ * Return the events that store what a page's request changes.
+ * @param {Transcript} transcript
+ * @param {PageRequest} request
+ * @param {string[]} clientTools
+ * @returns {Event[]}
+ * @throws {RequestError} The request conflicts with a change that its page has not seen, or supplies a forbidden result.
+ */
+export declare function planRequest(transcript: Transcript, request: PageRequest, clientTools: string[]): Event[];
+/**
+ * Return the events with which the backend replaces the conversation, or none if nothing changes.
+ * @param {Transcript} transcript
+ * @param {unknown} updated
+ * @returns {Event[]}
+ * @throws {Error} A message is invalid.
+ */
+export declare function planUpdate(transcript: Transcript, updated: unknown): Event[];
+/**
+ * Return a copy of the messages for the model. Providers reject the incomplete arguments of an interrupted call.
+ * @param {Message[]} messages
+ */
+export declare function toPrompt(messages: Message[]): Message[];

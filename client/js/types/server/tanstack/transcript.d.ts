@@ -1,0 +1,94 @@
+import type { Event } from "./events.js";
+export type Part = {
+    type: string;
+    [field: string]: any;
+};
+export type Message = {
+    id: string;
+    role: string;
+    parts: Part[];
+    name?: string;
+    metadata?: any;
+};
+export type Start = {
+    /**
+     * The conversation at that point.
+     */
+    messages: Message[];
+    /**
+     * The offset of the append that ends with the start event.
+     */
+    appendOffset: string;
+};
+export type Override = {
+    /**
+     * The parts of each earlier version, which no page may bring back.
+     */
+    withdrawnParts: Part[][];
+    /**
+     * The backend's version, unless it has removed the message.
+     */
+    replacement: Message | undefined;
+};
+/** @import { Event } from "./events.js" */
+/** @typedef {{type: string, [field: string]: any}} Part */
+/** @typedef {{id: string, role: string, parts: Part[], name?: string, metadata?: any}} Message */
+/**
+ * The start of a response. An update by the backend counts as an empty response.
+ * @typedef {object} Start
+ * @property {Message[]} messages The conversation at that point.
+ * @property {string} appendOffset The offset of the append that ends with the start event.
+ */
+/**
+ * The backend's decision on a message that it has replaced or removed.
+ * @typedef {object} Override
+ * @property {Part[][]} withdrawnParts The parts of each earlier version, which no page may bring back.
+ * @property {Message | undefined} replacement The backend's version, unless it has removed the message.
+ */
+/** The messages and responses of a chat. Messages are never modified, so a changed message is another object. */
+export declare class Transcript {
+    #private;
+    /** @type {Message[]} */
+    messages: Message[];
+    /** @type {Message[]} The messages and versions that have left the conversation. Some may have returned since. */
+    removed: Message[];
+    /** @type {Map<string, Override>} */
+    overrides: Map<string, Override>;
+    /** @type {Map<string, Start>} */
+    starts: Map<string, Start>;
+    /** The ID of the latest response, or an empty string. */
+    latestId: string;
+    /** The ID of the response in flight, or an empty string. */
+    activeId: string;
+    /** The number of turns that the latest response has completed. */
+    turn: number;
+    /** @param {Event[]} events */
+    extend(events: Event[]): void;
+    /** The text of the first user message. */
+    get title(): string;
+    /** The latest version of each message by its ID, including the messages that have been removed. */
+    get versions(): Map<string, Message>;
+    /** @returns {Map<string, any>} The interrupts that wait for a page, by their IDs. */
+    get interrupts(): Map<string, any>;
+    /** The tool calls that wait for a page, by their IDs. */
+    get pendingCalls(): Map<string, any>;
+}
+/**
+ * @template {{id: string}} T
+ * @param {T[]} items
+ */
+export declare function indexById<T extends {
+    id: string;
+}>(items: T[]): Map<string, T>;
+/**
+ * @param {Message[]} messages
+ * @param {string} type
+ * @returns {any[]}
+ */
+export declare function findParts(messages: Message[], type: string): any[];
+/**
+ * Return the calls without a result by their IDs. If a model reuses an ID, a result belongs to the last call.
+ * @param {Message[]} messages
+ * @returns {Map<string, any>}
+ */
+export declare function findUnansweredCalls(messages: Message[]): Map<string, any>;
