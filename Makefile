@@ -82,6 +82,9 @@ cluster: $(VENV)/.serve ## Run three nodes on ./data in this terminal; Ctrl-C st
 chat: $(VENV)/.examples ## Example: a multi-user AI chat that survives reloads, on http://127.0.0.1:8000 (ARGS="--nodes 3")
 	@$(RUN_EXAMPLE) ai-chat $(ARGS)
 
+nextjs: $(VENV)/.examples ## Example: an AI chat in Next.js, with a sidebar and share links, on http://127.0.0.1:8000 (ARGS="--nodes 3")
+	@$(RUN_EXAMPLE) nextjs $(ARGS)
+
 presence: $(VENV)/.examples ## Example: Postgres rows joined live with people and agents, on http://127.0.0.1:8000 (PORT=...)
 	@$(RUN_EXAMPLE) presence $(ARGS)
 

@@ -4,11 +4,12 @@ The cluster, its gateway and the example's backend run in separate processes, so
 the page. If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
 
 An example with a ``schema.sql`` also gets a temporary PostgreSQL server, and a connector that reads its ``sync.toml``.
-The AI chat gets a cluster that requires tokens, and a scripted model server unless a model is configured.
+The chats get a cluster that requires tokens, and a scripted model server unless a model is configured.
 """
 
 import argparse
 import contextlib
+import hmac
 import os
 import secrets
 import shlex
@@ -19,6 +20,7 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -27,6 +29,8 @@ from durable_streams_client.testing.postgres import PostgresNotFoundError, Postg
 
 HERE = Path(__file__).parent
 BACKENDS = {"ai-chat": "app:app", "notes": "notes:app", "presence": "board:app"}
+"""The ASGI application of each example that has a Python backend."""
+NEXTJS = "nextjs"
 HOST = "127.0.0.1"
 CLI = "durable_streams_client.cli"
 SAMPLE_UPDATE = "UPDATE tasks SET title = 'Hello from psql' WHERE id = '1'"
@@ -38,30 +42,40 @@ GATEWAY_PORT_OFFSET = 5
 
 def build(example: Path) -> None:
     """Install the npm dependencies and bundle the pages, unless the bundle is newer than its sources."""
-    built_at = max((path.stat().st_mtime for path in example.glob("built/*")), default=0)
-    sources = [example / "package.json", *example.glob("pages/*"), *HERE.parent.glob("client/js/**/*.js")]
+    outputs = [*example.glob("built/*"), *example.glob(".next/BUILD_ID")]
+    built_at = max((path.stat().st_mtime for path in outputs), default=0)
+    sources = [example / "package.json", *HERE.parent.glob("client/js/**/*.js")]
+    for directory in ("pages", "app", "lib"):
+        sources += example.glob(f"{directory}/**/*")
     if all(path.stat().st_mtime <= built_at for path in sources):
         return
     npm = shutil.which("npm")
     if npm is None:
         sys.exit("building the pages requires Node.js 20 or newer with npm: https://nodejs.org")
     print("building the pages ...")
-    # Some packages warn that they need Node.js 22. That does not apply here, because they run in the browser.
+    package = example / "node_modules" / "durable-streams-cluster"
+    if package.is_dir() and not package.is_symlink():
+        shutil.rmtree(package)  # npm does not update its copy of a local package.
+    # Some packages warn that they need Node.js 22, but the examples also work with version 20.
     install = ["install", "--no-package-lock", "--no-audit", "--no-fund", "--loglevel=error"]
     for arguments in (install, ["run", "--silent", "build"]):
         subprocess.run([npm, *arguments], cwd=example, check=True)  # noqa: S603
 
 
 @contextlib.contextmanager
-def run_module(*arguments: str, **options: Any) -> Iterator["subprocess.Popen[str]"]:
-    """Run a Python module in its own session. Ctrl-C then reaches only this process, which stops the rest in order."""
-    command = [sys.executable, "-m", *arguments]
+def run_program(*command: str, **options: Any) -> Iterator["subprocess.Popen[str]"]:
+    """Run a program in its own session. Ctrl-C then reaches only this process, which stops the rest in order."""
     process = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True, **options)  # noqa: S603
     try:
         yield process
     finally:
         process.terminate()
         process.wait()
+
+
+def run_module(*arguments: str, **options: Any) -> contextlib.AbstractContextManager["subprocess.Popen[str]"]:
+    """Run a Python module with ``run_program``."""
+    return run_program(sys.executable, "-m", *arguments, **options)
 
 
 def wait_until_ready(process: "subprocess.Popen[str]") -> list[str]:
@@ -94,12 +108,12 @@ def enable_authentication(*, is_configured: bool) -> None:
     os.environ["DURABLE_STREAMS_AUTH_FILE"] = str(auth_file)
 
 
-def start_model(stack: contextlib.ExitStack, example: Path) -> None:
+def start_model(stack: contextlib.ExitStack) -> None:
     """Start the scripted model server and export its address, unless the environment selects a model."""
     if not os.environ.get("OPENAI_API_KEY") and not os.environ.get("OPENAI_BASE_URL"):
         print("starting a scripted model; set OPENAI_API_KEY or OPENAI_BASE_URL to use a real one")
         with socket.create_server((HOST, 0)) as listener:
-            flags = [f"--app-dir={example}", f"--fd={listener.fileno()}", "--log-level=warning"]
+            flags = [f"--app-dir={HERE / 'ai-chat'}", f"--fd={listener.fileno()}", "--log-level=warning"]
             stack.enter_context(run_module("uvicorn", "model:app", *flags, pass_fds=[listener.fileno()]))
             port = listener.getsockname()[1]
         os.environ |= {"OPENAI_BASE_URL": f"http://{HOST}:{port}/v1", "OPENAI_MODEL": "scripted"}
@@ -154,10 +168,25 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex((HOST, port)) == 0
 
 
+def start_nextjs(stack: contextlib.ExitStack, port: int) -> "subprocess.Popen[str]":
+    """Start the production server of Next.js, with the cluster's signing key."""
+    key = tomllib.loads(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]).read_text())["signing"]["keys"][0]
+    # A derived secret keeps the users logged in across restarts.
+    session_secret = hmac.new(key.encode(), b"sessions", "sha256").hexdigest()
+    env = {"SESSION_SECRET": session_secret, **os.environ, "DURABLE_STREAMS_SIGNING_KEY": key}
+    command = ["node", "node_modules/.bin/next", "start", f"--hostname={HOST}", f"--port={port}"]
+    server = stack.enter_context(run_program(*command, cwd=HERE / NEXTJS, env=env, stdout=subprocess.DEVNULL))
+    stack.callback(server.kill)  # After SIGTERM, it would finish its answers, which can take minutes.
+    return server
+
+
 def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> "subprocess.Popen[str]":
     """Start an example's backend, and wait until it accepts connections."""
-    flags = [f"--app-dir={HERE / name}", f"--port={port}", "--log-level=warning", "--timeout-graceful-shutdown=5"]
-    backend = stack.enter_context(run_module("uvicorn", BACKENDS[name], *flags))
+    if name == NEXTJS:
+        backend = start_nextjs(stack, port)
+    else:
+        flags = [f"--app-dir={HERE / name}", f"--port={port}", "--log-level=warning", "--timeout-graceful-shutdown=5"]
+        backend = stack.enter_context(run_module("uvicorn", BACKENDS[name], *flags))
     while not is_listening(port):
         if backend.poll() is not None:
             sys.exit("the backend did not start")
@@ -170,7 +199,7 @@ def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> "subproc
 def main() -> None:
     """Serve the example until Ctrl-C is pressed."""
     parser = argparse.ArgumentParser(prog="python examples", description=__doc__)
-    parser.add_argument("name", choices=BACKENDS)
+    parser.add_argument("name", choices=[*BACKENDS, NEXTJS])
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=1, help="size of the cluster (default 1)")
     parser.add_argument("--shards", type=int, default=1, metavar="N", help="its number of shards (default 1)")
     parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="its first port (default 4437)")
@@ -183,9 +212,9 @@ def main() -> None:
         psql = start_postgres(stack, example / "schema.sql") if (example / "schema.sql").exists() else None
         build(example)
         is_configured = "DURABLE_STREAMS_TARGET" in os.environ or "DURABLE_STREAMS_URL" in os.environ
-        if options.name == "ai-chat":
+        if options.name in ("ai-chat", NEXTJS):
             enable_authentication(is_configured=is_configured)
-            start_model(stack, example)
+            start_model(stack)
         cluster = None if is_configured else start_cluster(stack, options.nodes, options.shards, options.base_port)
         connector = None
         if psql is not None:

@@ -1,8 +1,9 @@
-"""A scripted stand-in for an OpenAI-compatible model server. ``make chat`` starts it if no model is configured."""
+"""A scripted stand-in for an OpenAI-compatible model server. The chat examples start it if no model is configured."""
 
 import asyncio
 import json
 import os
+import uuid
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -23,8 +24,10 @@ app = FastAPI()
 
 @app.post("/v1/chat/completions")
 async def complete(body: dict[str, Any]) -> StreamingResponse:
-    """Stream the answer. The words "long" and "fail" in the question change it."""
-    events = (f"data: {json.dumps(chunk)}\n\n" async for chunk in _answer(str(body["messages"][-1]["content"]).lower()))
+    """Stream the answer. The words "long", "fail" and, if the request offers tools, "timer" change it."""
+    question = str(body["messages"][-1]["content"]).lower()
+    chunks = _call_timer() if "timer" in question and body.get("tools") else _answer(question)
+    events = (f"data: {json.dumps(chunk)}\n\n" async for chunk in chunks)
     return StreamingResponse(events, media_type="text/event-stream")
 
 
@@ -39,6 +42,12 @@ async def _answer(question: str) -> AsyncIterator[dict[str, Any]]:
     yield _chunk({}, "stop")
 
 
-def _chunk(delta: dict[str, str], finish_reason: str | None = None) -> dict[str, Any]:
+async def _call_timer() -> AsyncIterator[dict[str, Any]]:
+    function = {"name": "timer", "arguments": json.dumps({"seconds": 5})}
+    yield _chunk({"tool_calls": [{"index": 0, "id": uuid.uuid4().hex, "type": "function", "function": function}]})
+    yield _chunk({}, "tool_calls")
+
+
+def _chunk(delta: dict[str, Any], finish_reason: str | None = None) -> dict[str, Any]:
     choice = {"index": 0, "delta": delta, "finish_reason": finish_reason}
     return {"id": "scripted", "object": "chat.completion.chunk", "created": 0, "model": "scripted", "choices": [choice]}

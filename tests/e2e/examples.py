@@ -18,7 +18,7 @@ def build_example(name: str, directory: Path) -> Path:
     """Copy an example into ``directory``, build its pages with the installed Node.js, and return the copy's path."""
     examples_dir = directory / "examples"
     example_dir = examples_dir / name
-    shutil.copytree(EXAMPLES / name, example_dir, ignore=shutil.ignore_patterns("node_modules", "built"))
+    shutil.copytree(EXAMPLES / name, example_dir, ignore=shutil.ignore_patterns("node_modules", "built", ".next"))
     shutil.copy(EXAMPLES / "__main__.py", examples_dir)
     (directory / "client").symlink_to(ROOT / "client")  # An example can refer to client/js by a relative path.
     npm.build(example_dir)

@@ -80,7 +80,7 @@ def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def nextjs() -> Iterator[tuple[str, int]]:
     """Serve a production build of Next.js. Yield its URL, and the port to which it rewrites every request."""
     port, backend_port = free_ports(2)
-    env = npm.environment() | {"BACKEND_URL": f"http://{LOOPBACK}:{backend_port}", "NEXT_TELEMETRY_DISABLED": "1"}
+    env = npm.environment() | {"BACKEND_URL": f"http://{LOOPBACK}:{backend_port}"}
     with npm.workspace(NEXTJS / "next.config.mjs", project=NEXTJS) as directory:
         (directory / "pages").mkdir()
         command = [*npm.commands()[0], str(directory.parent / "node_modules" / ".bin" / "next")]

@@ -43,6 +43,11 @@ def render_nginx_config(directory: Path, port: int, gateway_ports: Sequence[int]
     ):
         assert text.count(before) == 1
         text = text.replace(before, after)
+    return complete_config(directory, text)
+
+
+def complete_config(directory: Path, text: str) -> str:
+    """Return a standalone configuration whose ``http`` block contains ``text``."""
     temporary = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{name}_temp_path {directory}/{name};\n" for name in temporary)
     user = "user root;" if os.geteuid() == 0 else ""  # The default user could not reach the cache directory.
@@ -74,8 +79,15 @@ def running_nginx(directory: Path, gateway_ports: Sequence[int], *, has_cache: b
         check=True,
         capture_output=True,
     )
+    with running_config(directory, render_nginx_config(directory, port, gateway_ports, has_cache=has_cache), port):
+        yield f"https://{LOOPBACK}:{port}"
+
+
+@contextlib.contextmanager
+def running_config(directory: Path, text: str, port: int) -> Iterator[None]:
+    """Run nginx with a configuration that listens on ``port``."""
     config = directory / "nginx.conf"
-    config.write_text(render_nginx_config(directory, port, gateway_ports, has_cache=has_cache))
+    config.write_text(text)
     command = [find_program("nginx", "nginx-light"), "-p", str(directory), "-c", str(config)]
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
 
@@ -87,7 +99,7 @@ def running_nginx(directory: Path, gateway_ports: Sequence[int], *, has_cache: b
 
     try:
         wait_until(is_listening, "nginx did not start listening")
-        yield f"https://{LOOPBACK}:{port}"
+        yield
     finally:
         child.send_signal(signal.SIGTERM)
         child.wait(20)

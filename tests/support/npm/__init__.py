@@ -51,7 +51,8 @@ def environment() -> dict[str, str]:
     """Return the environment for Node.js, with the selected binary first on PATH for scripts that run it by name."""
     node = commands()[0][0]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("DURABLE_STREAMS_", "VITEST"))}
-    return env | {"PATH": f"{Path(node).parent}{os.pathsep}{os.environ.get('PATH', '')}", "NO_COLOR": "1"}
+    path = f"{Path(node).parent}{os.pathsep}{os.environ.get('PATH', '')}"
+    return env | {"PATH": path, "NO_COLOR": "1", "NEXT_TELEMETRY_DISABLED": "1"}
 
 
 def packages(project: Path = HERE) -> Path:

@@ -45,7 +45,7 @@ CLIENTS = (
     Client("python", "python_client.py"),
 )
 PROTECTED_AI_SDK = replace(AI_SDK, name="protected-ai-sdk", program="protected_ai_sdk.mjs")
-"""The backend and the page of docs/tutorials/node.md. ``test_node_tutorial.py`` kills their own gateway."""
+"""A backend with ``protectAnswer``, and a page that reads directly from the cluster."""
 PACED_PRODUCER = Client("paced-producer", "paced_producer.mjs")
 """A producer that writes one event of 4 kB per second, so that a small machine can run a hundred."""
 WORKAROUNDS = (

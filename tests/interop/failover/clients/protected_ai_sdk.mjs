@@ -1,4 +1,4 @@
-// One answer as in docs/tutorials/node.md: `protectAnswer` on the backend, and the `fetch` of `connect` on the page.
+// One answer with `protectAnswer` on the backend, and the `fetch` of `connect` on the page.
 import { createDurableChatTransport, toDurableStreamResponse } from "@durable-streams/aisdk-transport"
 import { connect } from "durable-streams-cluster"
 import { Cluster, protectAnswer } from "durable-streams-cluster/server"

@@ -1,0 +1,23 @@
+// The whole backend: sending, resuming, stopping, the history, the list of chats and sharing.
+import { convertToModelMessages, stepCountIs, streamText } from "ai"
+import { Cluster } from "durable-streams-cluster/server"
+import { createChatHandler } from "durable-streams-cluster/server/ai-sdk"
+import { after } from "next/server"
+import { model, tools } from "@/lib/model"
+import { getUser } from "@/lib/session"
+
+const handler = createChatHandler({
+  cluster: new Cluster({
+    url: process.env.DURABLE_STREAMS_URL ?? "http://127.0.0.1:4437",
+    signingKey: process.env.DURABLE_STREAMS_SIGNING_KEY,
+  }),
+  authenticate: getUser,
+  // Next.js then finishes each answer before it exits, even if the page has disconnected.
+  waitUntil: after,
+  async generate({ messages, signal }) {
+    const prompt = await convertToModelMessages(messages)
+    return streamText({ model, tools, prompt, stopWhen: stepCountIs(5), abortSignal: signal }).toUIMessageStream()
+  },
+})
+
+export { handler as DELETE, handler as GET, handler as POST }

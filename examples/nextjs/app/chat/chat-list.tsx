@@ -1,0 +1,41 @@
+"use client"
+import { type ChatSummary, syncChatList } from "durable-streams-cluster/ai-sdk"
+import Link from "next/link"
+import { useParams } from "next/navigation"
+import { useEffect, useState } from "react"
+
+export function ChatList() {
+  const { id } = useParams()
+  const [chats, setChats] = useState<ChatSummary[]>([])
+  useEffect(() => syncChatList(setChats), [])
+  const current = chats.find((chat) => chat.id === id)
+  return (
+    <>
+      <nav>
+        {chats.map((chat) => (
+          <Link key={chat.id} href={`/chat/${chat.id}`} aria-current={chat === current} aria-busy={chat.isGenerating}>
+            {chat.title}
+          </Link>
+        ))}
+      </nav>
+      {current && <Sharing chat={current} />}
+    </>
+  )
+}
+
+/** The list reports the new `shareId`, so this component needs no state. */
+function Sharing({ chat }: { chat: ChatSummary }) {
+  async function toggle() {
+    const method = chat.shareId ? "DELETE" : "POST"
+    const response = await fetch(`/api/chat/${chat.id}/share`, { method }).catch(() => null)
+    if (!response?.ok) alert("The change has failed. Try again.")
+  }
+  return (
+    <>
+      {chat.shareId && <a href={`/share/${chat.shareId}`}>Read-only link</a>}
+      <button type="button" onClick={toggle}>
+        {chat.shareId ? "Stop sharing" : "Share this chat"}
+      </button>
+    </>
+  )
+}

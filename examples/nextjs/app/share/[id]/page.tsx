@@ -1,0 +1,21 @@
+"use client"
+import { useParams } from "next/navigation"
+import { Message } from "@/app/message"
+import { useStoredChat } from "@/lib/use-stored-chat"
+
+/** A share ID takes the place of a chat ID. It needs no login, and allows only reading. */
+export default function SharePage() {
+  const { id } = useParams<{ id: string }>()
+  const { messages, error, isDenied } = useStoredChat(id)
+  if (isDenied) return <main role="alert">This chat is no longer shared.</main>
+  return (
+    <main>
+      <section>
+        {messages.map((message) => (
+          <Message key={message.id} message={message} />
+        ))}
+        {error && <p role="alert">{error.message}</p>}
+      </section>
+    </main>
+  )
+}

@@ -1,0 +1,269 @@
+"""Browser tests of ``examples/nextjs``: as ``make nextjs`` serves it, and as two instances behind nginx."""
+
+import asyncio
+import contextlib
+import os
+import re
+import runpy
+import secrets
+import shutil
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.e2e import examples
+from tests.e2e.devtools import Browser, Tab, running_browser
+from tests.e2e.model_calls import ALERT, ModelCall, ask, click, running_model
+from tests.e2e.test_ai_chat import ANSWERS, QUESTIONS, save_screenshot, texts
+from tests.interop.failover.deployment import running_deployment
+from tests.interop.failover.test_node_tutorial import kill_during_write
+from tests.support import nginx, npm
+from tests.support.cluster_process import free_base_port
+from tests.support.server_process import LOOPBACK, Process, free_ports, wait_until
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+SCRIPT = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))
+ANSWER = SCRIPT["ANSWER"].strip() + " "
+TITLES = texts("nav a")
+TOOL_RESULTS = texts(".tool output")
+IS_GENERATING = "document.querySelector('nav [aria-busy=true]')"
+IS_IDLE = "document.querySelector('main [type=submit]:enabled')"
+SHOWS_LOGIN = "document.querySelector('.login')"
+# The cookie "instance" selects the instance that a page prefers. Buffering and timeouts have their defaults.
+NGINX_CONFIG = """
+upstream first {{ server {first} max_fails=0; server {second} backup max_fails=0; }}
+upstream second {{ server {second} max_fails=0; server {first} backup max_fails=0; }}
+map $cookie_instance $instance {{ default first; second second; }}
+log_format instances '$request_method $uri $upstream_addr';
+server {{
+    listen {address};
+    access_log {log} instances;
+    location / {{
+        proxy_pass http://$instance;
+        proxy_http_version 1.1;
+        proxy_set_header Host $http_host;
+    }}
+}}
+"""
+
+
+@pytest.fixture(scope="module")
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the example, which also checks its types, and return its directory."""
+    directory = examples.build_example("nextjs", tmp_path_factory.mktemp("examples"))
+    model_dir = directory.with_name("ai-chat")
+    model_dir.mkdir()
+    shutil.copy(examples.EXAMPLES / "ai-chat" / "model.py", model_dir)
+    return directory
+
+
+class Instance:
+    """A ``next start`` process."""
+
+    def __init__(self, example_dir: Path, env: dict[str, str], log: Path, stack: contextlib.ExitStack) -> None:
+        (self._port,) = free_ports(1)
+        self.address = f"{LOOPBACK}:{self._port}"
+        command = [*npm.commands()[0], "node_modules/.bin/next", "start", "-H", LOOPBACK, "-p", str(self._port)]
+        self.process = Process(command, env, example_dir, log)
+        stack.callback(self.process.kill)
+        self.process.wait_line(".*Ready in")
+
+    def begin_shutdown(self) -> None:
+        """Send SIGTERM, and wait until the instance refuses new connections."""
+
+        def is_refusing() -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex((LOOPBACK, self._port)) != 0
+
+        os.kill(self.process.pid, signal.SIGTERM)
+        wait_until(is_refusing, "the instance still accepts connections")
+
+
+class Application:
+    """Two instances behind nginx, and a cluster of three nodes that requires tokens."""
+
+    def __init__(self, example_dir: Path, folder: Path, stack: contextlib.ExitStack) -> None:
+        key = secrets.token_hex(32)
+        auth_file = folder / "auth.toml"
+        auth_file.touch(0o600)
+        auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
+        self.deployment = stack.enter_context(running_deployment(folder, auth_file=auth_file))
+        (gateway,) = self.deployment.start_gateways(1, self.deployment.nodes, ["--auth-file", str(auth_file)])
+        port, self.model_port = free_ports(2)
+        env = npm.environment() | {
+            "DURABLE_STREAMS_URL": gateway.url,
+            "DURABLE_STREAMS_SIGNING_KEY": key,
+            "SESSION_SECRET": secrets.token_hex(32),
+            "OPENAI_BASE_URL": f"http://{LOOPBACK}:{self.model_port}",
+            "OPENAI_API_KEY": "none",
+        }
+        self.first = Instance(example_dir, env, folder / "first.log", stack)
+        self.second = Instance(example_dir, env, folder / "second.log", stack)
+        self.url = f"http://{LOOPBACK}:{port}/"
+        directory = folder / "nginx"
+        directory.mkdir()
+        self._log = directory / "instances.log"
+        addresses = {"address": f"{LOOPBACK}:{port}", "first": self.first.address, "second": self.second.address}
+        config = nginx.complete_config(directory, NGINX_CONFIG.format(log=self._log, **addresses))
+        stack.enter_context(nginx.running_config(directory, config, port))
+
+    def wait_for_request(self, pattern: str, instance: Instance) -> None:
+        """Wait until nginx has logged that an instance has served a request."""
+        # If nginx has tried both instances, it logs the one that has responded last.
+        line = f"^{pattern} .*{instance.address}$"
+        wait_until(lambda: bool(re.search(line, self._log.read_text(), re.MULTILINE)), f"nginx did not log {line}")
+
+
+@pytest.fixture
+def application(example_dir: Path, tmp_path: Path) -> Iterator[Application]:
+    with contextlib.ExitStack() as stack:
+        yield Application(example_dir, tmp_path, stack)
+
+
+@pytest.fixture
+def url(example_dir: Path) -> Iterator[str]:
+    """Serve the example with its own node and the scripted model, and yield its URL."""
+    env = {"CHAT_PAUSE": "0.05", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
+    with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, example_url):
+        yield example_url
+
+
+async def log_in(tab: Tab, user: str, password: str) -> None:
+    await click(tab, "Log in", user=user, password=password)
+    await tab.wait_until(IS_IDLE)
+
+
+async def duplicate(browser: Browser, tab: Tab) -> Tab:
+    return await browser.open_tab(await tab.evaluate("location.href"))
+
+
+async def wait_for_texts(tab: Tab, expression: str, expected: list[str]) -> None:
+    await tab.wait_until(f"JSON.stringify({expression}) === JSON.stringify({expected!r})")
+
+
+async def wait_until_finished(tab: Tab, calls: list[ModelCall]) -> None:
+    """Wait until a tab shows the exact answers of all calls, and no answer in flight."""
+    await wait_for_texts(tab, ANSWERS, [call.text for call in calls])
+    await tab.wait_until(f"{IS_IDLE} && !{IS_GENERATING}")
+    assert await tab.evaluate(ALERT) == ""
+
+
+async def test_tool_edit_sidebar_sharing_and_logout(url: str, tmp_path: Path) -> None:
+    (tmp_path / "guest").mkdir()
+    async with (
+        running_browser(tmp_path, "--window-size=1100,760") as browser,
+        running_browser(tmp_path / "guest") as guest_browser,
+    ):
+        tab = await browser.open_tab(url)
+        await log_in(tab, "alice", "wonderland")
+        await click(tab, "Send", text="Hello")
+        await wait_for_texts(tab, ANSWERS, [ANSWER])
+        assert await tab.evaluate(texts(".reasoning")) == [SCRIPT["REASONING"] + " "]
+        await wait_for_texts(tab, TITLES, ["Hello"])
+        chat_url = await tab.evaluate("location.href")
+
+        await click(tab, "Share this chat")
+        await tab.wait_until("document.querySelector('[href^=\"/share/\"]')")
+        guest = await guest_browser.open_tab(await tab.evaluate("document.querySelector('[href^=\"/share/\"]').href"))
+        await wait_for_texts(guest, ANSWERS, [ANSWER])
+
+        await tab.evaluate("void (window.prompt = () => 'Set a timer')")
+        await click(tab, "Edit")
+        for reader in (tab, guest):
+            await wait_for_texts(reader, TOOL_RESULTS, ["5 seconds have passed."])
+            await wait_for_texts(reader, ANSWERS, [ANSWER])
+            assert await reader.evaluate(QUESTIONS) == ["Set a timer"]
+
+        await click(tab, "New chat")
+        await wait_for_texts(tab, QUESTIONS, [])
+        await click(tab, "Send", text="Give me a long answer")
+        await tab.wait_until(IS_GENERATING)
+        # If the page kept reading the long answer after leaving it, it would use up the browser's six connections.
+        for _ in range(6):
+            await click(tab, "Set a timer")
+            await wait_for_texts(tab, TOOL_RESULTS, ["5 seconds have passed."])
+            await click(tab, "Give me a long answer")
+            await tab.wait_until(f"{texts('button')}.includes('Stop')")
+        await click(tab, "Set a timer")
+        await wait_for_texts(tab, TOOL_RESULTS, ["5 seconds have passed."])
+        await wait_for_texts(tab, TITLES, ["Give me a long answer", "Set a timer"])
+        await save_screenshot(tab, "nextjs")
+
+        await click(tab, "Stop sharing")
+        await guest.wait_until("document.body.innerText.includes('no longer shared')")
+
+        other_tab = await duplicate(browser, tab)
+        await wait_for_texts(other_tab, ANSWERS, [ANSWER])
+        await click(tab, "Log out")
+        await other_tab.wait_until(SHOWS_LOGIN)
+        await log_in(tab, "bob", "builder")
+        chat_route = httpx.URL(chat_url).path.replace("/chat", "/api/chat")
+        assert await tab.evaluate(f"fetch('{chat_route}').then((r) => r.json()).then((chat) => chat.messages)") == []
+        await click(tab, "Send", text="I am Bob")
+        await wait_for_texts(tab, TITLES, ["I am Bob"])
+
+
+async def test_answers_stay_exact_on_two_instances(application: Application, tmp_path: Path) -> None:
+    async with running_model(application.model_port, ".assistant .text") as model, running_browser(tmp_path) as browser:
+        tab = await browser.open_tab(application.url)
+        await log_in(tab, "alice", "wonderland")
+
+        # The leader is killed while it holds an unacknowledged write.
+        calls = [await ask(tab, model)]
+        await kill_during_write(application.deployment, calls[-1])
+        await calls[-1].continue_in(tab)
+        await tab.wait_until(IS_GENERATING)
+        calls[-1].finish()
+        await wait_until_finished(tab, calls)
+
+        # Stop during a tool call.
+        calls.append(await ask(tab, model))
+        calls[-1].call_tool("timer", seconds=120)
+        await wait_for_texts(tab, TOOL_RESULTS, ["Running…"])
+        await click(tab, "Stop")
+        await wait_for_texts(tab, TOOL_RESULTS, ["The tool call was interrupted."])
+        await wait_until_finished(tab, calls)
+
+        # The next prompt has a result for that call. The first instance writes the answer, and the second stops it.
+        calls.append(await ask(tab, model))
+        assert [message["role"] for message in calls[-1].messages[-3:]] == ["assistant", "tool", "user"]
+        await tab.evaluate("document.cookie = 'instance=second; path=/'")
+        await click(tab, "Stop")
+        await calls[-1].wait_until_cancelled()
+        await asyncio.to_thread(application.wait_for_request, "POST /api/chat/.*/stop", application.second)
+        await wait_until_finished(tab, calls)
+
+        # After SIGTERM, the first instance finishes its answer, although the page has moved to the second.
+        await tab.evaluate("document.cookie = 'instance=first; path=/'")
+        calls.append(await ask(tab, model))
+        await asyncio.to_thread(application.first.begin_shutdown)
+        await calls[-1].continue_in(tab)
+        await tab.call("Page.reload")
+        await asyncio.to_thread(application.wait_for_request, "GET /chat/.*", application.second)
+        await calls[-1].continue_in(tab)
+        await calls[-1].continue_in(tab)
+        calls[-1].finish()
+        assert await asyncio.to_thread(application.first.process.wait) == 128 + signal.SIGTERM
+        await wait_until_finished(tab, calls)
+
+        new_tab = await duplicate(browser, tab)
+        await wait_until_finished(new_tab, calls)
+        assert model.empty()
+        assert application.first.process.stderr + application.second.process.stderr == ""
+
+
+async def test_shows_an_error_after_an_instance_is_killed(application: Application, tmp_path: Path) -> None:
+    async with running_model(application.model_port, ".assistant .text") as model, running_browser(tmp_path) as browser:
+        tab = await browser.open_tab(application.url)
+        await log_in(tab, "alice", "wonderland")
+        call = await ask(tab, model)
+        await tab.wait_until(IS_GENERATING)
+        application.first.process.kill()
+        await call.wait_until_shown(tab, error="The answer was interrupted.")
+        await tab.wait_until(f"!{IS_GENERATING}")
+        await ask(tab, model)
