@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises"
 import { ChatClient } from "tanstack-1"
 import { Cluster } from "durable-streams-cluster/server"
 import { createChatHandler } from "durable-streams-cluster/server/tanstack"
-import { chatConnection } from "durable-streams-cluster/tanstack"
+import { chatConnection, syncChatList } from "durable-streams-cluster/tanstack"
 import { CLIENT_TOOLS, generate, PROVIDER_ERROR } from "./model.mjs"
 
 const [url] = process.argv.slice(2)
@@ -181,6 +181,41 @@ test("a crash ends the answer with an error, and the list shows the title and th
   assert.equal((await app.messages())[1].metadata.error, "The answer was interrupted.")
   await page.sendMessage("text")
   await waitForText([page, await app.open()], ["text-hangs", "An ", "text", "An answer"])
+})
+
+test("the live list reports a title, the start and the end of an answer, and a deletion", async (t) => {
+  const app = new Application(t)
+  let shown
+  const onChange = (chats) => (shown = chats.map(({ title, isGenerating }) => [title, isGenerating]))
+  t.after(syncChatList(onChange, { api: API, fetch: (...args) => app.chats(new Request(...args)), onRetry() {} }))
+  const waitForList = (expected) => eventually(() => assert.deepEqual(shown, expected))
+  await waitForList([])
+  const { responseId } = await (await app.post([question("q", "text-hangs")])).json()
+  await waitForList([["text-hangs", true]])
+  await app.request("POST", `/chat/stop/${responseId}`)
+  await waitForList([["text-hangs", false]])
+  await app.request("DELETE", "/chat")
+  await waitForList([])
+})
+
+test("an idle tab does not poll while it is hidden", async (t) => {
+  const history = { messages: [], path: "chat", offset: "0", lastResponseId: "", responseId: "" }
+  let checkCount = 0
+  globalThis.document = {
+    get hidden() {
+      return ++checkCount < 3
+    },
+  }
+  t.after(() => delete globalThis.document)
+  const checkCountsAtPolls = []
+  const reading = new AbortController()
+  async function fetch(target) {
+    if (!target.includes("/events?")) return Response.json(history)
+    if (checkCountsAtPolls.push(checkCount) === 2) reading.abort()
+    return checkCount === 0 ? new Response(null, { status: 204 }) : Promise.reject(reading.signal.reason)
+  }
+  for await (const _ of chatConnection({ api: API, fetch }).subscribe(reading.signal));
+  assert.deepEqual(checkCountsAtPolls, [0, 3])
 })
 
 test("only onError receives the text of a provider's error", async (t) => {

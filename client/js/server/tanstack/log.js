@@ -157,7 +157,6 @@ export class ChatLog {
    */
   async #commit(id, plan) {
     const { transcript } = this;
-    const oldTitle = transcript.title;
     for (let attempt = 0; attempt < MAX_ATTEMPTS; attempt++) {
       const previousId = transcript.latestId;
       // This comes first, because a request that is rejected must not stop a response.
@@ -167,9 +166,7 @@ export class ChatLog {
       else await this.#appendAtTail(id, events);
       await this.#catchUp();
       if (!transcript.starts.has(id)) continue;
-      if (transcript.title !== oldTitle) {
-        this.#backend.runInBackground(this.#backend.store.setTitle(this.#chat, transcript.title).catch(ignoreMissing));
-      }
+      this.#backend.runInBackground(this.#backend.store.setTitle(this.#chat, transcript.title).catch(ignoreMissing));
       return previousId;
     }
     throw new RequestError("other requests keep changing the chat; try again", 409);

@@ -1,6 +1,6 @@
 // The events with which a page or the backend changes a chat. docs/reference/tanstack-ai.md has the rules.
 import { RequestError } from "../chats/errors.js";
-import { copyJson, isObject, isSame, validateMessages } from "../chats/json.js";
+import { copyJson, isObject, isSame, replaceLoneSurrogates, validateMessages } from "../chats/json.js";
 import { customEvent, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
 import { findParts, findUnansweredCalls, indexById } from "./transcript.js";
 
@@ -78,7 +78,7 @@ export function planUpdate(transcript, updated) {
  * @param {Message[]} messages
  */
 export function toPrompt(messages) {
-  const prompt = copyJson(messages);
+  const prompt = replaceLoneSurrogates(messages);
   for (const call of findParts(prompt, "tool-call")) {
     if (call.state === "error" && call.input === undefined) call.arguments = "{}";
   }
