@@ -242,7 +242,7 @@ class Tab {
 
   get state() {
     const { client } = this
-    const hasBusyStatus = ["submitted", "streaming"].includes(client.getStatus())
+    const hasBusyStatus = ["submitted", "streaming"].includes(client.getStatus()) || client.getInterruptState().resuming
     return {
       messages: comparable(client.getMessages()),
       approvals: client.getInterrupts().map(({ id }) => id),
@@ -311,7 +311,9 @@ async function act(tab, action, text, pick) {
   if (action === "notice") return chat.addNotice()
   if (action === "lag") return tab.lag()
   if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop()
-  // TanStack AI refuses a new message until the user has answered the approval of a client tool.
+  // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
+  if (client.getInterruptState().resuming) return client.reload()
+  // It also refuses one until the user has answered an approval that it can resolve.
   if (approval && (action === "approve" || (action === "send" && approval.canResolve))) {
     const approved = pick([true, false])
     if (approval.canResolve) return approval.resolveInterrupt(approved)
