@@ -1,4 +1,5 @@
-// A chat backend for Vercel's AI SDK. docs/reference/ai-sdk.md specifies its routes. SPDX-License-Identifier: Apache-2.0
+// A chat backend for Vercel's AI SDK, as specified in docs/reference/ai-sdk.md.
+// SPDX-License-Identifier: Apache-2.0
 import { ChatLog } from "./ai-sdk/log.js";
 import { isUnfinishedTool, MessageBuilder, replayChunks } from "./ai-sdk/messages.js";
 import { applyRequest, applyUpdate, parseRequest, toPrompt } from "./ai-sdk/requests.js";
@@ -48,11 +49,11 @@ const MISSING_CHAT_POLL_MS = 1000;
  * @typedef {object} MessageMethods
  * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
  *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
- *   versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
- *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
- *   changes meanwhile. A change stops the answer in flight.
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
+ *   and versions that a page or the backend has removed or replaced.
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) =>
+ *   Promise<void>} updateMessages Replaces the conversation atomically with the result of `update`, which is called
+ *   again if the chat changes meanwhile. A change stops the answer in flight.
  */
 
 /** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
@@ -154,8 +155,8 @@ export function createChatHandler(options) {
     let page = await store.read(chat.path, { tail: "1" }, signal).catch(ignoreMissing);
     while (page) {
       const record = page.items.at(-1);
-      // This read has renewed the log, which must not outlive its responses.
-      for (const id of record && store.hasTtl ? [record.responseId, ...record.retained] : []) {
+      // This read has renewed any TTL of the log, which must not outlive its responses.
+      for (const id of record ? [record.responseId, ...record.retained] : []) {
         await store.read(childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
       }
       if (record && record.responseId !== after) return record.responseId;

@@ -184,15 +184,42 @@ describe("createChatHandler", { concurrency: 4, timeout: 90_000 }, () => {
     }
   });
 
-  it("removes an expired chat from the list, and lets its responses expire after it", async (context) => {
-    const app = new Application({ ttlSeconds: 3 });
+  it("removes an expired chat from the list", async (context) => {
+    const app = new Application({ ttlSeconds: 10 });
     const shows = app.followList(context);
     await app.send("c");
-    const response = await cluster.request("HEAD", (await app.listPaths())[1]);
-    assert.equal(response.headers.get("stream-ttl"), "63");
     await shows(["Hi", false]);
     await shows();
     assert.deepEqual(await app.messages("c"), []);
+  });
+
+  it("lets responses expire after their chat, even if the option has changed", async () => {
+    const app = new Application({ ttlSeconds: 3600 });
+    await app.send("c");
+    await new Application({ user: app.user, ttlSeconds: 1 }).send("c");
+    const heads = await Promise.all((await app.listPaths()).map((path) => cluster.request("HEAD", path)));
+    const ttls = heads.map(({ headers }) => headers.get("stream-ttl"));
+    assert.deepEqual(ttls, ["3600", "3660", "3660"]);
+  });
+
+  it("deletes old responses, except for the newest two and those that were too large to copy", async () => {
+    const lateClock = faultyCluster(async (_, send) => {
+      const response = await send();
+      if (!response.url.includes("prefix=")) return response;
+      const { streams } = await response.json();
+      const later = { path: "later", createdAt: new Date(Date.now() + 61_000).toISOString() };
+      return Response.json({ streams: [...streams, later] });
+    });
+    const generate = (context) => answerWith(textOf(context.messages.at(-1)))(context);
+    const app = new Application({ cluster: lateClock, generate });
+    const texts = ["1", "2".repeat(300_000), "3", "4", "5"];
+    for (const text of texts) await app.send("c", text);
+    await app.handler.close();
+    const answers = (await app.messages("c")).filter(({ role }) => role === "assistant");
+    assert.deepEqual(answers.map(textOf), texts);
+    const paths = await app.listPaths();
+    const hasStream = answers.map(({ metadata }) => paths.some((path) => path.endsWith(metadata.responseId)));
+    assert.deepEqual(hasStream, [false, true, false, true, true]);
   });
 
   it("deletes all streams of a chat, and cancels its model call", async () => {

@@ -94,6 +94,7 @@ export class ChatLog {
 
   /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */
   async tidy() {
+    await this.#readRecords();
     const { messages, responseIds, retainedIds } = this.transcript;
     await this.#store.setTitle(this.#chat, titleOf(messages)).catch(ignoreMissing);
     const copiedIds = responseIds.slice(0, -2).filter((id) => !retainedIds.includes(id));
@@ -134,6 +135,8 @@ export class ChatLog {
     let rejection;
     try {
       await cluster.request("POST", this.#chat.path, { headers, body });
+      // Read nothing now: the lease is running, and its heartbeats begin only with the model call.
+      return true;
     } catch (error) {
       // If the outcome is unknown, the response's stream stays, and its lease ends it.
       if (!(error instanceof ClusterError) || error.isTemporary) throw error;

@@ -10,7 +10,8 @@ import { isSame } from "../chats/json.js";
  * @property {string} responseId The record's ID. The response to a request extends the last message.
  * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
  * @property {Message | null} result The message that the previous response has written, unless it is large.
- * @property {string[]} retained The IDs of all responses so far that were too large to copy. Readers need their streams.
+ * @property {string[]} retained The IDs of all responses so far that were too large to copy. Readers need their
+ *   streams.
  * @property {Message[]} messages The new and changed messages.
  * @property {number} keep The conversation keeps this many messages, and continues with those in `ids`.
  * @property {string[]} ids

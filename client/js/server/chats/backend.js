@@ -22,25 +22,26 @@ const STOP_TIMEOUT_MS = 5000;
  * @property {Cluster} cluster
  * @property {(request: Request) => string | null | undefined | Promise<string | null | undefined>} authenticate Returns
  *   the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
- * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such as
- *   an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
+ * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
+ *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
- * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never does.
+ * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
+ *   does.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
  * @property {string} [prefix] A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
  * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
- * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster. The
- *   default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
+ * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster.
+ *   The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
  */
 
 /**
  * The methods of every chat handler.
  * @typedef {object} ChatMethods
- * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the one
- *   that changed last.
- * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes, and
- *   stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later polls and
- *   messages get status 503.
+ * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the
+ *   one that changed last.
+ * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
+ *   and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
+ *   polls and messages get status 503.
  */
 
 /**
@@ -50,8 +51,8 @@ const STOP_TIMEOUT_MS = 5000;
  */
 
 /**
- * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others a
- * `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
+ * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others
+ * a `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
  * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
  */
 

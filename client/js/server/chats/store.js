@@ -66,11 +66,6 @@ export class ChatStore {
     this.#ttlSeconds = ttlSeconds;
   }
 
-  /** Whether chats expire. */
-  get hasTtl() {
-    return this.#ttlSeconds !== undefined;
-  }
-
   /**
    * Return a user's chat, which need not exist. This sends no request.
    * @param {string} user
@@ -125,22 +120,27 @@ export class ChatStore {
    * @param {string} title
    */
   async create(chat, title) {
-    const headers = { ...this.#creationHeaders(0), "Stream-Metadata": encodeMetadata({ title: shorten(title) }) };
+    const headers = {
+      ...creationHeaders(this.#ttlSeconds),
+      "Stream-Metadata": encodeMetadata({ title: shorten(title) }),
+    };
     await this.cluster.request("PUT", chat.path, { headers }).catch((error) => {
       if (!(error instanceof ClusterError && error.code === "config_mismatch")) throw error;
     });
   }
 
   /**
-   * Create a stream under a chat. The chat is generating until that stream is closed.
+   * Create a stream under an existing chat. The chat is generating until that stream is closed.
    * @param {Chat} chat
    * @param {string} name
    * @param {{leaseSeconds: number, initial?: unknown[], final?: unknown[]}} options The stream starts with the messages
    *   `initial`, and the expiry of its lease appends `final`.
    */
   async createChild(chat, name, { leaseSeconds, initial, final }) {
+    // The option may have changed since the chat was created, and a response must not expire before its chat.
+    const chatTtl = (await this.#head(chat)).headers.get("stream-ttl");
     const headers = {
-      ...this.#creationHeaders(CHILD_TTL_MARGIN_SECONDS),
+      ...creationHeaders(chatTtl ? Number(chatTtl) + CHILD_TTL_MARGIN_SECONDS : undefined),
       "Stream-Lease-Duration": String(leaseSeconds),
       ...(final && { "Stream-Lease-Final-Message": JSON.stringify(final) }),
     };
@@ -308,12 +308,14 @@ export class ChatStore {
       throw error;
     }
   }
+}
 
-  /** @param {number} marginSeconds */
-  #creationHeaders(marginSeconds) {
-    const ttl = this.#ttlSeconds && { "Stream-TTL": String(this.#ttlSeconds + marginSeconds) };
-    return { "Content-Type": "application/json", ...(ttl || {}) };
-  }
+/** @param {number | undefined} ttlSeconds */
+function creationHeaders(ttlSeconds) {
+  /** @type {Record<string, string>} */
+  const headers = { "Content-Type": "application/json" };
+  if (ttlSeconds !== undefined) headers["Stream-TTL"] = String(ttlSeconds);
+  return headers;
 }
 
 /**

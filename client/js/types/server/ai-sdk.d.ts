@@ -47,15 +47,15 @@ export type MessageMethods = {
         user: string;
     }) => Promise<UIMessage[]>;
     /**
-     * Returns the messages and
-     * versions that a page or the backend has removed or replaced.
+     * Returns the messages
+     * and versions that a page or the backend has removed or replaced.
      */
     removedMessages: (chatId: string, options: {
         user: string;
     }) => Promise<UIMessage[]>;
     /**
-     * Replaces the conversation atomically with the result of `update`, which is called again if the chat
-     * changes meanwhile. A change stops the answer in flight.
+     * Replaces the conversation atomically with the result of `update`, which is called
+     * again if the chat changes meanwhile. A change stops the answer in flight.
      */
     updateMessages: (chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {
         user: string;
@@ -86,11 +86,11 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @typedef {object} MessageMethods
  * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
  *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
- *   versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
- *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
- *   changes meanwhile. A change stops the answer in flight.
+ * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
+ *   and versions that a page or the backend has removed or replaced.
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) =>
+ *   Promise<void>} updateMessages Replaces the conversation atomically with the result of `update`, which is called
+ *   again if the chat changes meanwhile. A change stops the answer in flight.
  */
 /** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
 /**

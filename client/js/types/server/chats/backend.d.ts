@@ -10,8 +10,8 @@ export type ChatOptions = {
      */
     authenticate: (request: Request) => string | null | undefined | Promise<string | null | undefined>;
     /**
-     * Receives the work that continues after a response, such as
-     * an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
+     * Receives the work that continues after a response, such
+     * as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
      */
     waitUntil?: (promise: Promise<unknown>) => void;
     /**
@@ -19,7 +19,8 @@ export type ChatOptions = {
      */
     clientTools?: string[];
     /**
-     * A new chat expires after this long without a read or a write. By default, it never does.
+     * A new chat expires after this long without a read or a write. By default, it never
+     * does.
      */
     ttlSeconds?: number;
     /**
@@ -35,23 +36,23 @@ export type ChatOptions = {
      */
     leaseSeconds?: number;
     /**
-     * Receives the exceptions of `generate`, and failures of the cluster. The
-     * default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
+     * Receives the exceptions of `generate`, and failures of the cluster.
+     * The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
      */
     onError?: (error: unknown) => void;
 };
 export type ChatMethods = {
     /**
-     * Returns a user's chats, starting with the one
-     * that changed last.
+     * Returns a user's chats, starting with the
+     * one that changed last.
      */
     listChats: (options: {
         user: string;
     }) => Promise<ChatSummary[]>;
     /**
-     * Waits for the answers that this process writes, and
-     * stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later polls and
-     * messages get status 503.
+     * Waits for the answers that this process writes,
+     * and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
+     * polls and messages get status 503.
      */
     close: (options?: {
         timeoutMs?: number;
@@ -73,24 +74,25 @@ export type Routes = Record<string, (context: ChatContext) => Promise<Response>>
  * @property {Cluster} cluster
  * @property {(request: Request) => string | null | undefined | Promise<string | null | undefined>} authenticate Returns
  *   the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
- * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such as
- *   an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
+ * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
+ *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
- * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never does.
+ * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
+ *   does.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
  * @property {string} [prefix] A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
  * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
- * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster. The
- *   default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
+ * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster.
+ *   The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
  */
 /**
  * The methods of every chat handler.
  * @typedef {object} ChatMethods
- * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the one
- *   that changed last.
- * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes, and
- *   stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later polls and
- *   messages get status 503.
+ * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the
+ *   one that changed last.
+ * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
+ *   and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
+ *   polls and messages get status 503.
  */
 /**
  * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
@@ -98,8 +100,8 @@ export type Routes = Record<string, (context: ChatContext) => Promise<Response>>
  * @typedef {UserContext & {chat: Chat}} ChatContext
  */
 /**
- * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others a
- * `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
+ * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others
+ * a `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
  * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
  */
 /** The state of one chat handler. Any process of the application can serve any request. */

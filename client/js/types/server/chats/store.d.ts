@@ -48,8 +48,6 @@ export declare class ChatStore {
      * @param {number} [ttlSeconds]
      */
     constructor(cluster: Cluster, prefix: string, ttlSeconds?: number);
-    /** Whether chats expire. */
-    get hasTtl(): boolean;
     /**
      * Return a user's chat, which need not exist. This sends no request.
      * @param {string} user
@@ -77,7 +75,7 @@ export declare class ChatStore {
      */
     create(chat: Chat, title: string): Promise<void>;
     /**
-     * Create a stream under a chat. The chat is generating until that stream is closed.
+     * Create a stream under an existing chat. The chat is generating until that stream is closed.
      * @param {Chat} chat
      * @param {string} name
      * @param {{leaseSeconds: number, initial?: unknown[], final?: unknown[]}} options The stream starts with the messages
