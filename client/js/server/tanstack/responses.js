@@ -120,8 +120,8 @@ export class ResponseWriter {
   async #markGenerating(signal) {
     const { store, leaseSeconds } = this.#backend;
     const path = childPath(this.#chat, this.#responseId);
-    await store.createChild(this.#chat, this.#responseId, { leaseSeconds });
     try {
+      await store.createChild(this.#chat, this.#responseId, { leaseSeconds });
       for (;;) {
         await sleep(HEARTBEAT_INTERVAL_MS, signal);
         await store.cluster.request("PATCH", path, { headers: { "Stream-Lease": "renew" }, signal });
