@@ -1,6 +1,6 @@
 // A connection adapter for TanStack AI 1.x, whose backend is `createChatHandler` or Python's `ChatSessions`.
 // The requests are specified in docs/reference/tanstack-ai.md. SPDX-License-Identifier: Apache-2.0
-import { closeDeadConnections, sendWithTimeouts, withSilenceTimeout } from "./connection/timeouts.js";
+import { closeDeadConnections, sendWithTimeouts } from "./connection/timeouts.js";
 import { connect, ReadError } from "./durable-streams.js";
 
 export { syncChatList } from "./chat-list.js";
@@ -11,9 +11,8 @@ const RESPONSE_STARTED = "durable-streams.response-started";
 const MESSAGES_REPLACED = "durable-streams.messages-replaced";
 const INTERRUPT_BINDING = "tanstack:interruptBinding";
 const RETRY_MS = 1000;
-const HISTORY_TIMEOUT_MS = 30_000;
 /** The backend holds a long poll for up to 15 seconds. */
-const POLL_TIMEOUT_MS = 30_000;
+const RESPONSE_TIMEOUT_MS = 30_000;
 const VISIBILITY_CHECK_MS = 250;
 const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
 /** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
@@ -65,21 +64,18 @@ export function chatConnection({ api, ...options }) {
   /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
   let answeredId = "";
 
-  /** @type {(url: string, init: RequestInit) => Promise<Response>} */
-  const callBackend = (url, init) =>
-    (options.fetch ?? fetch)(url, { credentials: options.credentials, ...init }).then(checkStatus);
-
   /**
-   * Load the history. A request without a response fails after a timeout, so that it is retried.
-   * @param {AbortSignal} signal
+   * Send a request to the backend. On a dead network, it fails after a timeout, and its retry gets a new connection.
+   * @param {string} url
+   * @param {RequestInit} init
    */
-  async function loadHistory(signal) {
-    const timeout = new AbortController();
-    const onTimeout = () => timeout.abort(new Error(`GET ${api} got no response within ${HISTORY_TIMEOUT_MS} ms`));
-    const timer = setTimeout(onTimeout, HISTORY_TIMEOUT_MS);
-    const request = callBackend(api, { signal: AbortSignal.any([signal, timeout.signal]) });
-    const response = await request.finally(() => clearTimeout(timer));
-    return withSilenceTimeout(response).json();
+  function callBackend(url, init) {
+    const { credentials, fetch = globalThis.fetch } = options;
+    const timeouts = {
+      responseMs: RESPONSE_TIMEOUT_MS,
+      onTimeout: () => closeDeadConnections(fetch, api, credentials),
+    };
+    return sendWithTimeouts((limited) => fetch(url, limited), { credentials, ...init }, timeouts).then(checkStatus);
   }
 
   /**
@@ -101,9 +97,7 @@ export function chatConnection({ api, ...options }) {
    * @param {AbortSignal} signal
    */
   async function pollBackend(url, signal) {
-    const onTimeout = () => closeDeadConnections(options.fetch ?? fetch, api, options.credentials);
-    const timeouts = { responseMs: POLL_TIMEOUT_MS, onTimeout };
-    const page = await sendWithTimeouts((init) => callBackend(url, init), { signal }, timeouts);
+    const page = await callBackend(url, { signal });
     // An idle, hidden tab pauses, because a browser opens only six connections to a host over HTTP/1.1.
     while (page.status === 204 && !state.isRunning && globalThis.document?.hidden) {
       await new Promise((resolve) => setTimeout(resolve, VISIBILITY_CHECK_MS));
@@ -119,7 +113,7 @@ export function chatConnection({ api, ...options }) {
   async function* follow(signal) {
     const accepted = await reply;
     /** @type {History} */
-    const history = accepted ?? (await loadHistory(signal));
+    const history = accepted ?? (await callBackend(api, { signal }).then((response) => response.json()));
     signal.throwIfAborted();
     reply = undefined;
     responseId = history.responseId;
@@ -189,7 +183,7 @@ export function chatConnection({ api, ...options }) {
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     reading.abort();
     state.requestedId = runId;
-    // The request is never aborted, because a stop needs the response ID in its reply.
+    // A stop does not abort the request, because it needs the response ID in the reply.
     const request = Promise.resolve(reply)
       .then((previous) => {
         // The page has not missed a turn if its own previous request is the only new one.

@@ -21,6 +21,8 @@ import { encodePath } from "./paths.js";
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 
 const MISSING_CHAT_POLL_MS = 1000;
+/** It keeps the delay within the range of a timer. */
+const MAX_RENEWAL_INTERVAL_MS = 3_600_000;
 
 /**
  * What `generate` receives.
@@ -84,7 +86,44 @@ export function createChatHandler(options) {
     const writing = writeResponse(cluster, path, (signal) => generate({ ...context, signal }));
     backend.runInBackground(writing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
+    backend.runInBackground(renewWhileWriting(chat, writing).catch(ignoreMissing));
     return follow(chat, answer, []);
+  }
+
+  /**
+   * Keep a chat from expiring during a response. Until that ends, neither its writer nor a page uses the log.
+   * @param {Chat} chat
+   * @param {Promise<void>} writing
+   */
+  async function renewWhileWriting(chat, writing) {
+    const ended = new AbortController();
+    const { signal } = ended;
+    const end = () => ended.abort();
+    writing.then(end, end);
+    const ttlSeconds = await store.readTtlSeconds(chat);
+    if (!ttlSeconds) return;
+    try {
+      for (;;) {
+        await sleep(Math.min((ttlSeconds * 1000) / 3, MAX_RENEWAL_INTERVAL_MS), signal);
+        await renew(chat, signal);
+      }
+    } catch (error) {
+      if (!signal.aborted) throw error;
+    }
+  }
+
+  /**
+   * Renew the TTL of a chat's log, and of the responses that it needs. Return the page with the log's last record.
+   * @param {Chat} chat
+   * @param {AbortSignal} signal
+   */
+  async function renew(chat, signal) {
+    const page = await store.read(chat.path, { tail: "1" }, signal);
+    const record = page.items.at(-1);
+    for (const id of record ? [record.responseId, ...record.retained] : []) {
+      await store.read(childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
+    }
+    return page;
   }
 
   /**
@@ -152,13 +191,9 @@ export function createChatHandler(options) {
    * @returns {Promise<string>}
    */
   async function waitForChange(chat, after, signal) {
-    let page = await store.read(chat.path, { tail: "1" }, signal).catch(ignoreMissing);
+    let page = await renew(chat, signal).catch(ignoreMissing);
     while (page) {
       const record = page.items.at(-1);
-      // This read has renewed any TTL of the log, which must not outlive its responses.
-      for (const id of record ? [record.responseId, ...record.retained] : []) {
-        await store.read(childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
-      }
       if (record && record.responseId !== after) return record.responseId;
       page = await store.read(chat.path, { offset: page.nextOffset, live: "long-poll" }, signal).catch(ignoreMissing);
     }

@@ -81,6 +81,7 @@ export function createChatHandler(options) {
     const writer = new ResponseWriter(backend, chat, runId);
     const plan = () => planRequest(log.transcript, parsed, clientTools);
     const previousResponseId = await log.startResponse(runId, plan).catch(retryIfExpired);
+    backend.runInBackground(log.updateTitle());
     const [history] = await Promise.all([log.historyBefore(runId), writer.prepare().catch(retryIfExpired)]);
 
     const writing = writer.write((signal) => {
@@ -147,6 +148,8 @@ export function createChatHandler(options) {
       const log = await ChatLog.open(backend, store.open(user, chatId));
       const { transcript } = log;
       await log.update(createId(), () => planUpdate(transcript, update(toUIMessages(copyJson(transcript.messages)))));
+      // The change is stored, so the call must not fail. `waitUntil` can throw outside a request.
+      await log.updateTitle().catch(backend.onError);
     },
   };
   const handler = backend.createHandler({

@@ -222,6 +222,19 @@ describe("createChatHandler", { concurrency: 4, timeout: 90_000 }, () => {
     assert.deepEqual(hasStream, [false, true, false, true, true]);
   });
 
+  it("keeps a chat whose answer takes longer than the TTL", async () => {
+    const gate = createGate();
+    const app = new Application({ ttlSeconds: 3, generate: answerWith(gate.opened, "Hello") });
+    const response = await app.start("c");
+    // This stream expires after the chat would have.
+    const clock = `clocks/${app.user}`;
+    await cluster.request("PUT", clock, { headers: { "Stream-TTL": "5" } });
+    while (await cluster.request("HEAD", clock).catch(() => false)) await sleep(100);
+    gate.open();
+    await response.text();
+    assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", "Hello"]);
+  });
+
   it("deletes all streams of a chat, and cancels its model call", async () => {
     const app = new Application({ generate: answerWith(createGate().opened) });
     const response = await app.start("c");
@@ -382,6 +395,7 @@ describe("createChatHandler", { concurrency: 4, timeout: 90_000 }, () => {
     for (const [body, status] of bodies) assert.equal((await app.call("POST", "", { body })).status, status);
     const headers = { "content-type": "text/plain" };
     assert.equal((await app.call("POST", "", { body: { id: "c", message }, headers })).status, 415);
+    assert.equal((await app.call("POST", "/c/share", { headers })).status, 415);
     assert.equal((await app.call("POST", "/c/stop?response_id=..")).status, 400);
     assert.equal((await app.call("GET", "/%ff")).status, 400);
     assert.equal((await app.call("GET", "/c/unknown")).status, 404);

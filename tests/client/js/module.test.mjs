@@ -527,6 +527,26 @@ test("the chat adapters report and repeat a request that gets no response", asyn
   assert.equal(onRetry.mock.callCount(), 4);
 });
 
+test("chatConnection closes the backend's dead connections after any request times out", async (context) => {
+  globalThis.location = { href: "http://app/" };
+  context.after(() => delete globalThis.location);
+  const run = { runId: "run" };
+  const starts = [
+    (connection) => connection.subscribe(stop.signal).next(),
+    (connection) => assert.rejects(connection.send([{ id: "q", role: "user" }], {}, undefined, run), /silent/),
+  ];
+  for (const start of starts) {
+    const urls = [];
+    function recordingFetch(url, init) {
+      urls.push(url);
+      return fetch(url, init);
+    }
+    start(chatConnection({ api: "/chat", url: A, fetch: recordingFetch, onRetry() {} }));
+    await advance(30_500);
+    assert.deepEqual(urls, ["/chat", ...Array(6).fill("http://app/durable-streams.js")]);
+  }
+});
+
 test("syncChat holds no long poll while the page receives a response", async () => {
   const onRetry = mock.fn();
   const chat = Object.create({ id: "1", status: "ready", messages: [] });

@@ -218,6 +218,28 @@ test("an idle tab does not poll while it is hidden", async (t) => {
   assert.deepEqual(checkCountsAtPolls, [0, 3])
 })
 
+test("a visitor's open poll does not return what is written after a revocation", async (t) => {
+  const polling = Promise.withResolvers()
+  function observingFetch(target, init) {
+    if (String(target).includes("live=long-poll")) polling.resolve()
+    return fetch(target, init)
+  }
+  const app = new Application(t, { cluster: new Cluster({ url, fetch: observingFetch }) })
+  const { offset } = await (await app.request("GET", "/chat")).json()
+  const { shareId } = await (await app.request("POST", "/chat/share")).json()
+  const poll = app.request("GET", `/${shareId}/events?offset=${offset}`, undefined, { anonymous: "1" })
+  await polling.promise
+  await app.request("DELETE", "/chat/share")
+  await app.post([question("q", "private text")])
+  assert.equal((await poll).status, 404)
+})
+
+test("updateMessages works outside a request, where the waitUntil of Next.js throws", async (t) => {
+  const app = new Application(t, { waitUntil: () => assert.fail("called outside a request") })
+  await app.chats.updateMessages("chat", () => [question("q", "Imported")], app)
+  assert.equal((await app.list())[0].title, "Imported")
+})
+
 test("only onError receives the text of a provider's error", async (t) => {
   const app = new Application(t)
   const page = await app.open()

@@ -1,7 +1,7 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
 import { sleep } from "../cluster.js";
 import { RequestError, toErrorResponse } from "./errors.js";
-import { respond } from "./json.js";
+import { requireJsonContentType, respond } from "./json.js";
 import { ChatStore, digest, isShareId } from "./store.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
@@ -102,7 +102,10 @@ export class ChatBackend {
     const routes = {
       "GET /": (context) => this.#serveList(context),
       "DELETE /:id": ({ chat }) => store.delete(chat).then(respond),
-      "POST /:id/share": async ({ chat }) => respond({ shareId: await store.share(chat) }),
+      "POST /:id/share": async ({ request, chat }) => {
+        requireJsonContentType(request);
+        return respond({ shareId: await store.share(chat) });
+      },
       "DELETE /:id/share": ({ chat }) => store.unshare(chat).then(respond),
       ...frontendRoutes,
     };
@@ -174,7 +177,13 @@ export class ChatBackend {
     const { route, params } = findRoute(routes, request.method, pathname.slice(this.#api.length));
     if (request.method === "GET" && isShareId(params.id)) {
       const chat = await this.store.openShared(params.id);
-      return route({ request, query, params, user: chat.user, chat });
+      const response = await route({ request, query, params, user: chat.user, chat });
+      // A long poll can return what the owner has written after a revocation.
+      await this.store.openShared(params.id).catch(async (error) => {
+        await response.body?.cancel();
+        throw error;
+      });
+      return response;
     }
     const user = await this.#options.authenticate(request);
     if (!user) throw new RequestError("You are not signed in.", 401);

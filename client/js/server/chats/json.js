@@ -16,16 +16,23 @@ export function respond(value) {
 }
 
 /**
+ * Reject a request that a page on another site could have sent. It can send the user's cookies, but not this header.
+ * @param {Request} request
+ */
+export function requireJsonContentType(request) {
+  if (!/^application\/json\s*(;|$)/i.test(request.headers.get("content-type") ?? "")) {
+    throw new RequestError("the request must have the header Content-Type: application/json", 415);
+  }
+}
+
+/**
  * Read the body of a request.
  * @param {Request} request
  * @returns {Promise<Record<string, any>>}
  * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
  */
 export async function readJsonObject(request) {
-  // A form on another site can send the user's cookies, but not this content type.
-  if (!/^application\/json\s*(;|$)/i.test(request.headers.get("content-type") ?? "")) {
-    throw new RequestError("the request must have the header Content-Type: application/json", 415);
-  }
+  requireJsonContentType(request);
   let sizeBytes = 0;
   const limit = new TransformStream({
     transform(chunk, controller) {

@@ -67,6 +67,15 @@ export class ChatStore {
   }
 
   /**
+   * Return a chat's TTL, if it has one. It differs from the option if that has changed since the chat was created.
+   * @param {Chat} chat
+   */
+  async readTtlSeconds(chat) {
+    const ttl = (await this.#head(chat)).headers.get("stream-ttl");
+    return ttl === null ? undefined : Number(ttl);
+  }
+
+  /**
    * Return a user's chat, which need not exist. This sends no request.
    * @param {string} user
    * @param {unknown} id
@@ -137,10 +146,10 @@ export class ChatStore {
    *   `initial`, and the expiry of its lease appends `final`.
    */
   async createChild(chat, name, { leaseSeconds, initial, final }) {
-    // The option may have changed since the chat was created, and a response must not expire before its chat.
-    const chatTtl = (await this.#head(chat)).headers.get("stream-ttl");
+    // A response must not expire before its chat.
+    const ttlSeconds = await this.readTtlSeconds(chat);
     const headers = {
-      ...creationHeaders(chatTtl ? Number(chatTtl) + CHILD_TTL_MARGIN_SECONDS : undefined),
+      ...creationHeaders(ttlSeconds && ttlSeconds + CHILD_TTL_MARGIN_SECONDS),
       "Stream-Lease-Duration": String(leaseSeconds),
       ...(final && { "Stream-Lease-Final-Message": JSON.stringify(final) }),
     };

@@ -128,6 +128,11 @@ export class ChatLog {
     });
   }
 
+  /** Store the title, which also wakes the live lists. Call this after each change. */
+  async updateTitle() {
+    await this.#backend.store.setTitle(this.#chat, this.transcript.title).catch(ignoreMissing);
+  }
+
   /**
    * End a response if it is in flight, regardless of which process writes it.
    * @param {string} responseId
@@ -165,9 +170,7 @@ export class ChatLog {
       if (transcript.activeId) await this.endResponse(transcript.activeId, STOPPED);
       else await this.#appendAtTail(id, events);
       await this.#catchUp();
-      if (!transcript.starts.has(id)) continue;
-      this.#backend.runInBackground(this.#backend.store.setTitle(this.#chat, transcript.title).catch(ignoreMissing));
-      return previousId;
+      if (transcript.starts.has(id)) return previousId;
     }
     throw new RequestError("other requests keep changing the chat; try again", 409);
   }

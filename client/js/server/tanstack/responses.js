@@ -74,7 +74,7 @@ export class ResponseWriter {
       planFinalMessage: () => (this.#finalTurn < this.#encoder.turn ? { before: this.#finalMessage() } : {}),
     });
     const ended = new AbortController();
-    this.#backend.runInBackground(this.#markGenerating(ended.signal));
+    this.#backend.runInBackground(this.#markGenerating(ended.signal).catch(ignoreMissing));
     const source = writer.toSource((signal) => {
       signal.addEventListener("abort", () => ended.abort());
       return this.#encode(generate, signal);

@@ -27,7 +27,8 @@ export function ChatList() {
 function Sharing({ chat }: { chat: ChatSummary }) {
   async function toggle() {
     const method = chat.shareId ? "DELETE" : "POST"
-    const response = await fetch(`/api/chat/${chat.id}/share`, { method }).catch(() => null)
+    const headers = { "Content-Type": "application/json" }
+    const response = await fetch(`/api/chat/${chat.id}/share`, { method, headers }).catch(() => null)
     if (!response?.ok) alert("The change has failed. Try again.")
   }
   return (

@@ -8,6 +8,11 @@ export declare const MAX_DEPTH = 100;
  */
 export declare function respond(value?: unknown): Response;
 /**
+ * Reject a request that a page on another site could have sent. It can send the user's cookies, but not this header.
+ * @param {Request} request
+ */
+export declare function requireJsonContentType(request: Request): void;
+/**
  * Read the body of a request.
  * @param {Request} request
  * @returns {Promise<Record<string, any>>}

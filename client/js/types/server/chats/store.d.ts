@@ -49,6 +49,11 @@ export declare class ChatStore {
      */
     constructor(cluster: Cluster, prefix: string, ttlSeconds?: number);
     /**
+     * Return a chat's TTL, if it has one. It differs from the option if that has changed since the chat was created.
+     * @param {Chat} chat
+     */
+    readTtlSeconds(chat: Chat): Promise<number | undefined>;
+    /**
      * Return a user's chat, which need not exist. This sends no request.
      * @param {string} user
      * @param {unknown} id

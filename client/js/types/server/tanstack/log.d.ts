@@ -67,6 +67,8 @@ export declare class ChatLog {
      * @param {() => Event[]} plan
      */
     update(updateId: string, plan: () => Event[]): Promise<void>;
+    /** Store the title, which also wakes the live lists. Call this after each change. */
+    updateTitle(): Promise<void>;
     /**
      * End a response if it is in flight, regardless of which process writes it.
      * @param {string} responseId
