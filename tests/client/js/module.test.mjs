@@ -533,7 +533,7 @@ test("chatConnection closes the backend's dead connections after any request tim
   const run = { runId: "run" };
   const starts = [
     (connection) => connection.subscribe(stop.signal).next(),
-    (connection) => assert.rejects(connection.send([{ id: "q", role: "user" }], {}, undefined, run), /silent/),
+    (connection) => assert.rejects(connection.send([{ id: "q", role: "user" }], {}, undefined, run), TypeError),
   ];
   for (const start of starts) {
     const urls = [];

@@ -219,16 +219,16 @@ test("an idle tab does not poll while it is hidden", async (t) => {
 })
 
 test("a visitor's open poll does not return what is written after a revocation", async (t) => {
-  const polling = Promise.withResolvers()
+  let isPolling = false
   function observingFetch(target, init) {
-    if (String(target).includes("live=long-poll")) polling.resolve()
+    if (String(target).includes("live=long-poll")) isPolling = true
     return fetch(target, init)
   }
   const app = new Application(t, { cluster: new Cluster({ url, fetch: observingFetch }) })
   const { offset } = await (await app.request("GET", "/chat")).json()
   const { shareId } = await (await app.request("POST", "/chat/share")).json()
   const poll = app.request("GET", `/${shareId}/events?offset=${offset}`, undefined, { anonymous: "1" })
-  await polling.promise
+  await eventually(() => assert.ok(isPolling))
   await app.request("DELETE", "/chat/share")
   await app.post([question("q", "private text")])
   assert.equal((await poll).status, 404)
@@ -238,6 +238,15 @@ test("updateMessages works outside a request, where the waitUntil of Next.js thr
   const app = new Application(t, { waitUntil: () => assert.fail("called outside a request") })
   await app.chats.updateMessages("chat", () => [question("q", "Imported")], app)
   assert.equal((await app.list())[0].title, "Imported")
+})
+
+test("stores many new messages as one event, because each text event costs a copy of the list", async (t) => {
+  const app = new Application(t)
+  const questions = Array.from({ length: 100 }, (_, index) => question(`q${index}`, "text"))
+  const { path } = await (await app.post(questions)).json()
+  const events = await (await new Cluster({ url }).request("GET", path)).json()
+  assert.ok(events.length < questions.length)
+  assert.deepEqual((await app.messages()).slice(0, questions.length), questions)
 })
 
 test("only onError receives the text of a provider's error", async (t) => {

@@ -13,6 +13,8 @@ import { findParts, findUnansweredCalls, indexById } from "./transcript.js";
 const CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again";
 const UNANSWERED_CALL_ERROR = "The tool call was interrupted.";
 const ASSISTANT_PART_TYPES = ["tool-call", "tool-result", "thinking", "subagent"];
+/** TanStack AI copies its list for each text event, so every read would take quadratic time in this number. */
+const MAX_APPENDED_MESSAGES = 10;
 
 /**
  * @param {Record<string, any>} body
@@ -187,6 +189,7 @@ function encodeChange(transcript, messages, approvals) {
   const added = messages.slice(stored.length);
   const isAppend =
     approvals.length === 0 &&
+    added.length <= MAX_APPENDED_MESSAGES &&
     stored.every((message, index) => message === messages[index]) &&
     added.every((message) => !versions.has(message.id) && isPlainText(message));
   if (!isAppend) return [encodeReplacement(transcript, messages, { approvals })];
