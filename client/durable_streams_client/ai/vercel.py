@@ -344,10 +344,10 @@ class UIMessageStreams(ChatBackend):
                 async for record in consumer.iter_json():
                     if (newest := record["responseId"]) != after:
                         break
-                    if self._ttl_s is not None:  # This read has renewed the log, which must not outlive its responses.
-                        for response_id in (newest, *record["retained"]):
-                            with suppress(StreamNotFoundError):  # An update has no response.
-                                await chat.response(response_id).read(NOW)
+                    # This read has renewed the log's TTL, and the log must not outlive its responses.
+                    for response_id in (newest, *record["retained"]):
+                        with suppress(StreamNotFoundError):  # An update has no response.
+                            await chat.response(response_id).read(NOW)
         except TimeoutError:
             pass
         except StreamNotFoundError:
@@ -386,8 +386,9 @@ class UIMessageStreams(ChatBackend):
             # This comes first, so that a rejected request stops and creates nothing.
             message, prompt, record = await asyncio.to_thread(plan, response_id)
             if await self._prepare_commit(chat):
+                ttl_s = (await chat.stream.head()).ttl_s  # The setting may have changed since the chat was created.
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
-                response = await self._create_response(chat.response(response_id), message, self._ttl_s)
+                response = await self._create_response(chat.response(response_id), message, ttl_s)
                 if await chat.commit(record, response_id):
                     break
             await chat.refresh()

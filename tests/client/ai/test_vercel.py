@@ -521,6 +521,16 @@ async def test_changes_route_reports_same_response_after_timeout(server: Server)
         assert json.loads(change.body) == {"responseId": newest}
 
 
+async def test_response_keeps_ttl_of_its_chat_after_setting_changes(server: Server) -> None:
+    async with open_chat(server) as chat, UIMessageStreams(chat.client, ttl_s=600) as later_helper:
+        await chat.complete([user("a")])
+        chat.helper = later_helper
+        await chat.complete([user("b")])
+        path = later_helper.stream_path(chat.id, tenant=chat.tenant)
+        response = chat.client.stream(f"{path}/-/{await chat.newest('responseId')}")
+        assert (await response.head()).ttl_s is None
+
+
 async def test_other_tenant_cannot_stop_response(server: Server) -> None:
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")], source := FakeResponse())
