@@ -104,6 +104,7 @@ class Sequence {
         send().catch(reject)
       })
     const loss = (page.nextLoss = this.pick(LOSSES))
+    if (loss) this.trace.push(`  the network loses the next ${loss} of tab ${tab}`)
     let status = await attempt(request)
     let hasFailed = status !== 200 || (loss && !page.nextLoss)
     page.nextLoss = undefined
@@ -311,6 +312,7 @@ async function work() {
     const timeout = sleep(120_000).then(() => assert.fail("an action did not end"))
     await Promise.race([sequence.run(), timeout]).catch((error) => {
       failures++
+      for (const { chat } of sequence.tabs) sequence.trace.push(`a tab is ${chat.status}: ${chat.error?.message}`)
       console.log("FAILED", sequence.mode, sequence.options, `\n${sequence.trace.join("\n")}\n${error.stack}`)
     })
     for (const page of sequence.tabs) page.close()
