@@ -232,5 +232,6 @@ def check_serves(server: Server) -> None:
         with open_url(f"{server.url}/console/main.js", timeout=30) as response:
             assert response.headers.get_content_type() == "text/javascript"
         with open_url(f"{server.url}/durable-streams.js", timeout=30) as response:
-            assert response.read() == (ROOT / "client/js/durable-streams.js").read_bytes()
+            bundle = ROOT / "cluster/durable_streams_cluster/http_api/durable-streams.js"
+            assert response.read() == bundle.read_bytes()
         assert server.stop() == 0
