@@ -74,7 +74,8 @@ def test_image_contains_web_console(container: Container) -> None:
 def test_image_contains_javascript_module(container: Container) -> None:
     module = "durable_streams_cluster/http_api/durable-streams.js"
     (installed,) = container.root.glob(f"opt/durable-streams/lib/python3.*/site-packages/{module}")
-    assert installed.read_bytes() == (ROOT / "client/js/durable-streams.js").read_bytes()
+    bundle = ROOT / "cluster/durable_streams_cluster/http_api/durable-streams.js"
+    assert installed.read_bytes() == bundle.read_bytes()
 
 
 def test_cli_runs_as_non_root_user() -> None:

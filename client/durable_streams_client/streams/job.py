@@ -1,7 +1,7 @@
 """The format of a job's stream, and the state that readers derive from it. Performs no I/O.
 
 A job's stream is a JSON stream. An object with the key ``$attempt`` is a marker, and any other message is output.
-``followJob`` in ``client/js/durable-streams.js`` implements the same rules. See docs/reference/http.md#job-streams.
+``followJob`` in ``client/js/connection/job.js`` implements the same rules. See docs/reference/http.md#job-streams.
 """
 
 from dataclasses import dataclass
