@@ -8,6 +8,7 @@ from durable_streams_cluster.common.fairness import FairCapacity, current_princi
 from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.streams.commands import Append, WriteCommand, estimate_size
+from durable_streams_proto.slots import REVOCATION_STREAM
 
 
 class WriteShares:
@@ -26,7 +27,8 @@ class WriteShares:
         principal = current_principal.get()
         if principal is None:
             return self._submit(command)
-        if type(command) is not Append and validate_write_command(command).is_urgent(command):
+        is_heartbeat = type(command) is not Append and validate_write_command(command).is_urgent(command)
+        if is_heartbeat or command.path == REVOCATION_STREAM:  # A backend's share may be full of its users' writes.
             capacity = self._heartbeats
             cost = 1
         else:

@@ -39,7 +39,7 @@ from durable_streams_cluster.streams.commands import (
     can_wait,
     consumes_disk_space,
     estimate_size,
-    is_urgent,
+    may_use_headroom,
 )
 from durable_streams_cluster.streams.outcomes import (
     DeferredByHold,
@@ -141,12 +141,12 @@ class Admission:
         if (
             self.inflight_bytes
             and self.inflight_bytes + size > self._limits.max_inflight_bytes
-            and not is_urgent(command)  # Such commands are small, so the limit on their number is enough.
+            and not may_use_headroom(command)  # Such commands are small, so the limit on their number is enough.
         ):
             raise Overloaded(Limit.WRITE_BYTES)
         max_pending = self._limits.max_pending_proposals
         if self.pending_writes >= max_pending and not (
-            is_urgent(command) and self.pending_writes < URGENT_HEADROOM * max_pending
+            may_use_headroom(command) and self.pending_writes < URGENT_HEADROOM * max_pending
         ):
             raise Overloaded(Limit.WRITES)
         admitted = self._admit_to_disk(command, size)

@@ -27,7 +27,7 @@ from durable_streams_cluster.replica.messages import (
 from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.replica.read_barrier import R, ReadBarrierQueue
 from durable_streams_cluster.storage.codecs import Proposal
-from durable_streams_cluster.streams.commands import consumes_disk_space, is_urgent
+from durable_streams_cluster.streams.commands import Command, consumes_disk_space, may_use_headroom
 
 RETRANSMIT_TICKS = 60
 """The oldest request is presumed lost after this many ticks.
@@ -125,9 +125,8 @@ class ProposalForwarder(Generic[W, R]):
             if rejection.resend_from:
                 self._proposals.requeue_from(rejection.resend_from)
                 if is_final:  # Later writes would be rejected too, so spare them the round trip.
-                    is_overloaded = rejection.reason is RejectReason.OVERLOADED
                     failed += self._proposals.reject_unsent(
-                        lambda pending: is_overloaded or consumes_disk_space(pending.proposal.command)
+                        lambda pending: _is_blocked_by(rejection.reason, pending.proposal.command)
                     )
             self._is_paused |= self._proposals.has_unsent or not is_final  # Do not resend at once.
         return [(pending.token, rejection.reason) for pending in failed]
@@ -212,10 +211,7 @@ class ForwardSequencer:
         rejected: dict[RejectReason, list[int]] = {}
         for proposal in forward.proposals:
             # A write that follows a rejected one is rejected for the same reason, however small it is.
-            # Heartbeats and lease expiries need no order, and must get through.
-            is_blocked = (attempt.reason is RejectReason.OVERLOADED and not is_urgent(proposal.command)) or (
-                attempt.reason is RejectReason.FULL and consumes_disk_space(proposal.command)
-            )
+            is_blocked = _is_blocked_by(attempt.reason, proposal.command)
             reason = attempt.reason if is_blocked else admit(proposal)
             if reason is not None:
                 attempt.reason = reason
@@ -226,6 +222,16 @@ class ForwardSequencer:
             ForwardRejection(cause, tuple(sequences), origin, attempt.number, attempt.first_rejected)
             for cause, sequences in rejected.items()
         ]
+
+
+def _is_blocked_by(reason: RejectReason | None, command: Command) -> bool:
+    """Return whether the rejection of an earlier write also applies to a command.
+
+    Heartbeats, lease expiries and revocations need no order, and must get through.
+    """
+    if reason is RejectReason.OVERLOADED:
+        return not may_use_headroom(command)
+    return reason is RejectReason.FULL and consumes_disk_space(command)
 
 
 def reject_as_non_leader(forward: ForwardedBatch) -> ForwardRejection:

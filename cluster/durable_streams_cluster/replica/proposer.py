@@ -16,7 +16,7 @@ from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
 from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
-from durable_streams_cluster.streams.commands import Append, estimate_size, is_expensive_to_apply, is_urgent
+from durable_streams_cluster.streams.commands import Append, estimate_size, is_expensive_to_apply, may_use_headroom
 
 MAX_BATCH_DELAY_MS = 20
 """Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
@@ -76,7 +76,7 @@ class Proposer(Generic[W]):
         size = estimate_size(proposal.command)
         if self.unapplied_bytes and self.unapplied_bytes + size > MAX_INFLIGHT_BYTES:
             has_headroom = self.unapplied_bytes + size <= URGENT_HEADROOM * MAX_INFLIGHT_BYTES
-            if not (has_headroom and is_urgent(proposal.command)):
+            if not (has_headroom and may_use_headroom(proposal.command)):
                 return RejectReason.OVERLOADED
         command = policy.admit_forwarded(proposal.command, size)
         if isinstance(command, RejectReason):

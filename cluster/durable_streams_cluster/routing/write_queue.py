@@ -52,6 +52,7 @@ from durable_streams_cluster.streams.commands import (
     WriteCommand,
     can_wait,
     estimate_size,
+    may_use_headroom,
 )
 from durable_streams_cluster.streams.outcomes import Appended, ForkStarted, SessionEnded
 from durable_streams_cluster.telemetry.metrics import LatencySampler
@@ -188,7 +189,7 @@ class WriteQueue:
         limits = self._limits
         pending_count = len(self._backlog.writes) + len(self._queued) + len(self._sent)
         if self.inflight_bytes + size > limits.max_inflight_bytes or pending_count >= limits.max_pending_proposals:
-            self._check_overload(is_heartbeat=is_heartbeat)
+            self._check_overload(command)
         if size > MAX_COMMAND_BYTES:
             raise BadRequest("body", f"needs {size} bytes, but the limit is {MAX_COMMAND_BYTES} bytes", TOO_LARGE)
         self.inflight_bytes += size
@@ -244,9 +245,9 @@ class WriteQueue:
             self._queued_paths.add(path)
             self._on_queued()
 
-    def _check_overload(self, *, is_heartbeat: bool) -> None:
-        """Raise Overloaded for a write that exceeds the limits, unless it is the only one or a heartbeat."""
-        allowed_writes = URGENT_HEADROOM * self._limits.max_pending_proposals if is_heartbeat else 1
+    def _check_overload(self, command: WriteCommand) -> None:
+        """Raise Overloaded for a write that exceeds the limits, unless it is the only one or may use the headroom."""
+        allowed_writes = URGENT_HEADROOM * self._limits.max_pending_proposals if may_use_headroom(command) else 1
         if len(self) < allowed_writes:
             return
         limit = Limit.WRITES if len(self) >= self._limits.max_pending_proposals else Limit.WRITE_BYTES

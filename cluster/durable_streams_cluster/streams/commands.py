@@ -20,7 +20,7 @@ from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
 from durable_streams_cluster.streams.metadata import LeaseHolder as LeaseHolder  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.objects import BlockId, ColdExtent, ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_proto.slots import SlotRange
+from durable_streams_proto.slots import REVOCATION_STREAM, SlotRange
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
@@ -718,8 +718,24 @@ def estimate_size(command: Command) -> int:
 
 
 def consumes_disk_space(command: Command) -> bool:
-    """Return whether a command consumes disk space without freeing any."""
-    return COMMAND_PROPERTIES[type(command)].consumes_disk_space(command)
+    """Return whether a full disk rejects a command, because it consumes space without freeing any.
+
+    A revocation is exempt: it stops the client that fills the disk, and the size of the revocation list is bounded.
+    """
+    return COMMAND_PROPERTIES[type(command)].consumes_disk_space(command) and not is_revocation(command)
+
+
+def is_revocation(command: Command) -> bool:
+    """Return whether a command creates or extends the list of revoked tokens."""
+    return command.path == REVOCATION_STREAM and isinstance(command, Create | Append)
+
+
+def may_use_headroom(command: Command) -> bool:
+    """Return whether a command may exceed the limits on writes in flight, up to ``URGENT_HEADROOM`` times.
+
+    Besides the urgent commands, these are the ones with which an operator stops the cause of an overload.
+    """
+    return is_urgent(command) or is_revocation(command) or isinstance(command, SetWriteMode)
 
 
 def is_urgent(command: Command) -> bool:

@@ -7,15 +7,14 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import (
     COMMAND_PROPERTIES,
-    Append,
     Command,
-    Create,
     SetWriteMode,
     WriteMode,
+    is_revocation,
 )
 from durable_streams_cluster.streams.outcomes import ReadOnly, WriteModeSet
 from durable_streams_cluster.streams.view import GroupState, PutGroup, Write
-from durable_streams_proto.slots import DIRECTORY_STREAM, REVOCATION_STREAM
+from durable_streams_proto.slots import DIRECTORY_STREAM
 
 
 def set_write_mode(state: GroupState, command: SetWriteMode) -> tuple[WriteModeSet, tuple[Write, ...]]:
@@ -39,8 +38,7 @@ def check_writable(state: GroupState, command: Command) -> ReadOnly | None:
     if not state.is_read_only or command.path == DIRECTORY_STREAM:
         return None
     is_sealed = state.write_mode is WriteMode.SEALED
-    is_revocation = command.path == REVOCATION_STREAM and isinstance(command, Create | Append)
-    if is_revocation and not is_sealed and not state.is_tentative:
+    if is_revocation(command) and not is_sealed and not state.is_tentative:
         return None
     if COMMAND_PROPERTIES[type(command)].is_allowed_while_read_only:
         return None
