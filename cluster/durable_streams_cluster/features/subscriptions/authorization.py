@@ -187,7 +187,7 @@ def _may_wake(scopes: Scopes, path: str) -> bool:
     """Return whether scopes allow the use of a stream as a wake stream.
 
     A principal that may create the stream and append to it could write the events itself, so that implies ``wake``.
-    ``append`` alone does not: patterns never match a wake stream, so it could hide a stream from other subscribers.
+    ``append`` alone does not: the owner's patterns skip a wake stream, so it could hide a stream from them.
     """
     return scopes.allows("wake", path) or (scopes.allows("create", path) and scopes.allows("append", path))
 

@@ -40,6 +40,9 @@ class _Describe(msgspec.Struct, frozen=True):
 class _Scan(msgspec.Struct, frozen=True):
     pattern: str
     owner: str | None
+    """The owner of the subscription."""
+    requester: str | None
+    """The principal whose share of the pacer does the work."""
 
 
 DESCRIBE = Method("subscriptions.describe", _Describe, list[_Description])
@@ -110,10 +113,11 @@ class StreamCatalog:
             return read.classify_by_metadata(self._group.view, meta, offset) or OffsetStatus.BOUNDARY
         return read.classify_offset(self._group.view, ref, meta, offset)
 
-    async def scan(self, pattern: str, owner: str | None) -> AsyncGenerator[Match, None]:
+    async def scan(self, pattern: str, owner: str | None, requester: str | None) -> AsyncGenerator[Match, None]:
         """Yield the streams of all shards that match a pattern, in path order. This includes wake streams."""
-        scans = [self._scan_remote(shard, _Scan(pattern, owner)) for shard in other_shards(self._shards)]
-        scans.append(self._scan_local(pattern, owner))
+        request = _Scan(pattern, owner, requester)
+        scans = [self._scan_remote(shard, request) for shard in other_shards(self._shards)]
+        scans.append(self._scan_local(request))
         async with AsyncExitStack() as stack:
             heads: list[tuple[str, int, StreamState]] = []
 
@@ -142,15 +146,15 @@ class StreamCatalog:
             for lookup, description in zip(batch, response, strict=True)
         }
 
-    async def _scan_local(self, pattern: str, owner: str | None) -> AsyncGenerator[Match, None]:
-        async for path in self._index.matching_paths(Pattern(pattern), owner):
-            if (stream := self._index.lookup_local(path)) is not None:
+    async def _scan_local(self, request: _Scan) -> AsyncGenerator[Match, None]:
+        async for path in self._index.matching_paths(Pattern(request.pattern), request.requester):
+            if (stream := self._index.lookup_for(request.owner, path)) is not None:
                 yield path, stream
 
     async def _scan_remote(self, shard: int, request: _Scan) -> AsyncGenerator[Match, None]:
         async with aclosing(self._shards.stream(shard, SCAN, request)) as responses:
             async for matches in responses:
-                await self._pacer.acquire(request.owner, len(matches) // 4)
+                await self._pacer.acquire(request.requester, len(matches) // 4)
                 for match in matches:
                     yield match
 
@@ -160,13 +164,13 @@ class StreamCatalog:
         descriptions: list[_Description] = []
         for path, offset in request.lookups:
             status = await self._classify_with_download(path, offset) if offset is not None else None
-            descriptions.append((self._index.lookup_local(path), status))
+            descriptions.append((self._index.lookup_for(request.owner, path), status))
         return descriptions
 
     async def _serve_scan(self, request: _Scan) -> AsyncGenerator[list[Match], None]:
         await self._group.read_barrier()
         matches: list[Match] = []
-        async for match in self._scan_local(request.pattern, request.owner):
+        async for match in self._scan_local(request):
             matches.append(match)
             if len(matches) == MATCHES_PER_RESPONSE:
                 yield matches

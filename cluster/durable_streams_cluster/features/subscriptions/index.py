@@ -28,6 +28,7 @@ from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
 from durable_streams_cluster.features.subscriptions.model import (
+    CanonicalSpec,
     Change,
     Definition,
     StoredCheckpoint,
@@ -58,6 +59,18 @@ T = TypeVar("T")
 def count_path_bytes(paths: Iterable[str]) -> int:
     """Return the total size of paths in UTF-8."""
     return sum(len(path.encode()) for path in paths)
+
+
+def hidden_from(spec: CanonicalSpec, owner: str | None) -> str | None:
+    """Return the owner whose patterns skip the wake stream of a subscription, or None if all patterns do.
+
+    Subscriptions whose patterns match each other's wake streams would wake each other in an endless loop. But a tenant
+    must not be able to hide a stream from other owners. Only a pattern that starts with a wildcard therefore affects
+    them, because it requires access to all streams.
+    """
+    if spec.pattern is not None and not Pattern(spec.pattern).prefix:
+        return None
+    return owner
 
 
 class Target(NamedTuple):
@@ -231,8 +244,8 @@ class SubscriptionIndex:
             WeakValueDictionary()
         )
         """Changed paths and subscriptions, by owner. A queue exists for as long as its task runs."""
-        self._wake_streams: Counter[str] = Counter()
-        """Number of subscriptions that use each of this shard's wake streams, by path."""
+        self.wake_streams: dict[str, Counter[str | None]] = {}
+        """Number of subscriptions that use each of this shard's wake streams, by path and by ``hidden_from``."""
         self._paths = PathPool()
         self._wakeup = asyncio.Event()
         self._has_failed = False
@@ -469,13 +482,19 @@ class SubscriptionIndex:
             self._watch(f"{subscription.pattern.prefix}/", subscription)
             self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=True)
         if spec.wake_stream is not None and self.is_local(spec.wake_stream):
-            self.count_wake_stream(spec.wake_stream, 1)
+            self.count_wake_stream(spec.wake_stream, hidden_from(spec, subscription.owner), 1)
 
-    def count_wake_stream(self, path: str, change: int) -> None:
-        """Record that one more (1) or one fewer (-1) subscription uses a path on this shard as its wake stream."""
-        self._wake_streams[path] += change
-        if not self._wake_streams[path]:
-            del self._wake_streams[path]
+    def count_wake_stream(self, path: str, owner: str | None, change: int) -> None:
+        """Record that one more (1) or one fewer (-1) subscription uses a path on this shard as its wake stream.
+
+        ``owner`` is the result of ``hidden_from`` for that subscription.
+        """
+        counts = self.wake_streams.setdefault(path, Counter())
+        counts[owner] += change
+        if not counts[owner]:
+            del counts[owner]
+        if not counts:
+            del self.wake_streams[path]
         self._on_stream_changed(path)  # Patterns may have started or stopped matching it.
 
     def _unindex(self, subscription: IndexedSubscription) -> None:
@@ -487,7 +506,7 @@ class SubscriptionIndex:
                 self._unwatch(f"{subscription.pattern.prefix}/", subscription)
                 self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=False)
             if spec.wake_stream is not None and self.is_local(spec.wake_stream):
-                self.count_wake_stream(spec.wake_stream, -1)
+                self.count_wake_stream(spec.wake_stream, hidden_from(spec, subscription.owner), -1)
         subscription.links = {}
         subscription.definition = None
         subscription.pattern = None
@@ -599,6 +618,17 @@ class SubscriptionIndex:
         """Return a stream's state from the local replica, or from ``remote`` if it belongs to another shard."""
         return self.lookup_local(path) if self.is_local(path) else remote.get(path)
 
+    def lookup_for(self, owner: str | None, path: str) -> StreamState | None:
+        """Like ``lookup_local``, and also set ``is_hidden`` for the subscriptions of ``owner`` on another shard."""
+        stream = self.lookup_local(path)
+        if stream is not None and self._is_hidden(path, owner):
+            return replace(stream, is_hidden=True)
+        return stream
+
+    def _is_hidden(self, path: str, owner: str | None) -> bool:
+        counts = self.wake_streams.get(path, ())
+        return None in counts or owner in counts
+
     def lookup_local(self, path: str) -> StreamState | None:
         """Return the state of a stream on this shard, or None if it does not exist."""
         stream = self._streams.expiry.lookup_local(path)
@@ -606,8 +636,7 @@ class SubscriptionIndex:
             return None
         ref, meta = stream
         fork_position = meta.parent.fork_position if meta.parent is not None else 0
-        is_wake_stream = path in self._wake_streams
-        return StreamState(ref.id, meta.head, meta.tail, fork_position, meta.generations, is_wake_stream, meta.owner)
+        return StreamState(ref.id, meta.head, meta.tail, fork_position, meta.generations, owner=meta.owner)
 
     def contains(self, subscription: IndexedSubscription) -> bool:
         """Return whether a subscription is still the current one under its name."""
@@ -620,11 +649,11 @@ class SubscriptionIndex:
     def matches_pattern(self, subscription: IndexedSubscription, path: str, stream: StreamState | None = None) -> bool:
         """Return whether the subscription's pattern matches a path.
 
-        Wake streams never match. Otherwise, two subscriptions to ``**`` would wake each other in an endless loop. Only
-        ``stream`` can tell that a path on another shard is a wake stream. Dead-letter streams never match either.
+        Dead-letter streams never match, nor do the wake streams that are hidden from the subscription's owner. Only
+        ``stream`` can tell that a path on another shard is hidden.
         """
-        is_wake_stream = stream.is_wake_stream if stream is not None else path in self._wake_streams
-        if subscription.pattern is None or is_wake_stream or path.startswith(RESERVED_PREFIX):
+        is_hidden = self._is_hidden(path, subscription.owner) or (stream is not None and stream.is_hidden)
+        if subscription.pattern is None or is_hidden or path.startswith(RESERVED_PREFIX):
             return False
         return DEAD_LETTER_INFIX not in path and subscription.pattern.matches(path)
 

@@ -81,7 +81,8 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fork_position: int
     """The end of the inherited data, or 0 if the stream is not a fork."""
     generations: tuple[Generation, ...]
-    is_wake_stream: bool
+    is_hidden: bool = False
+    """Whether this is a wake stream that the patterns of the receiving owner skip. Only set for another shard."""
     owner: str | None = None
 
     def offset_at(self, position: int) -> Offset:

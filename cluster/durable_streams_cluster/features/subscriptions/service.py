@@ -212,7 +212,7 @@ class SubscriptionService:
             path: _link_at_tail(self.index.lookup(path, remote), explicit=True) for path in spec.streams
         }
         if spec.pattern is not None:
-            async with aclosing(self._catalog.scan(spec.pattern, owner)) as matches:
+            async with aclosing(self._catalog.scan(spec.pattern, owner, owner)) as matches:
                 async for path, stream in matches:
                     # A stream without data of its own needs no cursor.
                     if path not in links and stream.tail > stream.fork_position:
@@ -543,7 +543,7 @@ class SubscriptionService:
                 await self._pacer.acquire(reader)
                 yield self._get_progress(subscription, path, self.index.lookup(path, remote))
         if with_matches and definition is not None and definition.spec.pattern is not None:
-            async with aclosing(self._catalog.scan(definition.spec.pattern, reader)) as matches:
+            async with aclosing(self._catalog.scan(definition.spec.pattern, subscription.owner, reader)) as matches:
                 async for path, stream in matches:
                     if path not in subscription.explicit_paths and self.index.covers(subscription, path, stream):
                         yield self._get_progress(subscription, path, stream)

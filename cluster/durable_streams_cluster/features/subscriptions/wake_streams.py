@@ -1,9 +1,10 @@
 """Registration of wake streams on the shards that store them.
 
-Patterns never match a wake stream, and the stream's shard tells other shards which streams those are. It must know even
-while the subscription's shard is down, so it stores a marker: an empty reserved stream whose path names the
-subscription and the wake stream. The marker is created before the first wake event. The leader audits the markers and
-deletes those of deleted subscriptions. One shard needs no markers, because its index has every subscription.
+An owner's patterns skip its wake streams, and the stream's shard tells other shards which streams those are. It must
+know even while the subscription's shard is down, so it stores a marker: an empty reserved stream whose path names the
+subscription, the owner and the wake stream. The marker is created before the first wake event. The leader audits the
+markers and deletes those of deleted subscriptions. One shard needs no markers, because its index has every
+subscription.
 """
 
 import asyncio
@@ -16,7 +17,12 @@ from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
-from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription, SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.index import (
+    LOG_PREFIX,
+    IndexedSubscription,
+    SubscriptionIndex,
+    hidden_from,
+)
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.shard_calls import path_on_shard, query
 from durable_streams_cluster.service.local import LocalStreamService
@@ -31,21 +37,25 @@ from durable_streams_proto.slots import SlotMap
 AUDIT_TASK = "wake-stream-audit"
 AUDIT_INTERVAL_S = 10.0
 AUDIT_BATCH = 100
+_ALL_OWNERS = "*"
+"""The owner in the path of a marker that applies to all owners. No quoted name equals it."""
 
 
 class _Marker(NamedTuple):
     subscription: str
     log_id: int
     """The stream ID of the subscription's log. The log precedes the marker, so a missing log is final."""
+    hidden_from: str | None
     wake_stream: str
 
     @classmethod
     def parse(cls, prefix: str, path: str) -> "_Marker":
-        name, log_id, wake_stream = path.removeprefix(prefix).split("/", 2)
-        return cls(unquote(name), int(log_id), wake_stream)
+        name, log_id, owner, wake_stream = path.removeprefix(prefix).split("/", 3)
+        return cls(unquote(name), int(log_id), None if owner == _ALL_OWNERS else unquote(owner), wake_stream)
 
     def build_path(self, prefix: str) -> str:
-        return f"{prefix}{quote(self.subscription, safe='')}/{self.log_id}/{self.wake_stream}"
+        owner = _ALL_OWNERS if self.hidden_from is None else quote(self.hidden_from, safe="")
+        return f"{prefix}{quote(self.subscription, safe='')}/{self.log_id}/{owner}/{self.wake_stream}"
 
     def build_create(self, prefix: str) -> Create:
         return Create(self.build_path(prefix), DEFAULT_CONTENT_TYPE, None, None, False, b"", None)
@@ -88,11 +98,13 @@ class WakeStreamRegistry:
 
     async def register(self, subscription: IndexedSubscription) -> None:
         """Store the marker of a subscription's wake stream, if it has one. May raise ``ClusterError``."""
-        wake_stream = subscription.checked_definition.spec.wake_stream
+        spec = subscription.checked_definition.spec
+        wake_stream = spec.wake_stream
         if not self._is_sharded or wake_stream is None or subscription in self._registered:
             return
         shard = self._shards.slots.shard_of(wake_stream)
-        if not await query(self._shards, shard, REGISTER, _Marker(subscription.id, subscription.ref.id, wake_stream)):
+        marker = _Marker(subscription.id, subscription.ref.id, hidden_from(spec, subscription.owner), wake_stream)
+        if not await query(self._shards, shard, REGISTER, marker):
             raise Unavailable(f"shard {shard} refused to register the wake stream of subscription {subscription.id!r}")
         self._registered.add(subscription)
 
@@ -123,9 +135,10 @@ class WakeStreamRegistry:
             exists = self._index.lookup_local(path) is not None
             if exists and path not in self._markers:
                 marker = self._markers[path] = _Marker.parse(self._prefix, path)
-                self._index.count_wake_stream(marker.wake_stream, 1)
+                self._index.count_wake_stream(marker.wake_stream, marker.hidden_from, 1)
             elif not exists and path in self._markers:
-                self._index.count_wake_stream(self._markers.pop(path).wake_stream, -1)
+                marker = self._markers.pop(path)
+                self._index.count_wake_stream(marker.wake_stream, marker.hidden_from, -1)
 
     async def _serve_register(self, marker: _Marker) -> bool:
         return isinstance(await self._streams.submit(marker.build_create(self._prefix)), Created)
@@ -162,4 +175,5 @@ def _derive_markers(view: StreamReader) -> Iterator[_Marker]:
                 for change in model.decode(body):
                     subscription.apply(change)
         if subscription.definition is not None and subscription.definition.spec.wake_stream is not None:
-            yield _Marker(subscription.id, ref.id, subscription.definition.spec.wake_stream)
+            owner = hidden_from(subscription.definition.spec, meta.owner)
+            yield _Marker(subscription.id, ref.id, owner, subscription.definition.spec.wake_stream)

@@ -348,3 +348,19 @@ async def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch:
         await cluster.restart(HOME)
         await asyncio.sleep(RECONNECT_S)
         assert list(cluster.subscription.pending) == [first]
+
+
+@pytest.mark.parametrize("shard", range(3))
+async def test_wake_stream_is_hidden_only_from_the_patterns_of_its_owner(shard: int) -> None:
+    async with running_cluster() as cluster:
+        node = cluster.nodes[HOME]
+        orders = cluster.deployment.path_on(shard, "e/orders")
+        own = cluster.name_on(HOME, "own")
+        await cluster.write(orders)
+        await cluster.subscribe(pattern="e/*")
+        assert (await node.request("create", own, pull_spec(pattern="e/*", wake_stream=orders), **EVE))[0] == 201
+        await cluster.write(orders, 1)
+        await asyncio.sleep(1)
+        assert list(await cluster.process()) == [orders]
+        assert not node.index.by_name[own].pending
+        assert (await node.request("read", own, **EVE))[1]["streams"] == []
