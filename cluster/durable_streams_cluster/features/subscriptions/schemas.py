@@ -236,6 +236,22 @@ def encode_wake_event(name: str, path: str, generation: int, now_ms: int) -> byt
     return _encode({"type": "wake", "subscription_id": name, "stream": path, "generation": generation, "ts": now_ms})
 
 
+class _WakeEvent(msgspec.Struct, tag="wake", forbid_unknown_fields=True):
+    subscription_id: str
+    stream: str
+    generation: int
+    ts: int
+
+
+def is_wake_event(body: bytes) -> bool:
+    """Return whether the body of an append is a result of ``encode_wake_event``."""
+    try:
+        event = msgspec.json.decode(body, type=_WakeEvent)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return False
+    return body == encode_wake_event(event.subscription_id, event.stream, event.generation, event.ts)
+
+
 def encode_webhook(
     name: str, base_url: str, lease: SubscriptionLease, token: str, work: Iterable[StreamProgress]
 ) -> bytes:

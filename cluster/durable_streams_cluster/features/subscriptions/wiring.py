@@ -25,6 +25,7 @@ from durable_streams_cluster.features.subscriptions.servicer import SERVICE, Sub
 from durable_streams_cluster.features.subscriptions.shard_calls import path_on_shard
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 from durable_streams_cluster.features.subscriptions.wake_streams import AUDIT_TASK, WakeStreamRegistry, move_markers
+from durable_streams_cluster.features.subscriptions.wake_trimmer import TRIM_TASK, WakeStreamTrimmer
 from durable_streams_cluster.features.subscriptions.watch_client import WATCH_TASK, WatchClient
 from durable_streams_cluster.features.subscriptions.watch_server import WatchServer
 from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
@@ -92,10 +93,12 @@ class SubscriptionComponents:
         )
         compactor = SubscriptionLogCompactor(group, index)
         index.on_change.append(compactor.on_change)
+        trimmer = WakeStreamTrimmer(group, streams, index, context.authenticator, pacer)
         self.tasks: dict[str, Task] = {
             INDEX_TASK: index.run,
             dispatcher.DISPATCH_TASK: wake_dispatcher.run,
             "subscription-compaction": compactor.queue.run,
+            TRIM_TASK: trimmer.queue.run,
             "signing-key-refresh": keys.run,
         }
         """Background tasks that run from node startup until they are cancelled."""
