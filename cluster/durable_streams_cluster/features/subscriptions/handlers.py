@@ -82,7 +82,8 @@ class LocalSubscriptions:
         await self._authorizer.check_credential_resolves(caller)
         definition = Definition(canonical_spec, self._clock.wall_ms(), base_url, caller.credential, caller.name)
         owner = self._authorizer.find_owner(caller)
-        created = await self._service.create(name, definition, owner, is_admin=caller.scopes.is_admin)
+        id_prefix = self._authorizer.find_id_prefix(caller)
+        created = await self._service.create(name, definition, owner, id_prefix, is_admin=caller.scopes.is_admin)
         if created:
             with errors_as_unknown_outcome():
                 subscription = await self._service.get(name)

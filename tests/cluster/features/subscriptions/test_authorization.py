@@ -290,10 +290,21 @@ async def test_subscription_of_a_tenant_counts_against_its_quota_but_belongs_to_
         node.change_policy(limits="[tenants]\nstreams = 1", ada=scopes, eve=scopes)
         spec = webhook_spec(pattern="tenants/acme/*")
         assert (await node.send("root", "PUT", "backend", spec))[0] == 201
-        assert (await node.send("ada", "PUT", "one", spec))[0] == 201
-        assert (await node.send("eve", "PUT", "two", spec))[0] == 413
-        assert (await node.send("eve", "DELETE", "one"))[0] == 403
-        assert (await node.send("ada", "DELETE", "one"))[0] == 204
+        assert (await node.send("ada", "PUT", "acme-one", spec))[0] == 201
+        assert (await node.send("eve", "PUT", "acme-two", spec))[0] == 413
+        assert (await node.send("eve", "DELETE", "acme-one"))[0] == 403
+        assert (await node.send("ada", "DELETE", "acme-one"))[0] == 204
+
+
+async def test_tenant_cannot_take_the_subscription_id_of_the_backend() -> None:
+    async with secure_node() as node:
+        node.change_policy(limits="[tenants]\nstreams = 10", eve=["all:tenants/acme/"])
+        spec = webhook_spec(pattern="tenants/acme/*")
+        status, response = await node.send("eve", "PUT", "billing", spec)
+        assert status == 403
+        assert "acme-billing" in response["error"]["message"]
+        assert (await node.send("root", "PUT", "billing", spec))[0] == 201
+        assert (await node.send("eve", "PUT", "billing", spec))[0] == 200, "confirming takes nothing"
 
 
 async def test_subscriptions_count_against_the_stream_quota() -> None:
