@@ -304,7 +304,7 @@ async def test_tenant_cannot_take_the_subscription_id_of_the_backend() -> None:
         assert status == 403
         assert "acme-billing" in response["error"]["message"]
         assert (await node.send("root", "PUT", "billing", spec))[0] == 201
-        assert (await node.send("eve", "PUT", "billing", spec))[0] == 200, "confirming takes nothing"
+        assert (await node.send("eve", "PUT", "billing", spec))[0] == 200, "a tenant may confirm an existing ID"
 
 
 async def test_subscriptions_count_against_the_stream_quota() -> None:
