@@ -62,7 +62,8 @@ Emit = Callable[[PrefixEvent], Awaitable[None]]
 
 def create_known_streams_limit(limits: Limits, registry: LimitRegistry) -> FairCapacity:
     """Return a limit in bytes. Each listener has one, and passes it to every ``PrefixWatch``."""
-    return FairCapacity(Limit.FOLLOWED_STREAM_BYTES, limits.shares.followed_stream_bytes, registry)
+    capacity = limits.shares.followed_stream_bytes
+    return FairCapacity(Limit.FOLLOWED_STREAM_BYTES, capacity, registry, max_excess=capacity // 8)
 
 
 def estimate_known_bytes(paths: Iterable[str]) -> int:

@@ -98,6 +98,13 @@ class Principal:
         """Count the block against the limit of live reads. Raises Overloaded if the limit is reached."""
         return nullcontext() if self.rate_limiter is None else self.rate_limiter.live_read()
 
+    def count_free_live_reads(self) -> int | None:
+        """Return how many more live reads the principal may open now, or None if it has no limit."""
+        limiter = self.rate_limiter
+        if limiter is None or limiter.limits.live_reads is None:
+            return None
+        return limiter.limits.live_reads - limiter.live_reads
+
     def remaining_ms(self, now_ms: int) -> float:
         """Return the milliseconds until the principal expires. A policy change can invalidate it sooner."""
         return self.expires_at_ms - now_ms

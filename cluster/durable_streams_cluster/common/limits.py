@@ -169,6 +169,11 @@ MAX_APPEND_BYTES = 64 * MIB
 MAX_COMMAND_BYTES = MAX_APPEND_BYTES + 256 * KIB
 """Maximum encoded size of one command. A node rejects a larger one before it reaches the log or the transport."""
 
+SMALL_UPLOAD_BYTES = 512 * KIB
+SMALL_UPLOAD_SLOTS = 16
+LARGE_UPLOAD_SLOTS = 2
+"""The numbers of uploads up to and above ``SMALL_UPLOAD_BYTES`` that may exceed the budget of request bodies."""
+
 MIN_TRANSFER_BYTES_PER_S = 64 * KIB
 """Rate of the slowest client network on which the largest request or response must still succeed: 0.5 Mbit/s."""
 

@@ -5,8 +5,11 @@ from dataclasses import dataclass
 from durable_streams_cluster.common.limits import (
     GRPC_CALLS,
     KIB,
+    LARGE_UPLOAD_SLOTS,
     MAX_READS_PER_NODE,
     MIB,
+    SMALL_UPLOAD_BYTES,
+    SMALL_UPLOAD_SLOTS,
     YJS_SEGMENT_BYTES,
     GrpcLimits,
     Limits,
@@ -137,9 +140,11 @@ def _plan_held_pages(class_bytes: int, limits: Limits) -> int:
 
 def _plan_requests(limits: Limits, connection_bytes: int) -> dict[str, int]:
     shares = limits.shares
+    # Clients without credentials have their own budget. They are one principal, so they use one slot of each size.
+    upload_bytes = (LARGE_UPLOAD_SLOTS + 1) * limits.max_append_bytes + (SMALL_UPLOAD_SLOTS + 1) * SMALL_UPLOAD_BYTES
     return {
         "Writes in flight": 3 * limits.max_inflight_bytes,
-        "Held requests, and uploads over their limits": shares.held_request_bytes + 2 * limits.max_append_bytes,
+        "Held requests, and uploads over their limits": shares.held_request_bytes + upload_bytes,
         # Three size classes each have half of the limit.
         "Yjs updates and awareness": 3 * limits.max_inflight_bytes // 2 + shares.awareness_bytes,
         "Yjs validation": 3 * YJS_PROCESS_BYTES + YJS_PAYLOAD_COPIES * limits.max_append_bytes,

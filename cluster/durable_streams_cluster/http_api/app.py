@@ -173,6 +173,7 @@ class HttpApp:
             registry=registry,
             streams=streams,
             serve_read=self._serve_inner_read,
+            authorize_read=self._authorize_inner_read,
             auth=auth,
             budget=budget,
             limits=limits,
@@ -274,13 +275,27 @@ class HttpApp:
     async def _serve_inner_read(self, request: Request) -> Response | None:
         """Serve one stream of a multiplexed read; see ``ServeRead``."""
         try:
-            if (api := self._find_api(request.path, request.method, request.query)) is not None:
-                name, target = api.resolve(request)
-                if api.routes[name].is_multiplexable:
-                    return await self._dispatch(api, name, target, request, charge=0)
+            api, name, target = self._resolve_inner_read(request)
+            return await self._dispatch(api, name, target, request, charge=0)
         except (BadRequest, ClusterError, RequestRejected) as error:
             return _to_response(error)
-        return _to_response(BadRequest("url", "must be that of a stream or a Yjs document, relative to /v1/stream/"))
+
+    def _authorize_inner_read(self, request: Request, principal: Principal) -> Response | None:
+        """Authorize one stream of a multiplexed read; see ``AuthorizeRead``."""
+        try:
+            api, name, target = self._resolve_inner_read(request)
+            api.routes[name].select(request, target, principal)
+        except (BadRequest, ClusterError, RequestRejected) as error:
+            return _to_response(error)
+        return None
+
+    def _resolve_inner_read(self, request: Request) -> tuple[HttpApi[Any], str, Any]:
+        """Return the API, the route name and the target of one stream of a multiplexed read."""
+        if (api := self._find_api(request.path, request.method, request.query)) is not None:
+            name, target = api.resolve(request)
+            if api.routes[name].is_multiplexable:
+                return api, name, target
+        raise BadRequest("url", "must be that of a stream or a Yjs document, relative to /v1/stream/")
 
     async def _dispatch(
         self, api: HttpApi[T], name: str, target: T, request: Request, *, charge: int = 1
@@ -589,10 +604,12 @@ class HttpApp:
         with self._reserve_body(principal) as reservation:
             body = await self._receive_body(request, reservation)
             decoded = await self._decode(multiplex_request.decode, request, reservation, body, body, self._limits)
-        del body
-        if decoded.prefixes:
-            self._reject_foreign_page(request)
-        await self._multiplexed.serve(decoded, request, principal)
+            del body
+            if decoded.prefixes:
+                self._reject_foreign_page(request)
+            if (size := decoded.estimate_bytes()) > multiplex_request.SMALL_REQUEST_BYTES:
+                await self.holder.reserve(partial(reservation.grow_to, size), request.headers, body_bytes=size)
+            await self._multiplexed.serve(decoded, request, principal, reservation)
 
     async def _head(self, _request: Request, path: str, _principal: Principal) -> Response:
         return await self.head(path, with_user_metadata=True)

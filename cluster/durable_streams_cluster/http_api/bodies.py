@@ -6,6 +6,8 @@ from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+from durable_streams_cluster.common.limits import LARGE_UPLOAD_SLOTS, SMALL_UPLOAD_BYTES, SMALL_UPLOAD_SLOTS
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.threads import compute
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
@@ -15,17 +17,41 @@ INLINE_GUNZIP_BYTES = SIZE_CLASS_LIMITS[0]
 """Content up to this size is decompressed on the event loop."""
 
 
+class UploadSlots:
+    """A fixed number of permits to exceed a ``BodyBudget``, of which each principal can have one.
+
+    Attributes:
+        holders: The upload of each principal that has a slot.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self.holders: dict[str | None, BodyReservation] = {}
+
+    def acquire(self, principal: str | None, upload: "BodyReservation") -> bool:
+        """Give the upload a slot if possible, and return whether it has one."""
+        if len(self.holders) < self._count:
+            self.holders.setdefault(principal, upload)
+        return self.holders.get(principal) is upload
+
+    def release(self, principal: str | None, upload: "BodyReservation") -> None:
+        """Free the upload's slot, if it has one."""
+        if self.holders.get(principal) is upload:
+            del self.holders[principal]
+
+
 class BodyBudget(FairCapacity):
     """The limit on the bytes of the request bodies that a process holds.
 
-    Uploads wait for space, so incomplete ones could fill the budget and then wait for each other. One upload at a time
-    may therefore exceed the budget.
-
-    Attributes:
-        over_limit: The reservation of that upload.
+    Uploads wait for space, so incomplete ones could fill the budget and then wait for each other. An upload that finds
+    no space may therefore continue in a slot, outside the budget. Small uploads have their own slots, so that stalled
+    large uploads cannot block them.
     """
 
-    over_limit: "BodyReservation | None" = None
+    def __init__(self, limit: Limit, capacity: int, registry: LimitRegistry) -> None:
+        super().__init__(limit, capacity, registry)
+        self.small_slots = UploadSlots(SMALL_UPLOAD_SLOTS)
+        self.large_slots = UploadSlots(LARGE_UPLOAD_SLOTS)
 
 
 class BodyReservation:
@@ -35,6 +61,9 @@ class BodyReservation:
         self.budget = budget
         self._principal = current_principal.get()
         self._size_bytes = 0
+        """The bytes that count against the budget."""
+        self._slots: UploadSlots | None = None
+        """The slots of which this request has one, for its remaining bytes."""
 
     def __enter__(self) -> Self:
         return self
@@ -51,18 +80,22 @@ class BodyReservation:
         try:
             budget.reserve(self._principal, amount, held=self._size_bytes)
         except Overloaded:
-            if budget.over_limit not in (None, self):
+            slots = budget.small_slots if size_bytes <= SMALL_UPLOAD_BYTES else budget.large_slots
+            if not slots.acquire(self._principal, self):
                 raise
-            budget.over_limit = self
-            budget.charge(self._principal, amount)
-        self._size_bytes = size_bytes
+            if self._slots is not None and self._slots is not slots:
+                self._slots.release(self._principal, self)
+            self._slots = slots
+        else:
+            self._size_bytes = size_bytes
 
     def release(self) -> None:
         """Return all of the space."""
         self.budget.release(self._principal, self._size_bytes)
         self._size_bytes = 0
-        if self.budget.over_limit is self:
-            self.budget.over_limit = None
+        if self._slots is not None:
+            self._slots.release(self._principal, self)
+            self._slots = None
 
 
 class BodyDecompressor:

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from durable_streams_cluster.common.errors import Overloaded, Overtaken
-from durable_streams_cluster.common.fairness import FairCapacity
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitGroup, LimitRegistry
 from durable_streams_cluster.http_api.headers import Headers
@@ -36,7 +36,8 @@ def should_hold(error: Exception, headers: Headers) -> bool:
 class RequestHolder:
     """The runner of the steps of a write request that a limit can reject.
 
-    The held requests have a memory budget of their own. Its second half is reserved for producers.
+    The held requests have a memory budget of their own. Its second half is reserved for producers, and for the first
+    held request of each principal.
     """
 
     def __init__(self, limits: Limits, registry: LimitRegistry) -> None:
@@ -77,7 +78,10 @@ class RequestHolder:
     async def _wait(self, delay_s: float, headers: Headers, body_bytes: int) -> None:
         content_length = int(headers.get(b"content-length", MAX_BUFFERED_BODY_BYTES)) if has_body(headers) else 0
         size = REQUEST_BYTES + max(body_bytes, min(content_length, MAX_BUFFERED_BODY_BYTES))
-        if not _is_producer(headers) and 2 * self._held_bytes.used >= self._held_bytes.capacity:
+        principal = current_principal.get()
+        is_first = principal is not None and not self._held_bytes.is_used_by(principal)
+        may_use_second_half = is_first or _is_producer(headers)
+        if not may_use_second_half and 2 * self._held_bytes.used >= self._held_bytes.capacity:
             raise Overloaded(Limit.HELD_REQUEST_BYTES)
         with self._held_bytes.hold(size):
             await asyncio.sleep(delay_s)

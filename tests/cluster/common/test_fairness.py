@@ -20,9 +20,25 @@ def take_all(capacity: FairCapacity, principal: str | None) -> int:
 
 def test_each_principal_leaves_a_quarter_of_the_rest() -> None:
     capacity = FairCapacity(Limit.WRITES, 64, LimitRegistry())
-    assert [take_all(capacity, name) for name in "abcde"] == [48, 12, 3, 1, 0]
+    assert [take_all(capacity, name) for name in "abcde"] == [48, 12, 0, 0, 0]
     capacity.release("a", 48)
-    assert take_all(capacity, "e") == 36
+    assert take_all(capacity, "e") == 39
+
+
+def test_colluding_principals_leave_the_reserve_to_small_users() -> None:
+    capacity = FairCapacity(Limit.WRITES, 2560, LimitRegistry())
+    for name in "abcdefgh":
+        take_all(capacity, name)
+    with pytest.raises(Overloaded, match="its share"):
+        capacity.reserve("large", 11)
+    assert take_all(capacity, "small") == 10
+
+
+def test_only_request_exceeds_the_share_by_at_most_the_maximum() -> None:
+    capacity = FairCapacity(Limit.WRITES, 100, LimitRegistry(), max_excess=10)
+    with pytest.raises(Overloaded, match="its share"):
+        capacity.reserve("a", 86)
+    capacity.reserve("a", 85)
 
 
 def test_whole_capacity_is_available_without_authentication() -> None:
@@ -32,11 +48,11 @@ def test_whole_capacity_is_available_without_authentication() -> None:
 def test_only_request_of_a_principal_may_exceed_its_share() -> None:
     capacity = FairCapacity(Limit.WRITES, 100, LimitRegistry())
     capacity.reserve("b", 5)
-    with acting_as("a"), capacity.hold(50), capacity.hold(40, held=50):
+    with acting_as("a"), capacity.hold(50), capacity.hold(35, held=50):
         with pytest.raises(Overloaded, match="its share"):
             capacity.reserve("a")
         with pytest.raises(Overloaded, match=r"^too many writes"):
-            capacity.reserve("a", 10, held=90)
+            capacity.reserve("a", 15, held=85)
     assert capacity.used == 5
 
 

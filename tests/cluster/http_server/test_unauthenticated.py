@@ -43,9 +43,10 @@ async def authenticated_append(client: RawClient, size: int = 1, header: bytes =
 
 
 async def exceed_budget(world: World, budget: BodyBudget, path: bytes, headers: bytes = b"") -> None:
-    """Start the one upload that may exceed a full budget, and leave it unfinished."""
-    (await world.connect()).send(post(path, 100 * KIB, headers) + bytes(50 * KIB))
-    await wait_until(lambda: budget.over_limit is not None)
+    """Start a large upload that exceeds a full budget, and leave it unfinished."""
+    holder_count = len(budget.large_slots.holders)
+    (await world.connect()).send(post(path, MIB, headers) + bytes(MIB - 1))
+    await wait_until(lambda: len(budget.large_slots.holders) > holder_count)
 
 
 @contextlib.asynccontextmanager
@@ -89,6 +90,17 @@ async def test_principal_leaves_body_bytes_for_others() -> None:
         await exceed_budget(world, node.app._bodies, b"billing/a", TOKEN)
         assert await authenticated_append(await world.connect(), MIB) == 429
         assert await authenticated_append(await world.connect(), MIB, token_of("other")) == 204
+
+
+async def test_stalled_uploads_leave_slots_for_other_principals() -> None:
+    async with secured() as (world, node):
+        (await world.connect()).send(post(b"billing/a", 8 * MIB, TOKEN) + bytes(8 * MIB - 1))
+        await wait_until(lambda: node.app._bodies.used == 8 * MIB - 1)
+        await exceed_budget(world, node.app._bodies, b"billing/a", TOKEN)
+        client = await world.connect()
+        assert await authenticated_append(client, 2 * MIB, token_of("other")) == 204
+        await exceed_budget(world, node.app._bodies, b"billing/a", token_of("accomplice"))
+        assert await authenticated_append(client, 300_000, token_of("other")) == 204
 
 
 @pytest.mark.parametrize("request_line", [b"GET %s", b"GET %s?offset=-1&live=sse", b"HEAD %s"])
@@ -136,7 +148,7 @@ async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticate
         assert await authenticated_append(await world.connect(), MIB) == 204
         await exceed_budget(world, node.app._unauthenticated_bodies, b"public/a")
         anonymous = await world.connect()
-        anonymous.send(post(b"public/a", 100 * KIB) + bytes(100 * KIB))
+        anonymous.send(post(b"public/a", MIB) + bytes(MIB))
         assert await anonymous.status() == 429
 
 

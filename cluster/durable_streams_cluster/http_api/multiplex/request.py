@@ -10,7 +10,7 @@ import msgspec
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.prefix_watch import MAX_PREFIX_STREAMS
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
-from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.http_api import paths
 
 MAX_BODY_BYTES = 4 * MIB
@@ -22,6 +22,10 @@ MAX_FIELD_CHARS = 128
 """Maximum length of an offset or a stream ID. The ``id`` of an entry may be this much longer than its URL."""
 MAX_PARAMETERS = 16
 """Maximum number of query parameters in a URL. Every attempt to read the stream parses them."""
+ENTRY_BYTES = 256
+"""Estimated memory of a decoded entry, without its URL and its ID."""
+SMALL_REQUEST_BYTES = 16 * KIB
+"""A decoded request up to this size needs no space in the budget of request bodies."""
 
 _VISIBLE_ASCII = re.compile(r"[!-~]*")
 _PREFIX_OFFSET = re.compile(r"-1|now(:[0-9]{1,16})?")
@@ -88,6 +92,10 @@ class MultiplexRequest(msgspec.Struct, forbid_unknown_fields=True):
 
     streams: list[StreamEntry] = []
     prefixes: list[PrefixEntry] = []
+
+    def estimate_bytes(self) -> int:
+        """Return the memory of the decoded streams."""
+        return sum(ENTRY_BYTES + len(entry.url) + len(entry.id) for entry in self.streams)
 
 
 def decode(body: bytes, limits: Limits) -> MultiplexRequest:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -19,7 +20,7 @@ from durable_streams_cluster.api.prefix_watch import (
     StreamCreated,
     StreamDeleted,
 )
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.common.clock import Clock
@@ -31,11 +32,12 @@ from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import responses, sse
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
+from durable_streams_cluster.http_api.bodies import BodyReservation
 from durable_streams_cluster.http_api.extensions import Request
 from durable_streams_cluster.http_api.live import SSE_HEADERS
 from durable_streams_cluster.http_api.multiplex.outbox import Outbox
 from durable_streams_cluster.http_api.multiplex.request import Include, MultiplexRequest, PrefixEntry, StreamEntry
-from durable_streams_cluster.http_api.multiplex.stream_read import ServeRead, StreamRead
+from durable_streams_cluster.http_api.multiplex.stream_read import AuthorizeRead, ServeRead, StreamRead
 from durable_streams_cluster.http_api.push import PUSH_KEY
 from durable_streams_cluster.http_api.responses import Response
 
@@ -43,6 +45,8 @@ MAX_OPEN_READS = 1000
 """Maximum number of streams that one response reads at a time. Further ones wait until a read ends."""
 STARTS_PER_ITERATION = 16
 """Number of reads that all responses together start in one iteration of the event loop."""
+CHECKS_PER_ITERATION = 32
+"""Number of streams that one request authorizes in one iteration of the event loop."""
 RESTART_DELAY_S = 0.1
 """The pause before a read that has ended without an error starts again."""
 STREAMS_PER_CHARGE = 100
@@ -65,6 +69,7 @@ class MultiplexedReads:
         *,
         streams: StreamService,
         serve_read: ServeRead,
+        authorize_read: AuthorizeRead,
         auth: HttpAuthenticator,
         budget: ResponseBudget,
         limits: Limits,
@@ -73,6 +78,7 @@ class MultiplexedReads:
     ) -> None:
         self.streams = streams
         self.serve_read = serve_read
+        self._authorize_read = authorize_read
         self.auth = auth
         self.starts = WorkQueue(STARTS_PER_ITERATION)
         self.known_streams = prefix_watch.create_known_streams_limit(limits, registry)
@@ -95,23 +101,58 @@ class MultiplexedReads:
         for response in self._responses:
             response.end()
 
-    async def serve(self, request: MultiplexRequest, http_request: Request, principal: Principal) -> None:
-        """Stream the response. Raises Overloaded or ShuttingDown before it has started."""
-        if self._is_draining:
-            raise ShuttingDown("this node is shutting down; resume on another node")
+    async def serve(
+        self, request: MultiplexRequest, http_request: Request, principal: Principal, body: BodyReservation
+    ) -> None:
+        """Stream the response. Raises BadRequest, Overloaded or ShuttingDown before it has started.
+
+        Only authorized entries count against the limits on reads. The others remain part of the request's ``body``,
+        which is released as soon as their errors have been reported.
+        """
         if extra_requests := len(request.streams) // STREAMS_PER_CHARGE + len(request.prefixes) // PREFIXES_PER_CHARGE:
             self.auth.charge(principal, requests=extra_requests)
+        denied = await self._remove_denied_streams(request, http_request, principal)
+        if self._is_draining:
+            raise ShuttingDown("this node is shutting down; resume on another node")
         reads = self._anonymous_reads if principal.is_anonymous and self.auth.is_enabled else self._reads
         outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self._budget)
         response = _Response(self, http_request, principal, outbox, reads)
         lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self.clock.wall_ms()) / 1000)
         request_bytes = prefix_watch.estimate_known_bytes(stream.url for stream in request.streams)
-        with reads.hold(len(request.prefixes)), self.known_streams.hold(request_bytes):
+        if self.auth.is_enabled and request_bytes > self.known_streams.max_request:
+            rule = "need more memory than one principal may use; name fewer streams, or raise memory-budget"
+            raise BadRequest("streams", rule, TOO_LARGE)
+        prefix_count = sum(principal.scopes.allows_listing(entry.prefix) for entry in request.prefixes)
+        with reads.hold(prefix_count), self.known_streams.hold(request_bytes):
             self._responses.add(response)
             try:
-                await response.run(request, lifetime_s)
+                await response.run(request, denied, body, lifetime_s)
             finally:
                 self._responses.remove(response)
+
+    async def _remove_denied_streams(
+        self, request: MultiplexRequest, http_request: Request, principal: Principal
+    ) -> list[StreamEntry]:
+        """Remove the streams that the principal may not read from the request, and return them."""
+        if not self.auth.is_enabled:
+            return []
+        allowed = []
+        denied = []
+        for number, entry in enumerate(request.streams, 1):
+            if self.authorize(entry, http_request, principal) is None:
+                allowed.append(entry)
+            else:
+                denied.append(entry)
+            if number % CHECKS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        request.streams = allowed
+        return denied
+
+    def authorize(self, entry: StreamEntry, outer: Request, principal: Principal) -> Response | None:
+        """Return the error of a stream that the principal may not read, or else None."""
+        path, query = entry.resolve(entry.offset)
+        request = Request("GET", path, query, {}, outer.origin, outer.scope, outer.receive, outer.send)
+        return self._authorize_read(request, principal)
 
 
 class _Response:
@@ -129,12 +170,16 @@ class _Response:
         self._group = asyncio.TaskGroup()
         self._sources: set[asyncio.Task[None]] = set()
         """The tasks that can add further reads."""
-        self._open_reads: dict[str, tuple[StreamRead, asyncio.Task[None]]] = {}
+        self._open_reads: dict[str, tuple[StreamRead, asyncio.Task[bool]]] = {}
         self._waiting_reads: dict[str, StreamRead] = {}
         """The reads that a limit keeps from starting, in order. Like ``_open_reads``, they are keyed by label."""
+        self._may_retry_prefixes = asyncio.Event()
+        """Wakes the prefixes that the principal's limit on live reads has refused."""
         self._has_ended = False
 
-    async def run(self, request: MultiplexRequest, lifetime_s: float) -> None:
+    async def run(
+        self, request: MultiplexRequest, denied: list[StreamEntry], body: BodyReservation, lifetime_s: float
+    ) -> None:
         """Send the response until it ends or the client disconnects."""
         deadline = asyncio.get_running_loop().call_later(lifetime_s, self.end)
         async with self._group:
@@ -143,6 +188,7 @@ class _Response:
                 await self._http_request.send({"type": "http.response.start", "status": 200, "headers": [*SSE_HEADERS]})
                 self._outbox.add(sse.KEEP_ALIVE)  # The server sends the head with the first part of the body.
                 if not self._has_ended:
+                    self._add_source(self._report_denied(denied, body))
                     self._add_source(self._add_streams(request.streams))
                     for prefix in request.prefixes:
                         self._add_source(self._follow_prefix(prefix))
@@ -171,7 +217,10 @@ class _Response:
         while True:
             await asyncio.sleep(KEEP_ALIVE_INTERVAL_S)
             self._outbox.add(sse.KEEP_ALIVE)
-            self._start_waiting_reads()  # Other responses may have freed capacity.
+            self._start_waiting_reads(MAX_OPEN_READS)  # Other responses may have freed capacity.
+            if self._principal.count_free_live_reads() != 0:
+                self._may_retry_prefixes.set()
+                self._may_retry_prefixes.clear()
 
     def _add_source(self, job: Coroutine[Any, Any, None]) -> None:
         task = self._group.create_task(job)
@@ -194,12 +243,17 @@ class _Response:
         await self._outbox.put("error", label, fields)
 
     async def _retry(self, label: str, attempt: Callable[[], Awaitable[Response | None]]) -> Response | None:
-        """Repeat an attempt while it has transient errors, and return its last result. Report each new error."""
+        """Repeat an attempt while it has transient errors, and return its last result. Report each new error.
+
+        The principal's limit on live reads can stay full indefinitely, so its error is returned instead of retried.
+        """
         reported_status = 0
         while (error := await attempt()) is not None and error.status in RETRY_STATUSES:
             if error.status != reported_status:
                 reported_status = error.status
                 await self._report(label, error)
+            if error.limit is Limit.LIVE_READS:
+                break
             await asyncio.sleep(int(dict(error.headers).get(b"retry-after", 1)))
         return error
 
@@ -209,6 +263,17 @@ class _Response:
     def open_read_count(self) -> int:
         """The number of streams that are being read."""
         return len(self._open_reads)
+
+    async def _report_denied(self, entries: list[StreamEntry], body: BodyReservation) -> None:
+        """Report and discard the entries. Their errors are built again, because storing them takes more memory."""
+        for number, entry in enumerate(entries, 1):
+            error = self._shared.authorize(entry, self._http_request, self._principal)
+            assert error is not None, "the scopes of a principal never change"
+            await self._report(entry.id, error)
+            if number % CHECKS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        entries.clear()
+        body.release()
 
     async def _add_streams(self, entries: list[StreamEntry]) -> None:
         for entry in entries:
@@ -232,10 +297,12 @@ class _Response:
         task.add_done_callback(partial(self._on_read_ended, read))
         task.add_done_callback(retrieve_exception)  # The task group still reports a failure.
 
-    def _start_waiting_reads(self) -> None:
+    def _start_waiting_reads(self, max_count: int) -> None:
+        free_count = self._principal.count_free_live_reads()
+        if free_count is not None:
+            max_count = min(max_count, free_count)
         with suppress(Overloaded):
-            while self._waiting_reads:
-                read = next(iter(self._waiting_reads.values()))
+            for read in list(islice(self._waiting_reads.values(), max_count)):
                 self._start_read(read)
                 del self._waiting_reads[read.label]
 
@@ -246,16 +313,21 @@ class _Response:
             read.has_ended = True  # Its cursor can still push a page until the task has run.
             task.cancel()
 
-    def _on_read_ended(self, read: StreamRead, task: asyncio.Task[None]) -> None:
+    def _on_read_ended(self, read: StreamRead, task: asyncio.Task[bool]) -> None:
         self._capacity.release(self._principal_name)
         if not task.cancelled() and task.exception() is not None:
             return  # The task group is failing the response.
         if self._open_reads.get(read.label) == (read, task):  # The label may belong to a recreated stream.
             del self._open_reads[read.label]
-        self._start_waiting_reads()
+            if not self._has_ended and not task.cancelled() and task.result():
+                self._waiting_reads[read.label] = read
+                return
+        self._start_waiting_reads(1)
         self._end_if_complete()
 
-    async def _read(self, read: StreamRead) -> None:
+    async def _read(self, read: StreamRead) -> bool:
+        """Run a read. Return whether it must wait for the principal's limit on live reads, and then start again."""
+
         async def attempt() -> Response | None:
             async with self._shared.starts.permit(0):
                 await asyncio.sleep(0)
@@ -264,12 +336,15 @@ class _Response:
         # An SSE read ends without giving a reason. If the cause lasts, the next attempt has it as its error.
         while (error := await self._retry(read.label, attempt)) is None:
             if read.has_ended:
-                return
+                return False
             await asyncio.sleep(RESTART_DELAY_S)
+        if error.limit is Limit.LIVE_READS:
+            return True
         is_under_prefix = " " in read.label
         is_reported_by_prefix = is_under_prefix and _error_fields(error)["code"] in ("not_found", "deleted")
         if not is_reported_by_prefix:
             await self._report(read.label, error)
+        return False
 
     # --- Prefixes.
 
@@ -277,7 +352,9 @@ class _Response:
         if entry.offset == "now":
             entry.offset = f"now:{self._shared.clock.wall_ms()}"
             await self._outbox.put("started", entry.id, {"offset": entry.offset})
-        error = await self._retry(entry.id, partial(self._watch_prefix, entry))
+        watch = partial(self._watch_prefix, entry)
+        while (error := await self._retry(entry.id, watch)) is not None and error.limit is Limit.LIVE_READS:
+            await self._may_retry_prefixes.wait()
         for label in [*self._open_reads, *self._waiting_reads]:
             if label.startswith(f"{entry.id} "):
                 self._stop_read(label)

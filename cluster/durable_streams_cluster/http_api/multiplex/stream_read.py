@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadSource, ReadStart, Watch
 from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.http_api import responses, sse
 from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
@@ -19,6 +20,8 @@ from durable_streams_cluster.streams.outcomes import NotFound
 
 ServeRead = Callable[[Request], Awaitable[Response | None]]
 """Authorizes and serves a GET request. Returns None if it has streamed the response, and otherwise the response."""
+AuthorizeRead = Callable[[Request, Principal], Response | None]
+"""Authorizes a GET request without serving it. Returns None if it is allowed, and otherwise the error."""
 
 _ID_FIELD = b"\nid:"
 

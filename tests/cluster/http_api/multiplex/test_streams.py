@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from durable_streams_cluster.api.prefix_watch import estimate_known_bytes
 from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.http_api.multiplex import outbox, response
@@ -12,6 +13,7 @@ from durable_streams_cluster.streams.commands import Delete
 from tests.cluster.auth.factories import POLICY
 from tests.cluster.http_api.test_auth import start_authenticated_app, token
 from tests.support import asgi
+from tests.support.memory_shares import override_shares
 from tests.support.multiplex import URL, MultiplexedRead
 from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import WALL_START_MS, World, append, create, start_node
@@ -182,6 +184,62 @@ async def test_stream_beyond_a_limit_reports_it_and_starts_later(limit: str, mon
     await asyncio.sleep(6)
     assert read.names("chats/2") == ["error", "open", "control"]
     await read.close()
+
+
+async def test_refused_reads_hold_nothing_and_are_not_repeated() -> None:
+    server = await start_authenticated_app(POLICY + "[limits]\nlive-reads = 1")
+    first = MultiplexedRead(server.app, "chats/1", token=token("read:chats/"))
+    await asyncio.sleep(1)
+    entries = [{"url": "chats/1", "id": str(number)} for number in range(20)]
+    second = MultiplexedRead(server.app, *entries, token=token("read:chats/"))
+    await asyncio.sleep(20)
+    assert server.app._multiplexed._reads.used == 1
+    assert [second.errors(entry["id"]) for entry in entries] == [[(429, True)]] * 20
+    await first.close()
+    await asyncio.sleep(6)
+    assert len(second.events(name="open")) == 1
+    await second.close()
+
+
+async def test_refused_prefix_starts_when_a_live_read_has_ended() -> None:
+    server = await start_authenticated_app(POLICY + "[limits]\nlive-reads = 1")
+    first = MultiplexedRead(server.app, "chats/1", token=token("read+list:chats/"))
+    await asyncio.sleep(1)
+    prefixes = [{"url": "chats/", "include": "changes"}]
+    second = MultiplexedRead(server.app, prefixes=prefixes, token=token("read+list:chats/"))
+    await asyncio.sleep(20)
+    await first.close()
+    await asyncio.sleep(6)
+    assert second.names("chats/") == ["error", "listed"]
+    await second.close()
+
+
+async def test_forbidden_entries_reserve_nothing() -> None:
+    server = await start_authenticated_app()
+    forbidden = [f"secret/{number}/{'x' * 900}" for number in range(40)]
+    read = MultiplexedRead(server.app, "chats/1", *forbidden, prefixes=[{"url": "secret/"}], token=token("read:chats/"))
+    await asyncio.sleep(1)
+    assert [read.errors(url) for url in forbidden] == [[(403, False)]] * 40
+    shared = server.app._multiplexed
+    assert shared.known_streams.used == estimate_known_bytes(["chats/1"])
+    assert shared._reads.used == 1
+    assert server.app._bodies.used == 0
+    await read.close()
+
+
+async def test_one_request_cannot_take_all_memory_for_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    override_shares(monkeypatch, followed_stream_bytes=10 * estimate_known_bytes(["chats/1"]))
+    server = await start_authenticated_app()
+    entries = [{"url": "chats/1", "id": str(number)} for number in range(10)]
+    reads = [
+        MultiplexedRead(server.app, *entries, token=token("read:chats/", sub="eve")),
+        MultiplexedRead(server.app, *entries[:8], token=token("read:chats/", sub="eve")),
+        MultiplexedRead(server.app, "chats/1", token=token("read:chats/", sub="bob")),
+    ]
+    await asyncio.sleep(1)
+    assert [read.status for read in reads] == [413, 200, 200]
+    for read in reads:
+        await read.close()
 
 
 async def test_request_rate_limit_does_not_delay_the_streams_of_an_accepted_request() -> None:
