@@ -2,6 +2,7 @@
 
 The requests come from the access table, and ``test_endpoint_coverage`` fails if an endpoint is missing from it.
 A *case* applies one behavior to one row. To run only some rows, set ``ABUSE_ROWS`` to a regular expression.
+After the cases, several principals attack each server together.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ from durable_streams_cluster.common.named_limits import Limit, LimitGroup
 from tests.cluster.server.access_harness import OK, Tenant
 from tests.cluster.server.test_access_table import STREAM, SUBSCRIPTION, Row, document, json_stream, proxied
 from tests.robustness.security.abuse.behaviors import BEHAVIORS, LARGE_BYTES, Attacker, Behavior
+from tests.robustness.security.abuse.collusion import fill_limits
 from tests.robustness.security.abuse.endpoints import JSON, CapturingTenant, Request, all_rows
 from tests.robustness.security.abuse.probe import Sample
 from tests.robustness.security.abuse.testbed import (
@@ -106,8 +108,21 @@ class AbuseRun:
         finally:
             stop.set()
             await monitor
-        await second_tenant.tear_down()
         self._check_second_tenant("after the last case", second_tenant)
+        await self._run_collusion(server, second_tenant)
+        await second_tenant.tear_down()
+
+    async def _run_collusion(self, server: ProbedServer, second_tenant: SecondTenant) -> None:
+        case = f"{server.name}: colluding principals"
+        attacker = Attacker(server.ports["http"], server.ports["grpc"])
+        try:
+            await fill_limits(attacker, server)
+            await second_tenant.run_once()
+            await second_tenant.append_large()
+        finally:
+            await attacker.disconnect()
+        self._check_second_tenant(case, second_tenant)
+        await self._check_released(case, server)
 
     async def check_idle(self) -> None:
         """Check that each server has returned to its idle state. All clients must have disconnected."""

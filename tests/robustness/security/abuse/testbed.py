@@ -28,6 +28,7 @@ NODE_COUNT = 3
 SETTLE_INTERVAL_S = 0.005
 MAX_SETTLE_S = 2.0
 MONITOR_INTERVAL_S = 0.25
+LARGE_APPEND_BYTES = 300_000
 UPSTREAM_DELAY_S = 3.0
 
 
@@ -166,7 +167,7 @@ async def upstream_server(port: int) -> AsyncIterator[None]:
 
 
 class SecondTenant:
-    """A well-behaved tenant, who sends small appends, reads and jobs to one server."""
+    """A well-behaved tenant, who sends appends, jobs and every kind of read to one server."""
 
     def __init__(self, server: ProbedServer) -> None:
         self._tenant = Tenant(server.endpoint, f"monitor-{server.name}")
@@ -180,15 +181,41 @@ class SecondTenant:
         assert await self._tenant.http(f"DELETE {SUBSCRIPTION}") == OK
 
     async def run(self, stop: asyncio.Event) -> None:
-        tenant = self._tenant
         while not stop.is_set():
-            await self._measure("append", tenant.http(f"POST {STREAM}", content=b"x"))
-            await self._measure("read", tenant.http(f"GET {STREAM}?tail=1"))
-            append = tenant.rpc("Streams.Append", path=tenant.stream, content_type=BINARY, body=b"x")
-            await self._measure("gRPC append", append)
-            await self._measure("gRPC read", tenant.rpc("Streams.Read", path=tenant.stream, tail=1))
-            await self._measure("job", self._run_job())
+            await self.run_once()
             await asyncio.sleep(MONITOR_INTERVAL_S)
+
+    async def run_once(self) -> None:
+        tenant = self._tenant
+        await self._measure("append", tenant.http(f"POST {STREAM}", content=b"x"))
+        append = tenant.rpc("Streams.Append", path=tenant.stream, content_type=BINARY, body=b"x")
+        await self._measure("gRPC append", append)
+        await self._read_in_every_way()
+        await self._measure("job", self._run_job())
+
+    async def append_large(self) -> None:
+        """Create a stream, make large appends to it, and delete it. ``run`` omits these, which would skew the heap."""
+        tenant = self._tenant
+        url = "/v1/stream/{t}/large"
+        await self._measure("create", tenant.http(f"PUT {url}"))
+        for _ in range(3):
+            await self._measure("large append", tenant.http(f"POST {url}", content=bytes(LARGE_APPEND_BYTES)))
+        await self._measure("large read", tenant.http(f"GET {url}?offset=-1"))
+        await self._measure("delete", tenant.http(f"DELETE {url}"))
+
+    async def _read_in_every_way(self) -> None:
+        tenant = self._tenant
+        prefix = f"{tenant.name}/"
+        await self._measure("read", tenant.http(f"GET {STREAM}?tail=1"))
+        await self._measure("long-poll", tenant.http(f"GET {STREAM}?tail=1&live=long-poll"))
+        await self._measure("SSE read", tenant.http(f"GET {STREAM}?tail=1&live=sse"))
+        await self._measure("listing", tenant.http(f"GET /v1/stream/?prefix={prefix}"))
+        await self._measure("multiplexed read", tenant.multiplex({"streams": [{"url": f"{tenant.stream}?tail=1"}]}))
+        await self._measure("prefix read", tenant.multiplex({"prefixes": [{"url": prefix, "include": "streams"}]}))
+        await self._measure("gRPC read", tenant.rpc("Streams.Read", path=tenant.stream, tail=1))
+        follow = {"read_id": 1, "start": {"path": tenant.stream, "tail": 1}}
+        await self._measure("gRPC live read", tenant.rpc("Streams.Follow", requests=[follow]))
+        await self._measure("gRPC prefix watch", tenant.rpc("Streams.WatchPrefix", prefix=prefix))
 
     def take_results(self) -> list[tuple[float, str, str]]:
         """Return the duration, the name and the result of each operation since the last call."""
