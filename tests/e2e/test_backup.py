@@ -71,6 +71,59 @@ def test_prune_deletes_old_versions_and_unfinished_uploads() -> None:
     assert verify(repository) == []
 
 
+@pytest.mark.usefixtures("bucket")
+@pytest.mark.parametrize("folder", ["", "backups/"], ids=["everything", "manifests"])
+def test_prune_reports_and_keeps_backup_that_another_tool_deleted(folder: str) -> None:
+    name = f"undo-{len(folder)}"
+    client = boto3.client("s3", region_name="eu-central-1")
+    client.create_bucket(Bucket=name, CreateBucketConfiguration={"LocationConstraint": "eu-central-1"})
+    client.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
+    repository = open_repository(f"s3://{name}", os.environ)
+    old = back_up(FakeCheckpoint(CURRENT=b"secret"), repository)
+    foreign_key = "backups/postgres/monday.json"
+    client.put_object(Bucket=name, Key=foreign_key, Body=b"{}")
+    for entry in client.list_objects_v2(Bucket=name, Prefix=folder)["Contents"]:
+        client.delete_object(Bucket=name, Key=entry["Key"])
+
+    def list_keys() -> set[str]:
+        return {version["Key"] for version in client.list_object_versions(Bucket=name)["Versions"]}
+
+    old_keys = {f"backups/{old.id}.json", f"files/{old.files[0].sha256}"}
+    new = back_up(FakeCheckpoint(CURRENT=b"public"), repository)
+    (leftover,) = pruning.prune(repository, 1, new, NOW).leftovers
+    assert leftover.endswith(f"backup delete REPOSITORY {old.id}")
+    assert old_keys <= list_keys()
+    assert pruning.delete_backups(repository, [old.id], NOW) == pruning.PruneResult([old.id])
+    assert not old_keys & list_keys()
+    assert foreign_key in list_keys()
+    assert verify(repository) == []
+
+
+@pytest.mark.usefixtures("bucket")
+def test_prune_reports_locked_backup_until_its_lock_ends() -> None:
+    client = boto3.client("s3", region_name="eu-central-1")
+    location = {"LocationConstraint": "eu-central-1"}
+    client.create_bucket(Bucket="locked", CreateBucketConfiguration=location, ObjectLockEnabledForBucket=True)
+    repository = open_repository("s3://locked", os.environ)
+    old = back_up(FakeCheckpoint(CURRENT=b"secret"), repository)
+    new = back_up(FakeCheckpoint(CURRENT=b"public"), repository)
+    versions = client.list_object_versions(Bucket="locked")["Versions"]
+
+    def set_holds(status: str) -> None:
+        for version in versions:
+            client.put_object_legal_hold(
+                Bucket="locked", Key=version["Key"], VersionId=version["VersionId"], LegalHold={"Status": status}
+            )
+
+    set_holds("ON")
+    assert pruning.prune(repository, 2, new, NOW) == pruning.PruneResult()
+    (leftover,) = pruning.prune(repository, 1, new, NOW).leftovers
+    assert "Object Lock" in leftover
+    assert verify(repository) == []
+    set_holds("OFF")
+    assert pruning.prune(repository, 1, new, NOW) == pruning.PruneResult([old.id])
+
+
 def test_s3_repository_satisfies_contract(bucket: str) -> None:
     contract.check_repository(open_repository(f"{bucket}-contract", {"AWS_REGION": "eu-central-1"}))
     with pytest.raises(RepositoryError, match="NoSuchBucket"):

@@ -24,6 +24,7 @@ class FakeS3:
 
     Attributes:
         required_headers: The headers without which an upload is denied.
+        requires_checksum: Whether uploads need a checksum, as with Object Lock. Flexible checksums then work.
         failure: The status and the content of the ``Error`` element with which every request fails.
     """
 
@@ -34,6 +35,7 @@ class FakeS3:
     is_virtual_hosted: bool = False
     denies_missing_keys: bool = False
     denies_reads: bool = False
+    requires_checksum: bool = False
     required_headers: dict[str, str] = field(default_factory=dict)
     failure: tuple[int, str] | None = None
     objects: dict[str, bytes] = field(default_factory=dict)
@@ -56,6 +58,9 @@ class _Handler(BaseHTTPRequestHandler):
         path = f"/{BUCKET}{url.path}" if is_virtual_hosted else url.path
         bucket, _, key = unquote(path)[1:].partition("/")
         key_id, _, region, *_ = self.headers["authorization"].partition("Credential=")[2].split("/")
+        header_names = [name.lower() for name in self.headers]
+        has_checksum = any(name.startswith(("content-md5", "x-amz-checksum-")) for name in header_names)
+        unsupported = ("if-",) if store.requires_checksum else ("if-", *_CHECKSUM_HEADERS)
         if store.failure is not None:
             self._reply(store.failure[0], f"<Error>{store.failure[1]}</Error>".encode())
         elif is_virtual_hosted != store.is_virtual_hosted:
@@ -68,8 +73,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(403, "InvalidAccessKeyId")
         elif bucket != BUCKET:
             self._fail(404, "NoSuchBucket")
-        elif "delete" in query or any(name.lower().startswith((*_CHECKSUM_HEADERS, "if-")) for name in self.headers):
+        elif "delete" in query or any(name.startswith(unsupported) for name in header_names):
             self._fail(400, "NotImplemented")
+        elif self.command == "PUT" and store.requires_checksum and not has_checksum:
+            self._fail(400, "MissingContentMD5")
         elif not (key or query.get("prefix", "")).startswith(PREFIX):
             self._fail(403, "AccessDenied")
         elif not key:

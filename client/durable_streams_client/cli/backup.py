@@ -43,7 +43,7 @@ It refuses if the bucket is failing or has lost objects.
 VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
 DELETE = """\
 Permanently delete the given backups, the files that no other backup needs, and whatever interrupted commands have left.
-In a versioned bucket, this includes old versions. Without BACKUP, the command only cleans up.
+In a versioned bucket, this includes their old versions. Without BACKUP, the command only cleans up.
 """
 EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluster[s3] and uses the standard AWS settings
@@ -117,6 +117,7 @@ async def _delete(repository: Repository, options: argparse.Namespace) -> str:
     if "://" not in options.repository and not await asyncio.to_thread(os.path.isdir, options.repository):
         raise AdminError(f"{options.repository} is not a directory. Next step: correct REPOSITORY")
     existing = await asyncio.to_thread(operations.list_backup_ids, repository)
+    existing += await asyncio.to_thread(pruning.list_recoverable_ids, repository)
     backup_ids = [backup_id for backup_id in existing if backup_id in options.backups]
     result = await asyncio.to_thread(pruning.delete_backups, repository, backup_ids, datetime.now(UTC))
     if options.output == "json":

@@ -56,6 +56,7 @@ _REFUSED = re.compile(
 )
 _BEYOND_END = re.compile(r"status code: 416|Requested range was invalid")
 _WRONG_REGION = re.compile(r"Received redirect without LOCATION|<Region>(?P<region>[\w-]+)</Region>")
+_CHECKSUM_REQUIRED = re.compile(r"status code: 400.*(checksum|content-?md5)", re.IGNORECASE)
 _CONNECTION_FAILURE = re.compile(r'(?:message|error): "(.*)"|error: (Invalid(?:Certificate|Message)\([^)]*)')
 
 
@@ -79,9 +80,10 @@ class ObjectStoreBucket:
         """Prepare access to ``s3://BUCKET/PREFIX`` or to a directory. Raises ConfigError."""
         self._url = url
         self._requests = Counter[tuple[str, str]]()
-        self._environ = os.environ  # noqa: TID251  # Both libraries read the process's AWS_* variables themselves.
-        self._region_lock = asyncio.Lock()
-        self._region_lookups = BlockingRunner("finding the bucket's region", REQUEST_TIMEOUT_S, MAX_READ_THREADS)
+        # Both libraries read the process's AWS_* variables themselves.
+        self._environ: Mapping[str, str] = os.environ  # noqa: TID251
+        self._reopen_lock = asyncio.Lock()
+        self._reopens = BlockingRunner("adapting to the bucket's settings", REQUEST_TIMEOUT_S, MAX_READ_THREADS)
         self._file_syncs = BlockingRunner("syncing the object", DISK_TIMEOUT_S, _MAX_SYNC_THREADS)
         self._store: LocalStore | S3Store
         if not url.startswith("s3://"):
@@ -130,9 +132,24 @@ class ObjectStoreBucket:
         yield counter("bucket_requests", "Requests of this node to the bucket.", samples, "operation", "result")
 
     async def _put(self, path: str, content: bytes) -> None:
-        await obstore.put_async(self._store, path, content, use_multipart=False)
+        store = self._store
+        try:
+            await obstore.put_async(store, path, content, use_multipart=False)
+        except BaseError as error:
+            if not isinstance(store, S3Store) or not _CHECKSUM_REQUIRED.search(_summarize(error)):
+                raise
+            await self._enable_checksums(store)
+            await obstore.put_async(self._store, path, content, use_multipart=False)
         if isinstance(self._store, LocalStore):
             await self._file_syncs.run(_sync_file, Path(self._url, path))
+
+    async def _enable_checksums(self, store: S3Store) -> None:
+        """Send a checksum with every upload. Object Lock requires one, but some stores without it reject one."""
+        async with self._reopen_lock:
+            self._environ = {**self._environ, "AWS_CHECKSUM_ALGORITHM": "SHA256"}
+            if self._store is store:
+                region = store.config["region"]
+                self._store = await self._reopens.run(_open_s3_in_region, self._url, self._environ, region)
 
     async def _get(self, path: str, start: int, end: int) -> bytes:
         try:
@@ -189,11 +206,9 @@ class ObjectStoreBucket:
             match = _WRONG_REGION.search(str(error))
             if match is None:
                 raise
-            async with self._region_lock:
+            async with self._reopen_lock:
                 if self._store is store:
-                    self._store = await self._region_lookups.run(
-                        _open_s3_in_region, self._url, self._environ, match["region"]
-                    )
+                    self._store = await self._reopens.run(_open_s3_in_region, self._url, self._environ, match["region"])
         return await send()
 
 
@@ -217,8 +232,8 @@ def _open_s3(url: str, environ: Mapping[str, str]) -> S3Store:
         "virtual_hosted_style_request": settings.is_virtual_hosted,
         "disable_bulk_delete": True,  # Some stores lack DeleteObjects, which obstore uses even for one object.
     }
-    if settings.is_amazon:
-        config["checksum_algorithm"] = "SHA256"  # Object Lock requires a checksum, but other stores may reject this.
+    if settings.is_amazon or environ.get("AWS_CHECKSUM_ALGORITHM"):
+        config["checksum_algorithm"] = "SHA256"
     if settings.encryption is not None:
         config["server_side_encryption"] = settings.encryption
     if settings.kms_key_id is not None:

@@ -99,6 +99,11 @@ def test_needs_no_bulk_deletion_checksums_or_access_outside_prefix(open_client: 
     check_operations(open_client())
 
 
+def test_sends_checksum_that_object_lock_requires(open_client: OpenClient, store: FakeS3) -> None:
+    store.requires_checksum = True
+    check_operations(open_client())
+
+
 def test_distinguishes_missing_object_from_denied_read(open_client: OpenClient, store: FakeS3) -> None:
     client = open_client()
     store.denies_missing_keys = True

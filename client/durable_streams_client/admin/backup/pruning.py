@@ -1,4 +1,9 @@
-"""Deletion of backups, and of everything that no backup needs. Whatever has to stay is reported with the reason."""
+"""Deletion of backups, and of everything that no backup needs. Whatever has to stay is reported with the reason.
+
+In a versioned bucket, a prune deletes versions and never hides an object behind a delete marker. What it cannot delete
+therefore stays visible, and the next prune tries again. A hidden manifest is the work of another tool, so its backup
+stays recoverable until the operator deletes it by its ID.
+"""
 
 import contextlib
 import re
@@ -14,6 +19,7 @@ from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_client.errors import RepositoryError
 
 _DELETE_COMMAND = "durable-streams admin backup delete REPOSITORY"
+_MANIFEST_NAME = re.compile(r"\d{8}T\d{6}Z-\d+-[0-9a-f]{8}\.json")
 
 
 @dataclass
@@ -45,8 +51,7 @@ def prune(repository: Repository, keep: int, newest: Manifest, now: datetime) ->
         own = [backup.id for backup in backups if backup.cluster == newest.cluster]
         result.leftovers += _describe_other_deployments(backups[:-keep], newest.cluster)
         pruner.delete_backups([backup_id for backup_id in own[:-keep] if backup_id != newest.id])
-        if pruner.collect_garbage():
-            pruner.delete_old_versions()
+        pruner.collect_garbage()
     return result
 
 
@@ -56,8 +61,7 @@ def delete_backups(repository: Repository, backup_ids: Sequence[str], now: datet
     with _report_failure(result), markers.hold_marker(repository, markers.PRUNE, now):
         pruner = _Pruner(repository, now, result)
         pruner.delete_backups(backup_ids)
-        if pruner.collect_garbage():
-            pruner.delete_old_versions()
+        pruner.collect_garbage()
     return result
 
 
@@ -65,6 +69,12 @@ def clean_up(repository: Repository, now: datetime) -> None:
     """Delete what interrupted commands have left, as far as that is possible now."""
     with contextlib.suppress(RepositoryError), markers.hold_marker(repository, markers.PRUNE, now):
         _Pruner(repository, now, PruneResult()).collect_garbage()
+
+
+def list_recoverable_ids(repository: Repository) -> list[str]:
+    """List the IDs of the backups whose manifests another tool has deleted, but which a versioned bucket still has."""
+    names = repository.list_recoverable(BACKUPS)
+    return [name.removesuffix(".json") for name in names if _MANIFEST_NAME.fullmatch(name)]
 
 
 @contextlib.contextmanager
@@ -93,41 +103,41 @@ class _Pruner:
             self._result.leftovers.append(_describe_running(f"the backups {', '.join(backup_ids)} remain", restore))
             return
         for backup_id in backup_ids:
-            if self._delete(f"{BACKUPS}/{backup_id}.json"):
+            if self._destroy(f"{BACKUPS}/{backup_id}.json"):
                 self._result.deleted.append(backup_id)
 
-    def collect_garbage(self) -> bool:
-        """Delete unreferenced files, partial writes and abandoned markers. Return False if files may be in use."""
+    def collect_garbage(self) -> None:
+        """Delete unreferenced files, partial writes and abandoned markers, unless they may be in use."""
         listing = list_backups(self._repository)
         self._result.leftovers += _describe_corrupt(listing)
         if backup := markers.find_running(self._markers, markers.BACKUP):
             self._result.leftovers.append(_describe_running("the files of deleted backups remain", backup))
-            return False
+            return
         self._delete_partial_writes([marker for marker in self._markers if marker.is_abandoned])
-        if listing.corrupt:  # A corrupt manifest could reference any file.
-            return False
+        self._destroy_old_markers()
+        recoverable_ids = list_recoverable_ids(self._repository)
+        if recoverable_ids:
+            self._result.leftovers.append(_describe_recoverable(recoverable_ids))
+        if listing.corrupt or recoverable_ids:  # These manifests could reference any file.
+            return
         self._delete_files_except({file.sha256 for backup in listing.backups for file in backup.files})
-        return True
 
-    def delete_old_versions(self) -> None:
-        """Delete the versions that a bucket keeps of deleted objects."""
-        try:
-            self._repository.delete_old_versions((BACKUPS, FILES, RUNNING))
-        except RepositoryError as error:
-            self._result.leftovers.append(
-                "old versions of the deleted objects remain in the versioned bucket. Next step: allow "
-                "s3:ListBucketVersions and s3:DeleteObjectVersion, wait for any retention period, and run "
-                f"{_DELETE_COMMAND}. The cause: {error}"
-            )
+    def _destroy_old_markers(self) -> None:
+        """Delete the versions of deleted markers, oldest first. They are empty, so a locked one is no leftover."""
+        with contextlib.suppress(RepositoryError):
+            for name in self._repository.list_recoverable(RUNNING):
+                if markers.parse_marker(name, self._now) is not None:
+                    self._repository.destroy(f"{RUNNING}/{name}")
 
     def _delete_files_except(self, referenced: Collection[str]) -> None:
-        for name in self._repository.list_names(FILES):
+        recoverable = filter(_is_digest, self._repository.list_recoverable(FILES))
+        for name in (*self._repository.list_names(FILES), *recoverable):
             if not _is_digest(name):
                 self._result.leftovers.append(
                     f"{FILES}/{name} remains, because no backup wrote it. Next step: move or delete it yourself"
                 )
             elif name not in referenced:
-                self._delete(f"{FILES}/{name}")
+                self._destroy(f"{FILES}/{name}")
 
     def _delete_partial_writes(self, abandoned: Sequence[Marker]) -> None:
         """Delete partial writes, and then the abandoned markers, which show that there may be some."""
@@ -143,7 +153,7 @@ class _Pruner:
             return
         for marker in abandoned:
             if all(results) or marker.operation != markers.BACKUP:
-                self._delete(f"{RUNNING}/{marker.name}")
+                self._repository.delete(f"{RUNNING}/{marker.name}")
             else:
                 self._result.leftovers.append(
                     "an interrupted backup may have left unfinished multipart uploads, which the bucket refuses to "
@@ -155,9 +165,9 @@ class _Pruner:
         marker = markers.parse_marker(name, self._now)
         return marker is not None and marker.is_abandoned
 
-    def _delete(self, name: str) -> bool:
+    def _destroy(self, name: str) -> bool:
         try:
-            self._repository.delete(name)
+            self._repository.destroy(name)
         except RepositoryError as error:
             self._result.leftovers.append(f"{name} remains, because it cannot be deleted: {error}")
             return False
@@ -181,6 +191,14 @@ def _describe_corrupt(listing: BackupListing) -> list[str]:
         f"{_DELETE_COMMAND} {backup_id}"
         for backup_id, problem in listing.corrupt.items()
     ]
+
+
+def _describe_recoverable(backup_ids: Sequence[str]) -> str:
+    return (
+        "another tool has deleted backups that the versioned bucket can still recover, so they and all files remain. "
+        "Next step: to recover them, remove the delete markers of the repository's objects. If you no longer need "
+        f"them, run {_DELETE_COMMAND} {' '.join(backup_ids)}"
+    )
 
 
 def _describe_other_deployments(backups: Sequence[Manifest], own_cluster: str) -> list[str]:

@@ -2,7 +2,7 @@
 
 import os
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Protocol, Self
@@ -52,8 +52,12 @@ class Repository(Protocol):
         """
         ...
 
-    def delete_old_versions(self, folders: Sequence[str]) -> None:
-        """Permanently delete the versions that the store keeps of deleted objects in ``folders``."""
+    def list_recoverable(self, folder: str) -> list[str]:
+        """Return the sorted names of the deleted objects in ``folder`` of which the store keeps a version."""
+        ...
+
+    def destroy(self, name: str) -> None:
+        """Delete an object with all its versions. After a failure, the object is still listed or recoverable."""
         ...
 
 
@@ -186,8 +190,13 @@ class FileRepository:
                 self.delete(f"{folder}/{temporary.name}")
         return True
 
-    def delete_old_versions(self, folders: Sequence[str]) -> None:
-        """Do nothing, because a directory keeps no versions."""
+    def list_recoverable(self, folder: str) -> list[str]:
+        """Return nothing, because a directory keeps no versions."""
+        return []
+
+    def destroy(self, name: str) -> None:
+        """Delete a file."""
+        self.delete(name)
 
 
 def _open_private(path: str, flags: int) -> int:
@@ -280,31 +289,50 @@ class S3Repository:
                         )
         return True
 
-    def delete_old_versions(self, folders: Sequence[str]) -> None:
-        """Delete all versions and delete markers of the deleted objects in ``folders``."""
-        for folder in folders:
-            prefix = f"{self._prefix}{folder}/"
-            try:
-                pages = self._list_pages("list_object_versions", prefix)
-            except RepositoryError:
-                if self._is_versioned(prefix):
-                    raise
-                return
-            versions = [version for page in pages for version in page.get("Versions", ())]
-            delete_markers = [marker for page in pages for marker in page.get("DeleteMarkers", ())]
-            existing = {version["Key"] for version in versions if version["IsLatest"]}
-            # Delete the markers last. Otherwise, an interruption would bring deleted objects back.
-            for version in (*versions, *delete_markers):
-                if version["Key"] not in existing:
-                    with self._translate_errors():
-                        self._client.delete_object(
-                            Bucket=self._bucket, Key=version["Key"], VersionId=version["VersionId"]
-                        )
+    def list_recoverable(self, folder: str) -> list[str]:
+        """Return the sorted names of the objects in ``folder`` that have only noncurrent versions."""
+        prefix = f"{self._prefix}{folder}/"
+        versions, _ = self._list_versions(prefix)
+        current = {version["Key"] for version in versions if version["IsLatest"]}
+        deleted = {version["Key"] for version in versions} - current
+        return sorted(key.removeprefix(prefix) for key in deleted)
 
-    def _is_versioned(self, prefix: str) -> bool:
+    def destroy(self, name: str) -> None:
+        """Delete each version and delete marker of an object."""
+        key = self._prefix + name
+        versions, delete_markers = self._list_versions(key)
+        entries = [entry for entry in (*versions, *delete_markers) if entry["Key"] == key]
+        if all(entry.get("VersionId", "null") == "null" for entry in entries):
+            self.delete(name)  # Without versioning, the permission to delete versions is not needed.
+            return
+        # Delete the latest entry last. Otherwise, a failure would make an older version current.
+        for entry in sorted(entries, key=lambda entry: entry["IsLatest"]):
+            try:
+                with suppress(FileNotFoundError), self._translate_errors():
+                    self._client.delete_object(Bucket=self._bucket, Key=key, VersionId=entry["VersionId"])
+            except RepositoryError as error:
+                raise _replace_advice(
+                    error,
+                    "allow s3:DeleteObjectVersion. With Object Lock, repeat the command after the retention period, "
+                    "and choose a --keep that covers that period",
+                ) from error
+
+    def _list_versions(self, prefix: str) -> tuple[list[Any], list[Any]]:
+        """Return the versions and the delete markers under a key prefix."""
+        try:
+            pages = self._list_pages("list_object_versions", prefix)
+        except RepositoryError as error:
+            if self._is_versioned():
+                raise _replace_advice(error, "allow s3:ListBucketVersions, because the bucket is versioned") from error
+            return [], []
+        versions = [version for page in pages for version in page.get("Versions", ())]
+        delete_markers = [marker for page in pages for marker in page.get("DeleteMarkers", ())]
+        return versions, delete_markers
+
+    def _is_versioned(self) -> bool:
         """Return whether a deletion creates a delete marker. Unlike GetBucketVersioning, this needs no permission."""
         with suppress(FileNotFoundError), self._translate_errors():
-            response = self._client.delete_object(Bucket=self._bucket, Key=f"{prefix}versioning-probe")
+            response = self._client.delete_object(Bucket=self._bucket, Key=f"{self._prefix}versioning-probe")
             return bool(response.get("DeleteMarker"))
         return False
 
@@ -331,6 +359,11 @@ class S3Repository:
         reason = _get_error_details(error).get("Details") or getattr(error.__context__, "__cause__", None) or ""
         cause = " ".join(f"{error} {reason}".split())
         return RepositoryError(f"s3://{self._bucket}/{self._prefix}: {add_advice(cause)}")
+
+
+def _replace_advice(error: RepositoryError, advice: str) -> RepositoryError:
+    cause = str(error).partition(". Next step: ")[0]
+    return RepositoryError(f"{cause}. Next step: {advice}")
 
 
 def _get_error_details(error: Exception) -> Mapping[str, str]:

@@ -5,7 +5,7 @@ import hashlib
 import io
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -149,8 +149,9 @@ class DenyingRepository(FileRepository):
         self._check("abort uploads")
         return self.denied != "list uploads"
 
-    def delete_old_versions(self, folders: Sequence[str]) -> None:
-        self._check("delete versions")
+    def list_recoverable(self, folder: str) -> list[str]:
+        self._check("list versions")
+        return []
 
     def _check(self, request: str) -> None:
         if request == self.denied:
@@ -158,7 +159,7 @@ class DenyingRepository(FileRepository):
 
 
 @pytest.mark.parametrize(
-    "denied", ["list running", "list files", "delete backups", "delete files", "abort uploads", "delete versions"]
+    "denied", ["list running", "list files", "delete backups", "delete files", "abort uploads", "list versions"]
 )
 def test_reports_request_that_the_store_denies(tmp_path: Path, denied: str) -> None:
     _, new = back_up_twice(FileRepository(tmp_path))
