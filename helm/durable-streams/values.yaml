@@ -170,8 +170,8 @@ backup:
   final: false
   # -- Split the backup that `restore` names into `shards` shards. Use only with `helm template`.
   split: false
-  # -- Additional environment variables, such as AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
-  # AWS_SECRET_ACCESS_KEY. They take precedence over the variables from `bucket`.
+  # -- Additional environment variables, such as BACKUP_AWS_ENDPOINT_URL, BACKUP_AWS_REGION, BACKUP_AWS_ACCESS_KEY_ID
+  # and BACKUP_AWS_SECRET_ACCESS_KEY for the repository. AWS_* variables also override those from `bucket`.
   extraEnv: []
   # -- Resources of the backup container.
   resources:

@@ -35,14 +35,27 @@ class S3Settings:
         kms_key_id: The key for that encryption, or None for the default key.
     """
 
-    def __init__(self, bucket: str, environ: Mapping[str, str]) -> None:
+    def __init__(self, bucket: str, environ: Mapping[str, str], overrides: Mapping[str, str] | None = None) -> None:
         """Read the settings without sending a request. boto3 also reads the process's environment and ``~/.aws``.
+
+        Args:
+            bucket: The bucket's name.
+            environ: The environment.
+            overrides: ``AWS_*`` variables that take precedence over all those sources.
 
         Raises:
             ValueError: A setting is invalid.
         """
         self._bucket = bucket
         self._session = botocore.session.get_session()
+        overrides = overrides or {}
+        environ = {**environ, **overrides}
+        if key_id := overrides.get("AWS_ACCESS_KEY_ID"):
+            token = overrides.get("AWS_SESSION_TOKEN") or None
+            self._session.set_credentials(key_id, overrides["AWS_SECRET_ACCESS_KEY"], token)
+        if "AWS_CA_BUNDLE" in overrides:
+            self._session.set_config_variable("ca_bundle", overrides["AWS_CA_BUNDLE"])
+        self._endpoint_override = overrides.get("AWS_ENDPOINT_URL")
         try:
             self.region: str = environ.get("AWS_REGION") or self._session.get_config_variable("region") or "us-east-1"
             self.ca_bundle: str | None = (
@@ -53,7 +66,9 @@ class S3Settings:
         except BotoCoreError as error:
             raise ValueError(str(error)) from None
         self.endpoint: str = resolved.endpoint_url.rstrip("/")
-        if _has_domain(self.endpoint, _AMAZON_DOMAINS):
+        if self._endpoint_override:
+            self.endpoint = self._endpoint_override.rstrip("/")
+        elif _has_domain(self.endpoint, _AMAZON_DOMAINS):
             # obstore reads this variable too, so backups must not ignore it.
             self.endpoint = environ.get("AWS_ENDPOINT", "").rstrip("/") or self.endpoint
         if not self.endpoint.startswith(("http://", "https://")):
@@ -85,7 +100,7 @@ class S3Settings:
         client = boto3.Session(botocore_session=self._session).client(
             "s3",
             # boto3 follows a redirect to the bucket's region only if it chooses the endpoint itself.
-            endpoint_url=None if self.is_amazon else self.endpoint,
+            endpoint_url=None if self.is_amazon and not self._endpoint_override else self.endpoint,
             # Without a file, boto3 would use its own list of CAs instead of the system's.
             verify=self.ca_bundle or ssl.get_default_verify_paths().cafile,
             config=config,

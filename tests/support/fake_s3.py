@@ -118,8 +118,11 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(403, "AccessDenied")
         elif content is None:
             self._fail(404, "NoSuchKey")
-        elif "range" in self.headers:  # The tests request only ranges that start at 0 and cover the object.
-            self._reply(206, content, {"content-range": f"bytes 0-{len(content) - 1}/{len(content)}"})
+        elif "range" in self.headers:
+            first, _, last = self.headers["range"].removeprefix("bytes=").partition("-")
+            start = int(first)
+            part = content[start : int(last) + 1 if last else None]
+            self._reply(206, part, {"content-range": f"bytes {start}-{start + len(part) - 1}/{len(content)}"})
         else:
             self._reply(200, content)
 

@@ -9,6 +9,7 @@ import shlex
 import sys
 from collections.abc import Collection
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 
 from durable_streams_client.admin.backup import markers, operations, pruning
@@ -47,7 +48,8 @@ In a versioned bucket, this includes their old versions. Without BACKUP, the com
 """
 EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluster[s3] and uses the standard AWS settings
-(AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY).
+(AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY). If the repository is on another store than
+the cluster's bucket, set BACKUP_AWS_ENDPOINT_URL, BACKUP_AWS_ACCESS_KEY_ID and so on, which apply only to it.
 
 examples:
   durable-streams admin backup create /mnt/backups --keep 7
@@ -79,6 +81,11 @@ async def execute(action: str, options: argparse.Namespace) -> str:
         os.setpriority(os.PRIO_PROCESS, 0, NICENESS)
     try:
         repository = await asyncio.to_thread(open_repository, options.repository, os.environ)
+        if action in ("list", "delete") and await asyncio.to_thread(_is_unused, repository, options.repository):
+            raise AdminError(
+                f"{options.repository} has no backups. Next step: correct REPOSITORY, or create the first backup with "
+                "admin backup create"
+            )
         match action:
             case "create":
                 return await _create(repository, options)
@@ -95,9 +102,20 @@ async def execute(action: str, options: argparse.Namespace) -> str:
         raise AdminError(str(error)) from error
 
 
+def _is_unused(repository: Repository, location: str) -> bool:
+    """Return whether a location has no trace of any backup, as if it were mistyped."""
+    if Path(location, markers.RUNNING).is_dir():  # Unlike a bucket, an emptied directory keeps its folders.
+        return False
+    if any(repository.list_names(folder) for folder in (operations.BACKUPS, operations.FILES, markers.RUNNING)):
+        return False
+    return not any(repository.list_recoverable(folder) for folder in (operations.BACKUPS, operations.FILES))
+
+
 async def _create(repository: Repository, options: argparse.Namespace) -> str:
     admin = Admin(options.target, options.timeout, options.token, options.tls)
     verify = not options.no_verify
+    if options.keep and not await asyncio.to_thread(operations.list_backup_ids, repository):
+        _report(f"{options.repository} has no earlier backups to prune. If it should have, check REPOSITORY")
     if options.final:
         manifest, summary = await _take_final_backup(admin, repository, options.rate, verify=verify)
         summary += _FINAL_NEXT_STEPS.format(repository=shlex.quote(options.repository), backup_id=manifest.id)
@@ -114,8 +132,6 @@ async def _create(repository: Repository, options: argparse.Namespace) -> str:
 
 
 async def _delete(repository: Repository, options: argparse.Namespace) -> str:
-    if "://" not in options.repository and not await asyncio.to_thread(os.path.isdir, options.repository):
-        raise AdminError(f"{options.repository} is not a directory. Next step: correct REPOSITORY")
     existing = await asyncio.to_thread(operations.list_backup_ids, repository)
     existing += await asyncio.to_thread(pruning.list_recoverable_ids, repository)
     backup_ids = [backup_id for backup_id in existing if backup_id in options.backups]

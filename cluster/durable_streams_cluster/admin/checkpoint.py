@@ -110,7 +110,10 @@ class CheckpointService:
             file_indexes = request.file_indexes if isinstance(request, CheckpointRequest) else ()
             if len(file_indexes) > len(manifest.files) or any(index >= len(manifest.files) for index in file_indexes):
                 raise BadRequest("file_indexes", f"is out of range: the checkpoint has {len(manifest.files)} files")
-            if manifest.seal_id:
+            # The repair of a bucket reads only objects, and does so before their marks as lost are cleared.
+            are_objects = [manifest.files[index].path.startswith(OBJECTS_DIR) for index in file_indexes]
+            is_repair = bool(are_objects) and all(are_objects)
+            if manifest.seal_id and not is_repair:
                 await self._check_no_lost_objects()  # This comes after the manifest, because holds must be short.
             for index in file_indexes:
                 file = manifest.files[index]

@@ -40,6 +40,8 @@ class TargetBucket(NamedTuple):
     """Whether to download the objects that the bucket lists. Otherwise they are assumed to be intact."""
     dispensable: Collection[str] = ()
     """The names of the objects whose loss the operator accepts."""
+    shares_repository_settings: bool = False
+    """Whether one set of AWS settings serves the bucket and the repository, so that it may name the wrong store."""
 
 
 class LostObject(NamedTuple):
@@ -100,10 +102,12 @@ class ObjectRestorer:
         No object under ``unsafe_prefixes`` is read in place.
 
         Raises:
+            ConfigError: The bucket may be on the wrong store.
             RepositoryError: The repository cannot be read.
             Unavailable: The bucket cannot be used.
         """
         rows = [row for row in view.object_rows(0) if row.is_live]
+        await self._check_store(view.bucket_state().claim.url, rows)
         listed = await list_prefixes(self.target.bucket, (row for row in rows if row.prefix not in unsafe_prefixes))
         uploaded = set(await self.target.bucket.list_paths(prefix))
         new_rows: list[ObjectRow] = []
@@ -124,6 +128,18 @@ class ObjectRestorer:
 
         await _for_each(rows, restore_object)
         return RestoredObjects(new_rows, _find_affected_streams(view, lost_extents))
+
+    async def _check_store(self, old_url: str, rows: Sequence[ObjectRow]) -> None:
+        """Refuse a bucket that has the old cluster's URL but none of its objects, unless its store is explicit."""
+        if not self.target.shares_repository_settings or old_url != self.target.url:
+            return
+        if rows and not await list_prefixes(self.target.bucket, rows):
+            raise ConfigError(
+                f"{old_url} has none of the old cluster's objects, so the AWS settings may name the repository's store "
+                "instead of the bucket's. Next step: set AWS_* as on the nodes, and BACKUP_AWS_ENDPOINT_URL and other "
+                "BACKUP_AWS_* variables for the repository. If both are on one store, confirm that by setting "
+                "BACKUP_AWS_REGION to the repository's region"
+            )
 
     async def _is_usable(self, row: ObjectRow) -> bool:
         """Return whether an object that the bucket lists can be read in place."""

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 
-from durable_streams_client.admin.backup.operations import FILES
+from durable_streams_client.admin.backup.operations import FILES, CheckpointSource
 from durable_streams_client.admin.backup.repository import open_repository
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.common import add_connection_options, resolve_connection
@@ -28,7 +28,10 @@ from durable_streams_proto.v1.admin_pb2 import CheckpointManifest
 _DESCRIPTION = """\
 Put objects that are missing from the bucket or damaged back from a backup repository. The command asks the running
 deployment at --target for its bucket and its objects. It replaces the missing objects first, and then downloads and
-checks all others. It needs the same access to the bucket as a node.
+checks all others. Finally, the deployment itself reads every object, to confirm the repair.
+
+The command needs the same AWS settings as a node. If the repository is on another store, set BACKUP_AWS_* for it: see
+durable-streams admin backup --help.
 
 Reads succeed as soon as their object is back. The next sweep clears the report of missing objects in admin status.
 """
@@ -74,6 +77,8 @@ async def _repair(options: argparse.Namespace) -> int:
     for outcome, paths in (("repaired", result.repaired), ("no intact copy", result.lost)):
         for path in sorted(paths):
             sys.stdout.write(f"{logs.escape(path)}: {outcome}\n")
+    if rows and not result.lost:
+        await _confirm_repair(admin)
     sys.stdout.write(f"Checked {len(rows)} objects, and repaired {len(result.repaired)}.\n")
     if not result.lost:
         return EXIT_OK
@@ -82,6 +87,26 @@ async def _repair(options: argparse.Namespace) -> int:
         "the command with another repository. If there is none, delete the streams that the leader's log names",
         EXIT_FAULT,
     )
+
+
+async def _confirm_repair(admin: Admin) -> None:
+    """Let each shard read and verify its objects. The bucket's URL alone does not identify the store that it uses."""
+    try:
+        async with admin.checkpoints() as checkpoints:
+            # Read concurrently, because a node deletes a checkpoint that is not being read.
+            await asyncio.gather(*map(_read_objects, checkpoints.shards))
+    except AdminError as error:
+        cause = str(error).partition(". Next step: ")[0]
+        raise AdminError(
+            f"this command finds all objects intact, but the deployment does not confirm that: {cause}. Next step: set "
+            "AWS_* as on the nodes, and BACKUP_AWS_* for a repository on another store, and run the command again"
+        ) from error
+
+
+async def _read_objects(checkpoint: CheckpointSource) -> None:
+    indexes = [index for index, file in enumerate(checkpoint.manifest.files) if file.path.startswith(OBJECTS_DIR)]
+    async for _ in checkpoint.read_files(indexes):
+        pass  # The node verifies the checksums.
 
 
 async def _fetch_bucket_url(admin: Admin) -> str:

@@ -15,7 +15,7 @@ from random import SystemRandom
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest, parse_sequence
-from durable_streams_client.admin.backup.repository import Repository, open_repository
+from durable_streams_client.admin.backup.repository import Repository, open_repository, read_overrides
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import has_seals
 from durable_streams_client.cli.common import add_connection_options, add_output_option, resolve_connection
@@ -209,7 +209,14 @@ def _open_target(url: str, backup: Manifest, options: argparse.Namespace) -> Tar
             f"backup {backup.id} has no object {min(unknown)}. Next step: omit --without-objects, so that the restore "
             "names the lost objects"
         )
-    return TargetBucket(url, open_bucket(url, Metrics()), verifies_content=not options.trust_bucket, dispensable=names)
+    are_both_s3 = url.startswith("s3://") and options.repository.startswith("s3://")
+    return TargetBucket(
+        url,
+        open_bucket(url, Metrics()),
+        verifies_content=not options.trust_bucket,
+        dispensable=names,
+        shares_repository_settings=are_both_s3 and not read_overrides(os.environ),
+    )
 
 
 def _print_lost_objects(lost: Sequence[LostObject]) -> None:

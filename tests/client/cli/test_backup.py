@@ -66,7 +66,15 @@ def test_keep_exits_with_5_until_the_backups_of_another_deployment_are_deleted(
 
 
 @pytest.mark.usefixtures("admin")
+@pytest.mark.parametrize("action", ["list", "verify", "delete"])
+def test_rejects_location_without_backups(tmp_path: Path, action: str) -> None:
+    assert run(action, tmp_path) == 1
+    assert run(action, tmp_path / "typo") == 1
+
+
+@pytest.mark.usefixtures("admin")
 def test_delete_rejects_unknown_backup_or_repository(tmp_path: Path) -> None:
+    back_up(FakeCheckpoint(), FileRepository(tmp_path))
     assert run("delete", tmp_path, "typo") == 1
     assert run("delete", tmp_path / "typo") == 1
     assert not (tmp_path / "typo").exists()

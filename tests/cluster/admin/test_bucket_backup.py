@@ -26,6 +26,7 @@ from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.stream_reader import StreamReader
+from tests.support.fake_s3 import URL, FakeS3, running_fake_s3
 from tests.support.server_process import LOOPBACK, Server, running, wait_until
 
 pytestmark = pytest.mark.integration
@@ -344,6 +345,49 @@ def test_repairs_bucket_of_running_node(original: Deployment, tmp_path: Path, ca
         hidden.rename(copy)
         assert admin(*command) == 0
         assert read_streams(node) == STREAMS
+
+
+@pytest.mark.nightly(part="bucket")
+def test_restores_and_repairs_from_another_store(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = f"{URL}backups"
+    bucket = f"{URL}history"
+    with running_fake_s3() as history, running_fake_s3() as backups:
+
+        def use_stores(for_bucket: FakeS3, for_repository: FakeS3 | None = None) -> None:
+            monkeypatch.setenv("AWS_ENDPOINT_URL", for_bucket.endpoint)
+            monkeypatch.delenv("BACKUP_AWS_ENDPOINT_URL", raising=False)
+            if for_repository is not None:
+                monkeypatch.setenv("BACKUP_AWS_ENDPOINT_URL", for_repository.endpoint)
+
+        monkeypatch.setenv("AWS_REGION", history.region)
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", history.key_id)
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+        use_stores(history, backups)
+        with running(Server(tmp_path, bucket=bucket, pack_after="1s")) as node:
+            target = "--target", f"{LOOPBACK}:{node.ports['grpc']}"
+            response = httpx.put(node.stream("first"), content=STREAMS["first"], headers={"content-type": "a/b"})
+            response.raise_for_status()
+            wait_until(lambda: gauge(node, "objects") == 1, "the stream was not offloaded")
+            assert admin("backup", "create", repository, *target) == 0
+            (key,) = (key for key, content in [*history.objects.items()] if len(content) > 100_000)
+            assert admin("backup", "create", repository, "--final", *target) == 0  # A seal must not block the repair.
+            content = history.objects.pop(key)
+
+            use_stores(backups)
+            assert admin("restore", repository, tmp_path / "restored", "--bucket", bucket) == 2
+            assert "BACKUP_AWS_ENDPOINT_URL" in capsys.readouterr().err
+            for _ in range(2):  # The second run finds the copy that the first has put on the wrong store.
+                assert admin("repair-bucket", repository, *target) == 1
+                assert "does not confirm" in capsys.readouterr().err
+
+            use_stores(history, backups)
+            assert admin("repair-bucket", repository, *target) == 0
+            assert history.objects[key] == content
+        history.objects.clear()
+        assert admin("restore", repository, tmp_path / "restored", "--bucket", bucket) == 0
+        assert content in history.objects.values()
 
 
 def test_repair_refuses_mistyped_repository(tmp_path: Path, capsys: Capture) -> None:

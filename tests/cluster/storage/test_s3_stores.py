@@ -124,6 +124,24 @@ def test_repository_does_not_list_placeholder_of_folder() -> None:
     assert repository.list_names("files") == ["a"]
 
 
+def test_backup_variables_apply_only_to_repository(store: FakeS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    with running_fake_s3() as other:
+        other.key_id = "other-key-id"
+        monkeypatch.setenv("BACKUP_AWS_ENDPOINT_URL", other.endpoint)
+        monkeypatch.setenv("BACKUP_AWS_ACCESS_KEY_ID", other.key_id)
+        monkeypatch.setenv("BACKUP_AWS_SECRET_ACCESS_KEY", "secret")
+        RepositoryClient().put("files/backup")
+        BucketClient().put("files/history")
+    assert [*other.objects] == [f"{PREFIX}files/backup"]
+    assert [*store.objects] == [f"{PREFIX}files/history"]
+
+
+@pytest.mark.parametrize("variable", ["BACKUP_AWS_ENDPOINT", "BACKUP_AWS_ACCESS_KEY_ID"])
+def test_rejects_unknown_or_incomplete_backup_variable(variable: str) -> None:
+    with pytest.raises(RepositoryError, match=variable):
+        open_repository(URL, {variable: "value"})
+
+
 def test_missing_bucket_is_not_a_missing_object(open_client: OpenClient, store: FakeS3) -> None:
     client = open_client()
     store.failure = 404, "<Code>NoSuchBucket</Code>"

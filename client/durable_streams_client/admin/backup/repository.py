@@ -15,6 +15,18 @@ from durable_streams_common.s3_advice import add_advice
 CHUNK_BYTES = 1024 * 1024
 MAX_READ_RETRIES = 3
 """The number of times that a failed read of one object is resumed."""
+_OVERRIDABLE = (
+    "AWS_ENDPOINT_URL",
+    "AWS_REGION",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_CA_BUNDLE",
+    "AWS_VIRTUAL_HOSTED_STYLE_REQUEST",
+    "AWS_SERVER_SIDE_ENCRYPTION",
+    "AWS_SSE_KMS_KEY_ID",
+)
+"""The variables that the same name with the prefix ``BACKUP_`` overrides for a repository."""
 
 
 class Repository(Protocol):
@@ -114,7 +126,7 @@ def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
 
     Args:
         location: A directory path, or ``s3://BUCKET[/PREFIX]``.
-        environ: The environment, from which the ``AWS_*`` settings are read.
+        environ: The environment, from which the ``AWS_*`` and ``BACKUP_AWS_*`` settings are read.
 
     Raises:
         RepositoryError: The location is empty or has an unsupported scheme, or the S3 client cannot be created.
@@ -127,6 +139,30 @@ def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
     if "://" in location:
         raise RepositoryError(f"{location} is neither a directory nor s3://BUCKET/PREFIX")
     return FileRepository(Path(location))
+
+
+def read_overrides(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the ``BACKUP_AWS_*`` variables, which apply only to a repository, by their names without ``BACKUP_``.
+
+    Raises:
+        RepositoryError: A variable is unknown, or the credentials are incomplete.
+    """
+    overrides = {
+        name.removeprefix("BACKUP_"): value for name, value in environ.items() if name.startswith("BACKUP_AWS_")
+    }
+    for name in overrides:
+        if name not in _OVERRIDABLE:
+            raise RepositoryError(
+                f"BACKUP_{name} is not supported. Next step: use BACKUP_ with one of {', '.join(_OVERRIDABLE)}"
+            )
+    key_id = overrides.get("AWS_ACCESS_KEY_ID")
+    secret_key = overrides.get("AWS_SECRET_ACCESS_KEY")
+    if (key_id or secret_key or overrides.get("AWS_SESSION_TOKEN")) and not (key_id and secret_key):
+        raise RepositoryError(
+            "the repository's credentials are incomplete. Next step: set both BACKUP_AWS_ACCESS_KEY_ID and "
+            "BACKUP_AWS_SECRET_ACCESS_KEY"
+        )
+    return overrides
 
 
 class FileRepository:
@@ -216,7 +252,7 @@ def _translate_os_errors(path: Path) -> Iterator[None]:
 
 
 class S3Repository:
-    """A repository in an S3-compatible bucket. The endpoint and credentials come from the standard AWS settings."""
+    """A repository in an S3-compatible bucket. It uses the standard AWS settings, unless ``BACKUP_AWS_*`` is set."""
 
     def __init__(self, bucket: str, prefix: str, environ: Mapping[str, str]) -> None:
         try:
@@ -230,8 +266,9 @@ class S3Repository:
         self._transfer = TransferConfig(use_threads=False)
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
+        self._overrides = read_overrides(environ)
         try:
-            self._client: Any = S3Settings(bucket, environ).create_client()
+            self._client: Any = S3Settings(bucket, environ, self._overrides).create_client()
         except (ValueError, *self._errors) as error:
             raise self._build_error(error) from error
 
@@ -358,7 +395,10 @@ class S3Repository:
         # Google Cloud Storage puts its explanation into Details. boto3 omits the reason for a failed connection.
         reason = _get_error_details(error).get("Details") or getattr(error.__context__, "__cause__", None) or ""
         cause = " ".join(f"{error} {reason}".split())
-        return RepositoryError(f"s3://{self._bucket}/{self._prefix}: {add_advice(cause)}")
+        message = add_advice(cause)
+        if self._overrides:
+            message = message.replace(" AWS_", " BACKUP_AWS_")
+        return RepositoryError(f"s3://{self._bucket}/{self._prefix}: {message}")
 
 
 def _replace_advice(error: RepositoryError, advice: str) -> RepositoryError:
