@@ -12,7 +12,8 @@ import pytest
 
 from durable_streams_client.testing import RunningNode
 from tests.e2e.devtools import Browser, Tab, running_browser
-from tests.interop.failover.test_node_tutorial import ALERT, FINISH, PROJECT, ModelCall, click, running_model
+from tests.e2e.model_calls import ModelCall, click, running_model
+from tests.interop.failover.test_node_tutorial import PROJECT
 from tests.support import doc_blocks, npm
 from tests.support.server_process import (
     LOOPBACK,
@@ -27,6 +28,7 @@ from tests.support.server_process import (
 pytestmark = pytest.mark.nightly(part="browser")
 
 TUTORIAL = "docs/tutorials/ai-chat.md"
+ALERT = "document.querySelector('[role=alert]')?.textContent"
 MESSAGES = "[...document.querySelectorAll('.user, .assistant')].map((message) => message.textContent.trim()).join('|')"
 
 
@@ -91,10 +93,10 @@ async def wait_for_messages(tabs: list[Tab], messages: list[str]) -> None:
 
 
 async def test_two_tabs_share_one_chat(application: Application, tmp_path: Path) -> None:
-    async with running_model(application.model_port) as calls, running_browser(tmp_path) as browser:
+    async with running_model(application.model_port, ".assistant") as calls, running_browser(tmp_path) as browser:
         tabs = [await application.open_page(browser), await application.open_page(browser)]
         call = await ask(tabs[0], "one", calls)
-        call.events.put_nowait(FINISH)
+        call.finish()
         messages = ["user: one", "assistant: t0 t1 t2"]
         await wait_for_messages(tabs, messages)
 
