@@ -31,7 +31,7 @@ BACKENDS = {
         "transports": ["default", "direct"],
     },
 }
-"""What the pages can ask of each backend. Only the Python backend serves the official transport, here ``proxied``."""
+"""The features that each backend supports. Only the Python backend serves the official transport (``proxied``)."""
 PYTHON = pytest.param("python", marks=pytest.mark.nightly(part="ai-frontends"))
 TYPESCRIPT = pytest.param("typescript", marks=pytest.mark.nightly(part="ai-typescript"))
 

@@ -136,7 +136,7 @@ describe("createChatHandler", { concurrency: 4, timeout: 90_000 }, () => {
     assert.equal((await survivor.messages("c"))[1].metadata.responseStatus, "failed");
   });
 
-  it("lets anyone read a shared chat, and nobody write through its share ID", async () => {
+  it("grants anonymous, read-only access to a chat through its share ID", async () => {
     const gate = createGate();
     const app = new Application({ generate: answerWith("Hel", gate.opened, "lo"), readUrl: url });
     assert.equal((await app.call("POST", "/c/share")).status, 404);

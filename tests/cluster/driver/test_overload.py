@@ -85,7 +85,7 @@ async def test_most_of_the_capacity_is_acknowledged_in_time(principal: str | Non
 
 
 @pytest.mark.parametrize(("heavy", "light"), [("heavy", "light"), (None, None)])
-async def test_small_writes_are_not_rejected_beside_large_ones(heavy: str | None, light: str | None) -> None:
+async def test_backlog_of_large_writes_does_not_reject_small_ones(heavy: str | None, light: str | None) -> None:
     async with overloaded_node(heavy) as (world, heavy_results):
         results = Counter[str]()
         writer = asyncio.create_task(run_writer(world, light, append("light"), 10, results))
