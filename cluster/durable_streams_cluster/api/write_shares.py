@@ -27,6 +27,10 @@ class WriteShares:
         principal = current_principal.get()
         if principal is None:
             return self._submit(command)
+        return self._submit_charged(command, principal)
+
+    def _submit_charged(self, command: WriteCommand, principal: str) -> WriteFuture:
+        # In ``submit``, the closure below would make every write allocate cells, even without a principal.
         is_heartbeat = type(command) is not Append and validate_write_command(command).is_urgent(command)
         if is_heartbeat or command.path == REVOCATION_STREAM:  # A backend's share may be full of its users' writes.
             capacity = self._heartbeats

@@ -22,7 +22,8 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.grpc_api.control_link import ControlService
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.http_api.extensions import HttpExtension
-from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
+from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.service.write_path import AppendValidator
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
 

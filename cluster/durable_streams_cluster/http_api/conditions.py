@@ -27,7 +27,7 @@ _HEADER_NAMES: Mapping[bytes, str] = {
     )
 }
 """The known condition headers, of this server and of others, by lower-case name."""
-_HEADERS = frozenset(_HEADER_NAMES)
+CONDITION_HEADERS = frozenset(_HEADER_NAMES)
 _KEY_FILTER = "key"
 """The query parameter with which other servers select the messages that have one key."""
 _SHAPE_FILTER = re.compile(r"(where|columns|params)(\[.*)?|subset__.*", re.DOTALL)
@@ -54,7 +54,7 @@ class Conditions:
 
     def check(self, method: str, query: bytes, headers: Headers) -> None:
         """Raise BadRequest if the request has a known condition or filter that the route does not evaluate."""
-        if not _HEADERS.isdisjoint(headers):
+        if not CONDITION_HEADERS.isdisjoint(headers):
             for key, name in _HEADER_NAMES.items():
                 if key in headers:
                     self._check_header(method, name, headers[key])

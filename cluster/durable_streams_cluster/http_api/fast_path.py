@@ -29,7 +29,7 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
-from durable_streams_cluster.http_api.conditions import NO_CONDITIONS, TAIL_CONDITIONS
+from durable_streams_cluster.http_api.conditions import CONDITION_HEADERS, NO_CONDITIONS, TAIL_CONDITIONS
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.holding import should_hold
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
@@ -41,6 +41,9 @@ from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 INLINE_DECODE_BYTES = 256 * 1024
 """Bodies up to this size are decoded on the event loop, larger ones in a thread."""
+
+_CHECKED_HEADERS = h.BODY_CODING_HEADERS | CONDITION_HEADERS
+"""Most appends have none of these headers and no query, so they can skip two checks."""
 
 T = TypeVar("T")
 
@@ -155,9 +158,12 @@ class FastPath:
             if not path:
                 return False
             principal = self._authorize(request, "append", path) if self._auth.is_enabled else UNRESTRICTED_PRINCIPAL
-            if principal is None or h.is_body_gzipped(headers):
+            if principal is None:
                 return False
-            TAIL_CONDITIONS.check("POST", request.query, headers)
+            if request.query or not _CHECKED_HEADERS.isdisjoint(headers):
+                if h.is_body_gzipped(headers):
+                    return False
+                TAIL_CONDITIONS.check("POST", request.query, headers)
             command = requests.decode_append(path, headers, bytes(body), self._limits)
             if self._auth.is_enabled:
                 self._auth.charge(principal, requests=1, append_bytes=len(body))

@@ -276,6 +276,10 @@ def lease_holder(headers: Headers, limits: Limits) -> LeaseHolder | None:
     return LeaseHolder(validation.parse_producer_id(producer_id, "Producer-Id", limits), epoch)
 
 
+BODY_CODING_HEADERS = frozenset((b"transfer-encoding", b"content-range", b"content-encoding"))
+"""The headers that ``is_body_gzipped`` examines. Without any of them, it returns False."""
+
+
 def is_body_gzipped(headers: Headers, *, is_forwarded: bool = False) -> bool:
     """Return whether the server must decompress the body. Reject a body whose content it cannot recover.
 

@@ -1,26 +1,22 @@
 """The stream service on the local replica.
 
-Reads use the committed state, and writes are proposed to the Raft group. Writes and linearizable reads treat an
+Reads use the committed state, and writes pass the stages of ``write_path``. Writes and linearizable reads treat an
 expired stream as deleted (see ``ExpiryManager``).
 
 A read returns a page: consecutive records of one stream. To build a page, the service reads the records in slices and
 yields to the event loop between slices. Only a small page is built at once. Any other waits for its turn and for memory
 (``api.page_budget``), and holds no records or storage iterators meanwhile.
-
-Writes are validated against the stream's prefix policy, which is the configuration shared by all streams under a path
-prefix.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from functools import partial
 from itertools import chain
-from typing import cast
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
+from durable_streams_cluster.api.incarnation import IncarnationBinder
 from durable_streams_cluster.api.interface import (
     BadOffset,
     BytePosition,
@@ -40,7 +36,6 @@ from durable_streams_cluster.api.interface import (
 from durable_streams_cluster.api.page_budget import PageBudget
 from durable_streams_cluster.api.page_memory import SMALL_PAGE_BYTES
 from durable_streams_cluster.api.shards import ShardCalls
-from durable_streams_cluster.api.validation import BadRequest, validate_write_command
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -48,12 +43,11 @@ from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageE
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.config.prefix_policies import Policies, Policy
-from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
+from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.backup_holds import BackupHolds
 from durable_streams_cluster.service.cold_reader import ColdReader
-from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.fork_intents import IntentCoordinator
 from durable_streams_cluster.service.fork_protocol import ForkSteps
@@ -68,7 +62,6 @@ from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.listing_changes import ListingChangeLog
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.pins import PinManager
-from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.reconciliation import Reconciler
 from durable_streams_cluster.service.remote_usage import WATCH_USAGE, RemoteUsage, UsageReporter
 from durable_streams_cluster.service.retention import RetentionManager
@@ -78,12 +71,20 @@ from durable_streams_cluster.service.segment_server import QUERY_SEGMENT, Segmen
 from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
+from durable_streams_cluster.service.write_path import (
+    AppendValidator,
+    BindingStage,
+    ForkStage,
+    NextStage,
+    PolicyStage,
+    PrefetchStage,
+    QuotaStage,
+)
 from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.storage.prefetch import (
     SEARCH_PREFETCH_BYTES,
     Plan,
-    plan_command,
     plan_data,
     plan_listing,
     plan_range,
@@ -93,16 +94,12 @@ from durable_streams_cluster.storage.stream_reader import BlockMissing, StreamRe
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.blocks import MAX_BLOCK_MEMORY_BYTES
 from durable_streams_cluster.streams.commands import (
-    COMMAND_PROPERTIES,
-    Append,
     CloseSession,
-    Create,
-    Trim,
     WriteCommand,
 )
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
-from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
+from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.streams.seek import MessageCounter
 from durable_streams_cluster.streams.view import ChunkedRecord, Record, StoredRecord, limit_records
 from durable_streams_cluster.telemetry.supervisor import Task
@@ -130,16 +127,6 @@ MAX_PAGE_APPENDS = 50_000
 
 CRLF_WAIT_S = 1.0
 """Time limit for fetching the byte before a page that starts with LF from another shard, to check for CR."""
-
-AppendValidator = Callable[[Create | Append, Policy], Iterator[None]]
-"""A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.
-
-A validator yields after every few milliseconds of work. Validators run only for writes with a body, and only if the
-node has prefix policies.
-"""
-
-_Stage = Callable[[WriteCommand, int], WriteFuture]
-"""A stage of the write path. It takes a command and the memory that the command holds, in bytes."""
 
 _PendingPage = Callable[[], Awaitable[Page | None]]
 """A page that cannot be built at once. The result is None if its records are removed before the build ends."""
@@ -172,13 +159,7 @@ class LocalStreamService:
         self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
         self.expiry = ExpiryManager(group, policies, self.leases)
-        self._binder = IncarnationBinder(self.read_last_stream_id)
         self._prefetcher = group.prefetcher
-        self._prefetching = DeferredWrites(group)
-        self._binding = DeferredWrites(group)
-        self._validators = validators
-        self._validating = DeferredWrites(group)
-        self._validation_permits = WorkQueue()
         self.fork_steps = ForkSteps()
         self._outbox = UnpinOutbox(group, shards, self.fork_steps)
         coordinator = IntentCoordinator(group, shards, self._outbox, self.fork_steps)
@@ -195,9 +176,7 @@ class LocalStreamService:
                 "pin-audit": pins.audit_pins,
                 "reconciliation": Reconciler(group, shards).finish_recovery,
             }
-        self._quota_gate = QuotaGate(group, self.expiry, self._propose)
         self._view = self._group.view
-        self._authenticator = authenticator
         self.remote_usage = RemoteUsage(shards, lambda: authenticator is not None and authenticator.has_owner_quotas)
         shards.serve_stream(WATCH_USAGE, UsageReporter(group).watch)
         self._pages = PageCache(limits.shares.page_cache_bytes)
@@ -205,16 +184,36 @@ class LocalStreamService:
         self._listing_changes = ListingChangeLog(group, self._read_barrier)
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
         self.page_budget = PageBudget(limits.shares.page_bytes, limits.write_timeout_s)
-        # A write passes five stages in order: prefetching, binding, prefix policies, owner quotas and fork resolution.
-        # Each stage passes it on or queues it. The chain omits the stages that this node is not configured for.
-        self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
-        self._submit_bound: _Stage = self._validate if policies else self._submit_validated
-        self._write_shares = WriteShares(limits, registry, self._submit_within_share)
+        first_stage = self._connect_write_stages(policies, validators, authenticator)
+        self._write_shares = WriteShares(limits, registry, first_stage.submit)
         self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
         registry.register(Limit.PAGE_BYTES, self.page_budget.measure)
         registry.register(Limit.INHERITED_BYTES, self.inherited.measure)
 
     # ------------------------------------------------------------------------------------------------------- writes
+
+    def _connect_write_stages(
+        self, policies: Policies, validators: Sequence[AppendValidator], authenticator: Authenticator | None
+    ) -> PrefetchStage:
+        """Create the stages that this node needs, from the last to the first, and return the first."""
+        group = self._group
+        next_stage: NextStage = ForkStage(group, self._fork_resolver).submit
+        if authenticator is not None:
+            next_stage = QuotaStage(
+                group, next_stage, authenticator=authenticator, remote_usage=self.remote_usage, expiry=self.expiry
+            ).submit
+        if policies:
+            next_stage = PolicyStage(group, next_stage, policies=policies, validators=validators).submit
+        binding = BindingStage(
+            group,
+            next_stage,
+            binder=IncarnationBinder(self.read_last_stream_id),
+            expiry=self.expiry,
+            retention=self.retention,
+            cold=self.cold,
+            outbox=self._outbox,
+        )
+        return PrefetchStage(group, binding.submit)
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that this node has applied."""
@@ -236,127 +235,6 @@ class LocalStreamService:
             return self._view.session(command.session_id)
         except StorageError as error:
             raise self._group.fail(error) from error
-
-    def _submit_within_share(self, command: WriteCommand) -> WriteFuture:
-        """Submit a write once the data that it reads is in the cache."""
-        if not self._view.is_warm_append(command) or self._prefetching.last_by_path:
-            return self._submit_after_prefetch(command)
-        return self._submit_cached(command)
-
-    def _submit_after_prefetch(self, command: WriteCommand) -> WriteFuture:
-        async def prefetch() -> WriteCommand:
-            await self._prefetcher.load(plan_command(self._view, command))
-            return command
-
-        properties = validate_write_command(command)
-        if properties.is_urgent(command):
-            return self._submit_cached(command)
-        try:
-            is_cached = self._prefetcher.is_cached(plan_command(self._view, command))
-        except StorageError as error:
-            raise self._group.fail(error) from error
-        if is_cached and not self._prefetching.holds_back(command):
-            return self._submit_cached(command)
-        size = COMMAND_OVERHEAD_BYTES + properties.payload_bytes(command)
-        return self._prefetching.defer(command, size, prefetch, lambda loaded, _: self._submit_cached(loaded))
-
-    def _submit_cached(self, command: WriteCommand) -> WriteFuture:
-        """Bind a write if it is destructive, check it against its prefix policy and quota, and propose it."""
-        if type(command) is not Append:
-            return self._submit_other(command)
-        if command.close or command.release_lease or self._binding.last_by_path:
-            future = self._bind(command, COMMAND_OVERHEAD_BYTES + len(command.body))
-        else:
-            future = self._submit_bound(command, COMMAND_OVERHEAD_BYTES + len(command.body))
-        if self.retention.is_enabled:
-            future.add_done_callback(lambda _: self.retention.on_append(command.path))
-        return future
-
-    def _submit_other(self, command: WriteCommand) -> WriteFuture:
-        properties = validate_write_command(command)
-        size = COMMAND_OVERHEAD_BYTES + properties.payload_bytes(command)
-        if properties.is_urgent(command):  # It must not wait for the checks of earlier writes.
-            return self._group.propose(command, size)
-        ref = self._view.find(command.path) if properties.removes_data else None
-        future = self._bind(command, size)
-        if type(command) is Create:
-            self._binder.track_create(command.path, future)
-        if ref is not None:
-            future.add_done_callback(lambda result: self.expiry.forget(ref) if isinstance(result, Deleted) else None)
-        return self._outbox.deliver_after(future) if properties.removes_data else future
-
-    def _bind(self, command: WriteCommand, size: int) -> WriteFuture:
-        """Bind a destructive write to the streams that exist now. Later writes to its path wait for it."""
-        if type(command) is Trim:
-            resolve = partial(self._resolve_trim, command, self._binder.prepare(command))
-            return self._binding.defer(command, size, resolve, self._submit_bound)
-        if needs_binding(command):
-            is_view_current = self._group.is_sole_voter and self._group.is_active_leader
-            if not is_view_current or command.path in self._binder.pending_creates:
-                return self._binding.defer(command, size, self._binder.prepare(command), self._submit_bound)
-            command = replace(command, max_stream_id=self.last_stream_id(command.path))
-        if command.path in self._binding.last_by_path:
-            return self._binding.defer(command, size, None, self._submit_bound)
-        return self._submit_bound(command, size)
-
-    async def _resolve_trim(self, command: Trim, bind: Callable[[], Awaitable[WriteCommand]]) -> Trim:
-        """Bind a trim to the stream at its path, and check its offset. Without a stream, applying the trim fails."""
-        if needs_binding(command):
-            command = cast("Trim", await bind())
-
-        async def check_offset() -> Trim:
-            lookup = await self.expiry.lookup(command.path)
-            return await self.retention.resolve_trim(command, *lookup) if isinstance(lookup, tuple) else command
-
-        return await self.cold.run(check_offset)
-
-    def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
-        """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
-        steps = self._check_policy(command)
-        for _ in steps:  # The check of a small write finishes without yielding.
-            finish = partial(self._finish_validation, command, steps, size)
-            return self._validating.defer(command, size, finish, self._submit_validated)
-        if command.path in self._validating.last_by_path:
-            return self._validating.defer(command, size, None, self._submit_validated)
-        return self._submit_validated(command, size)
-
-    async def _finish_validation(self, command: WriteCommand, steps: Iterator[None], size: int) -> WriteCommand:
-        async with self._validation_permits.permit(size):
-            for _ in steps:
-                await asyncio.sleep(0)
-        return command
-
-    def _apply_quota(self, command: WriteCommand, size: int) -> WriteFuture:
-        authenticator = self._authenticator
-        if type(command) is Create and authenticator is not None:
-            command = replace(command, owner=authenticator.find_tenant(command.path) or command.owner)
-        try:
-            # Writes may still be deferred after a reload of the auth file has removed the last quota.
-            if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.deferred.last_by_path):
-                return self._propose(command, size)
-            return self._quota_gate.submit(attach_quota(command, self._view, authenticator, self.remote_usage), size)
-        except StorageError as error:
-            raise self._group.fail(error) from error
-
-    def _propose(self, command: WriteCommand, size: int) -> WriteFuture:
-        if type(command) is Create or self._fork_resolver.queues or self._view.applied.group.intents:
-            try:
-                queued = self._fork_resolver.enqueue_if_needed(command, size)
-            except StorageError as error:
-                raise self._group.fail(error) from error
-            if queued is not None:
-                return queued
-        return self._group.propose(command, size)
-
-    def _check_policy(self, command: WriteCommand) -> Iterator[None]:
-        policy = self._policies.for_path(command.path)
-        for write in COMMAND_PROPERTIES[type(command)].policy_inputs(command):
-            if write.body:
-                for validate in self._validators:
-                    yield from validate(write, policy)
-        fork = command.fork if isinstance(command, Create) and policy.validate_state_events else None
-        if fork is not None and not self._policies.for_path(fork.source).validate_state_events:
-            raise BadRequest("fork", "must have a source with the validate-state-events policy, as this path has it")
 
     # -------------------------------------------------------------------------------------------------------- reads
 
