@@ -9,12 +9,11 @@ import shlex
 import sys
 from collections.abc import Collection
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Final
 
 from durable_streams_client.admin.backup import markers, operations, pruning
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Repository, open_repository
+from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import bucket_failure, is_sealed, list_write_modes
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
@@ -30,7 +29,8 @@ EXIT_LEFTOVERS = 5
 DESCRIPTION = "Back up a whole deployment to a directory or an S3-compatible bucket."
 CREATE = """\
 Back up a running deployment through any node or gateway. The backup contains every write acknowledged before it
-started.
+started. The first backup to a repository needs --init. Omit it afterwards, so that a mistyped or unmounted repository
+is an error.
 Files that an earlier backup of the same node contains are verified in the repository, and copied again only if they are
 damaged. With several shards, the backup covers all of them, and the command or the gateway connects to a member of
 each.
@@ -52,6 +52,7 @@ REPOSITORY is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluste
 the cluster's bucket, set BACKUP_AWS_ENDPOINT_URL, BACKUP_AWS_ACCESS_KEY_ID and so on, which apply only to it.
 
 examples:
+  durable-streams admin backup create /mnt/backups --init
   durable-streams admin backup create /mnt/backups --keep 7
   durable-streams admin backup create s3://backups/streams --rate 200MiB
   durable-streams admin backup list /mnt/backups
@@ -80,12 +81,10 @@ async def execute(action: str, options: argparse.Namespace) -> str:
     if not is_urgent and os.getpriority(os.PRIO_PROCESS, 0) < NICENESS:
         os.setpriority(os.PRIO_PROCESS, 0, NICENESS)
     try:
-        repository = await asyncio.to_thread(open_repository, options.repository, os.environ)
-        if action in ("list", "delete") and await asyncio.to_thread(_is_unused, repository, options.repository):
-            raise AdminError(
-                f"{options.repository} has no backups. Next step: correct REPOSITORY, or create the first backup with "
-                "admin backup create"
-            )
+        init = action == "create" and options.init
+        repository = await asyncio.to_thread(
+            operations.open_existing_repository, options.repository, os.environ, init=init
+        )
         match action:
             case "create":
                 return await _create(repository, options)
@@ -102,20 +101,9 @@ async def execute(action: str, options: argparse.Namespace) -> str:
         raise AdminError(str(error)) from error
 
 
-def _is_unused(repository: Repository, location: str) -> bool:
-    """Return whether a location has no trace of any backup, as if it were mistyped."""
-    if Path(location, markers.RUNNING).is_dir():  # Unlike a bucket, an emptied directory keeps its folders.
-        return False
-    if any(repository.list_names(folder) for folder in (operations.BACKUPS, operations.FILES, markers.RUNNING)):
-        return False
-    return not any(repository.list_recoverable(folder) for folder in (operations.BACKUPS, operations.FILES))
-
-
 async def _create(repository: Repository, options: argparse.Namespace) -> str:
     admin = Admin(options.target, options.timeout, options.token, options.tls)
     verify = not options.no_verify
-    if options.keep and not await asyncio.to_thread(operations.list_backup_ids, repository):
-        _report(f"{options.repository} has no earlier backups to prune. If it should have, check REPOSITORY")
     if options.final:
         manifest, summary = await _take_final_backup(admin, repository, options.rate, verify=verify)
         summary += _FINAL_NEXT_STEPS.format(repository=shlex.quote(options.repository), backup_id=manifest.id)
@@ -133,7 +121,7 @@ async def _create(repository: Repository, options: argparse.Namespace) -> str:
 
 async def _delete(repository: Repository, options: argparse.Namespace) -> str:
     existing = await asyncio.to_thread(operations.list_backup_ids, repository)
-    existing += await asyncio.to_thread(pruning.list_recoverable_ids, repository)
+    existing += await asyncio.to_thread(operations.list_recoverable_ids, repository)
     backup_ids = [backup_id for backup_id in existing if backup_id in options.backups]
     result = await asyncio.to_thread(pruning.delete_backups, repository, backup_ids, datetime.now(UTC))
     if options.output == "json":

@@ -31,6 +31,18 @@ CONCURRENT_TRANSFERS = 4
 """The number of objects in flight. Each is held in memory, and has up to 32 MiB."""
 
 
+class AmbiguousStoreError(ConfigError):
+    """The AWS settings reach the repository, and nothing shows that the cluster's bucket is on the same store."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(
+            f"{url} has none of the cluster's objects, so the AWS settings may name the repository's store instead of "
+            "the bucket's. Next step: set AWS_* as on the nodes, and BACKUP_AWS_ENDPOINT_URL and other BACKUP_AWS_* "
+            "variables for the repository. If both are on one store, confirm that by setting BACKUP_AWS_REGION to the "
+            "repository's region"
+        )
+
+
 class TargetBucket(NamedTuple):
     """The bucket of the restored cluster, and the options for restoring its objects."""
 
@@ -130,16 +142,16 @@ class ObjectRestorer:
         return RestoredObjects(new_rows, _find_affected_streams(view, lost_extents))
 
     async def _check_store(self, old_url: str, rows: Sequence[ObjectRow]) -> None:
-        """Refuse a bucket that has the old cluster's URL but none of its objects, unless its store is explicit."""
-        if not self.target.shares_repository_settings or old_url != self.target.url:
+        """Refuse AWS settings that also serve the repository, unless they lead to files of the old cluster."""
+        if not self.target.shares_repository_settings or not rows:
             return
-        if rows and not await list_prefixes(self.target.bucket, rows):
-            raise ConfigError(
-                f"{old_url} has none of the old cluster's objects, so the AWS settings may name the repository's store "
-                "instead of the bucket's. Next step: set AWS_* as on the nodes, and BACKUP_AWS_ENDPOINT_URL and other "
-                "BACKUP_AWS_* variables for the repository. If both are on one store, confirm that by setting "
-                "BACKUP_AWS_REGION to the repository's region"
-            )
+        if await list_prefixes(self.target.bucket, rows):
+            return
+        if old_url.startswith("s3://") and old_url != self.target.url:
+            with contextlib.suppress(ConfigError, Unavailable):  # The old bucket may be gone.
+                if await list_prefixes(self.open_bucket(old_url), rows):
+                    return
+        raise AmbiguousStoreError(self.target.url)
 
     async def _is_usable(self, row: ObjectRow) -> bool:
         """Return whether an object that the bucket lists can be read in place."""

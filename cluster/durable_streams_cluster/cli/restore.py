@@ -15,7 +15,7 @@ from random import SystemRandom
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest, parse_sequence
-from durable_streams_client.admin.backup.repository import Repository, open_repository, read_overrides
+from durable_streams_client.admin.backup.repository import Repository, shares_settings
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import has_seals
 from durable_streams_client.cli.common import add_connection_options, add_output_option, resolve_connection
@@ -51,6 +51,7 @@ be restored from the same backup.
 If the cluster kept old data in a bucket, the backup contains it. The restore uploads only the objects that --bucket
 does not have intact. The new cluster reads the others in place, and copies them in the background. If the old cluster
 still uses that bucket, it also copies its objects to a new prefix, so give a test restore another bucket.
+The command needs the same AWS settings as the new nodes. The restored node does not start if it finds no objects.
 
 --split-into adds shards. If the backup was taken with --final, the result continues the old deployment: running clients
 accept it, it reads the bucket in place, and it is read-only until you run admin read-only off. The command asks the old
@@ -145,7 +146,7 @@ def _run(
 
 
 def _restore(options: argparse.Namespace) -> int:
-    repository = open_repository(options.repository, os.environ)
+    repository = operations.open_existing_repository(options.repository, os.environ)
     with ProgressBar(sys.stderr.isatty()) as bar, operations.restore_marker(repository, datetime.now(UTC)):
         backup = _select_backup(repository, options.backup)
         if options.shards not in (None, len(backup.shards)):
@@ -209,13 +210,12 @@ def _open_target(url: str, backup: Manifest, options: argparse.Namespace) -> Tar
             f"backup {backup.id} has no object {min(unknown)}. Next step: omit --without-objects, so that the restore "
             "names the lost objects"
         )
-    are_both_s3 = url.startswith("s3://") and options.repository.startswith("s3://")
     return TargetBucket(
         url,
         open_bucket(url, Metrics()),
         verifies_content=not options.trust_bucket,
         dispensable=names,
-        shares_repository_settings=are_both_s3 and not read_overrides(os.environ),
+        shares_repository_settings=shares_settings(options.repository, url, os.environ),
     )
 
 

@@ -67,21 +67,28 @@ def generate_prefix(rng: Random) -> str:
 
 async def check_has_objects(view: StreamReader, bucket: Bucket, url: str) -> None:
     """Raise ConfigError if the bucket at ``url`` is not the one with the shard's objects. Raises Unavailable."""
-    claimed_url = view.bucket_state().claim.url
+    claim = view.bucket_state().claim
     row = find_newest_live_row(view)
     if row is None or await bucket.get(row.path, 0, 1):
         return
-    if url != claimed_url:
+    if url != claim.url:
         raise ConfigError(
-            f"bucket: this cluster keeps old data in {claimed_url}, and {url} lacks the object {row.path}. "
-            f"Next step: set bucket to {claimed_url}, or copy all objects to the new bucket"
+            f"bucket: this cluster keeps old data in {claim.url}, and {url} lacks the object {row.path}. "
+            f"Next step: set bucket to {claim.url}, or copy all objects to the new bucket"
         )
-    if not await bucket.list_paths(row.prefix):
+    if await bucket.list_paths(row.prefix):
+        return
+    if not claim.locations:
         raise ConfigError(
-            f"bucket: {url} has none of this cluster's objects, so nothing is uploaded. Next step: check "
-            "AWS_ENDPOINT_URL or the mount, or run durable-streams admin repair-bucket REPOSITORY. If the objects are "
-            f"permanently lost, create any file under {url}/{row.prefix}/"
+            f"bucket: {url} lacks the restored objects under {row.prefix}/, so the restore may have used another "
+            "store. Next step: correct this node's AWS_ENDPOINT_URL or mount, or restore again into an empty "
+            "directory with this node's AWS settings"
         )
+    raise ConfigError(
+        f"bucket: {url} has none of this cluster's objects, so nothing is uploaded. Next step: check "
+        "AWS_ENDPOINT_URL or the mount, or run durable-streams admin repair-bucket REPOSITORY. If the objects are "
+        f"permanently lost, create any file under {url}/{row.prefix}/"
+    )
 
 
 class PrefixOwner:

@@ -98,7 +98,9 @@ class ColdTier:
         try:
             await _check_at_startup(self._owner.check_url())
         except ConfigError as error:
-            if group.view.bucket_state().claim.url != self._url:
+            claim = group.view.bucket_state().claim
+            # A restored shard has no locations until it has found its objects. Repeating its restore loses nothing.
+            if claim.url != self._url or not claim.locations:
                 raise
             # The objects may be lost, and the node must still serve all other data.
             log.critical("the bucket lacks this cluster's objects", extra={"fields": {"error": str(error)}})

@@ -27,7 +27,7 @@ from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from tests.support.fake_s3 import URL, FakeS3, running_fake_s3
-from tests.support.server_process import LOOPBACK, Server, running, wait_until
+from tests.support.server_process import LOOPBACK, NotReadyError, Server, running, wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -93,7 +93,7 @@ def admin(*arguments: object, **environ: str) -> int:
 
 
 def back_up(node: Server, repository: Path) -> int:
-    return admin("backup", "create", repository, "--target", f"{LOOPBACK}:{node.ports['grpc']}")
+    return admin("backup", "create", repository, "--init", "--target", f"{LOOPBACK}:{node.ports['grpc']}")
 
 
 def gauge(node: Server, name: str) -> float:
@@ -331,7 +331,7 @@ def test_repairs_bucket_of_running_node(original: Deployment, tmp_path: Path, ca
     """The node is a restored one, so that its objects are under two prefixes."""
     original.objects()[1].unlink()
     assert original.restore(tmp_path / "data") == 0
-    damaged, missing = (original.bucket / row.path for row in inspect_data_dir(tmp_path / "data").objects)
+    missing, damaged = (original.bucket / row.path for row in inspect_data_dir(tmp_path / "data").objects)
     copy = original.copy_of(missing)
     damaged.write_bytes(bytes(damaged.stat().st_size))
     missing.unlink()
@@ -370,29 +370,60 @@ def test_restores_and_repairs_from_another_store(
             response = httpx.put(node.stream("first"), content=STREAMS["first"], headers={"content-type": "a/b"})
             response.raise_for_status()
             wait_until(lambda: gauge(node, "objects") == 1, "the stream was not offloaded")
-            assert admin("backup", "create", repository, *target) == 0
+            assert admin("backup", "create", repository, "--init", *target) == 0
             (key,) = (key for key, content in [*history.objects.items()] if len(content) > 100_000)
             assert admin("backup", "create", repository, "--final", *target) == 0  # A seal must not block the repair.
             content = history.objects.pop(key)
 
             use_stores(backups)
-            assert admin("restore", repository, tmp_path / "restored", "--bucket", bucket) == 2
+            keys = {*backups.objects}
+            for url in (bucket, f"{URL}new"):
+                assert admin("restore", repository, tmp_path / "restored", "--bucket", url) == 2
+                assert "BACKUP_AWS_ENDPOINT_URL" in capsys.readouterr().err
+            assert admin("repair-bucket", repository, *target) == 2
             assert "BACKUP_AWS_ENDPOINT_URL" in capsys.readouterr().err
-            for _ in range(2):  # The second run finds the copy that the first has put on the wrong store.
-                assert admin("repair-bucket", repository, *target) == 1
-                assert "does not confirm" in capsys.readouterr().err
+            use_stores(backups, backups)
+            assert admin("repair-bucket", repository, *target) == 1
+            assert "does not find a test upload" in capsys.readouterr().err
+            assert {*backups.objects} == keys
+            backups.objects[key] = content
+            assert admin("repair-bucket", repository, *target) == 1
+            assert "does not confirm" in capsys.readouterr().err
+            del backups.objects[key]
 
             use_stores(history, backups)
             assert admin("repair-bucket", repository, *target) == 0
             assert history.objects[key] == content
+            use_stores(backups, backups)
+            assert admin("repair-bucket", repository, *target) == 1
+            assert "this command finds no objects" in capsys.readouterr().err
+            use_stores(history, backups)
         history.objects.clear()
         assert admin("restore", repository, tmp_path / "restored", "--bucket", bucket) == 0
         assert content in history.objects.values()
 
 
-def test_repair_refuses_mistyped_repository(tmp_path: Path, capsys: Capture) -> None:
-    assert admin("repair-bucket", tmp_path / "typo") == 2
-    assert "has no backups" in capsys.readouterr().err
+def test_repair_and_restore_refuse_mistyped_repository(tmp_path: Path, capsys: Capture) -> None:
+    assert admin("restore", tmp_path / "typo", tmp_path / "data") == 1
+    assert "is not a backup repository" in capsys.readouterr().err
+    assert not [*tmp_path.iterdir()]
+    assert admin("repair-bucket", tmp_path / "typo") == 1
+    assert "is not a backup repository" in capsys.readouterr().err
+
+
+@pytest.mark.nightly(part="bucket")
+def test_restored_node_does_not_start_until_it_finds_its_objects(original: Deployment, tmp_path: Path) -> None:
+    new = Deployment(tmp_path)
+    new.bucket.mkdir()
+    assert original.restore(new.data, "--bucket", new.bucket) == 0
+    other_store = new.bucket.rename(tmp_path / "other-store")
+    new.bucket.mkdir()
+    with pytest.raises(NotReadyError, match="the restore may have used another store"), running(new.node):
+        pass
+    shutil.rmtree(new.bucket)
+    other_store.rename(new.bucket)
+    with running(new.node) as node:
+        assert read_streams(node) == STREAMS
 
 
 class DamagingBucket(ObjectStoreBucket):

@@ -10,9 +10,9 @@ from durable_streams_client.cli import main
 @pytest.mark.parametrize(
     ("arguments", "function"),
     [
-        (["restore", "repository", "data"], "restore.open_repository"),
+        (["restore", "repository", "data"], "restore.operations.open_existing_repository"),
         (["verify", "data"], "restore.inspect_data_dir"),
-        (["repair-bucket", "repository"], "repair_bucket.open_repository"),
+        (["repair-bucket", "repository"], "repair_bucket.open_existing_repository"),
     ],
 )
 def test_interrupted_command_names_next_step(

@@ -48,7 +48,16 @@ def address(server: Server, listener: str) -> str:
 
 def back_up(repository: Path, target: str) -> subprocess.CompletedProcess[str]:
     """Run the command in its own process, because it lowers the priority of that process."""
-    command = [sys.executable, "-m", "durable_streams_client.cli", "admin", "backup", "create", str(repository)]
+    command = [
+        sys.executable,
+        "-m",
+        "durable_streams_client.cli",
+        "admin",
+        "backup",
+        "create",
+        str(repository),
+        "--init",
+    ]
     return subprocess.run(
         [*command, "--target", target], capture_output=True, text=True, check=False, env=clean_environment()
     )

@@ -102,7 +102,7 @@ spec:
           - args:
             - 'export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d)
 
-              exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
+              exec durable-streams admin backup create "$BACKUP_REPOSITORY" --init --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
               --keep 14 --rate 50MiB
 
               '

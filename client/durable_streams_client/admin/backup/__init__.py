@@ -2,6 +2,7 @@
 
 A repository contains:
 
+- ``durable-streams-repository``: an empty file that distinguishes a repository from a mistyped location.
 - ``backups/<ID>.json``: the manifest of one backup of all shards. It is written last, after all of its files.
 - ``files/<SHA-256>``: file contents, stored once and shared between backups.
 - ``running/<TIME>-backup-*``: the marker of a running backup. Pruning deletes no files while it exists.

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import hashlib
 import io
+import re
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,10 +22,12 @@ from durable_streams_client.admin.backup.manifest import (
     parse_manifest,
     parse_sequence,
 )
-from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectReader, Repository
+from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectReader, Repository, open_repository
 from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
+LABEL = "durable-streams-repository"
+"""The empty file that identifies a repository, even if it has no backups."""
 BACKUPS = "backups"
 FILES = "files"
 SPLITS = "splits"
@@ -33,6 +36,8 @@ SPOOL_BYTES = 32 * 1024 * 1024
 """The memory that buffers incoming files, shared among the shards. A larger file is spooled to a temporary file."""
 PRUNE_POLL_INTERVAL_S = 5.0
 """The interval between checks for the end of a running prune."""
+
+MANIFEST_NAME = re.compile(r"\d{8}T\d{6}Z-\d+-[0-9a-f]{8}\.json")
 
 _sleep = asyncio.sleep
 ProgressCallback = Callable[[int, int], None]
@@ -77,9 +82,60 @@ class BackupListing(NamedTuple):
     """An error message for each manifest that cannot be parsed, by backup ID."""
 
 
+def open_existing_repository(location: str, environ: Mapping[str, str], *, init: bool = False) -> Repository:
+    """Return the repository at a location, and reject a location that has none.
+
+    Args:
+        location: A directory path, or ``s3://BUCKET[/PREFIX]``.
+        environ: The environment, from which the ``AWS_*`` and ``BACKUP_AWS_*`` settings are read.
+        init: Whether to create the repository if it does not exist.
+
+    Raises:
+        RepositoryError: The location has no repository, or cannot be used.
+    """
+    repository = open_repository(location, environ)
+    if _is_repository(repository):
+        return repository
+    if not init:
+        raise RepositoryError(
+            f"{location} is not a backup repository. Next step: check its spelling, and its mount or its AWS settings. "
+            "To create a new repository, pass --init to admin backup create"
+        )
+    if repository.list_names(FILES):  # A prune would take these files for its own.
+        raise RepositoryError(
+            f"cannot create a repository in {location}, because {FILES}/ is not empty. Next step: choose an empty "
+            "directory or prefix"
+        )
+    repository.put(LABEL, io.BytesIO(b""))
+    return repository
+
+
+def _is_repository(repository: Repository) -> bool:
+    """Return whether a location has the label or a manifest. The loss of the label must not prevent a restore."""
+    with contextlib.suppress(FileNotFoundError), repository.open(LABEL):
+        return True
+    return any(map(MANIFEST_NAME.fullmatch, repository.list_names(BACKUPS))) or bool(_find_hidden_ids(repository))
+
+
 def list_backup_ids(repository: Repository) -> list[str]:
     """List the IDs of all backups, including those whose manifests are corrupt."""
-    return [name.removesuffix(".json") for name in repository.list_names(BACKUPS) if name.endswith(".json")]
+    # In a bucket, the listing includes subfolders, which belong to other tools.
+    names = [name for name in repository.list_names(BACKUPS) if "/" not in name]
+    return [name.removesuffix(".json") for name in names if name.endswith(".json")]
+
+
+def list_recoverable_ids(repository: Repository) -> list[str]:
+    """List the IDs of the backups whose manifests another tool has deleted, but which a versioned bucket still has."""
+    names = repository.list_recoverable(BACKUPS)
+    return [name.removesuffix(".json") for name in names if MANIFEST_NAME.fullmatch(name)]
+
+
+def _find_hidden_ids(repository: Repository) -> list[str]:
+    """List the recoverable backups if the bucket allows it. Only pruning requires that permission."""
+    try:
+        return list_recoverable_ids(repository)
+    except RepositoryError:
+        return []
 
 
 def list_backups(repository: Repository) -> BackupListing:
@@ -160,6 +216,7 @@ async def create_backup(
         # Choose the sequence number before the checkpoints, so that no backup with a lower one started after them.
         listing = await asyncio.to_thread(list_backups, repository)
         backup_ids = [*listing.corrupt, *(backup.id for backup in listing.backups)]
+        backup_ids += await asyncio.to_thread(_find_hidden_ids, repository)  # If recovered, they must count as older.
         sequence = max(map(parse_sequence, backup_ids), default=0) + 1
         backup_id = f"{started_at:{markers.TIME_FORMAT}}-{sequence}-{secrets.token_hex(4)}"
         stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
@@ -405,7 +462,6 @@ def restore_marker(repository: Repository, now: datetime) -> Iterator[None]:
     If the repository is not writable, the restore proceeds without a marker.
     """
     with contextlib.ExitStack() as stack:
-        if list_backup_ids(repository):  # Do not create a repository at a mistyped location.
-            with contextlib.suppress(RepositoryError):
-                stack.enter_context(markers.hold_marker(repository, markers.RESTORE, now))
+        with contextlib.suppress(RepositoryError):
+            stack.enter_context(markers.hold_marker(repository, markers.RESTORE, now))
         yield

@@ -14,12 +14,18 @@ from datetime import datetime
 from durable_streams_client.admin.backup import markers
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.markers import RUNNING, Marker
-from durable_streams_client.admin.backup.operations import BACKUPS, FILES, BackupListing, list_backups
+from durable_streams_client.admin.backup.operations import (
+    BACKUPS,
+    FILES,
+    MANIFEST_NAME,
+    BackupListing,
+    list_backups,
+    list_recoverable_ids,
+)
 from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_client.errors import RepositoryError
 
 _DELETE_COMMAND = "durable-streams admin backup delete REPOSITORY"
-_MANIFEST_NAME = re.compile(r"\d{8}T\d{6}Z-\d+-[0-9a-f]{8}\.json")
 
 
 @dataclass
@@ -69,12 +75,6 @@ def clean_up(repository: Repository, now: datetime) -> None:
     """Delete what interrupted commands have left, as far as that is possible now."""
     with contextlib.suppress(RepositoryError), markers.hold_marker(repository, markers.PRUNE, now):
         _Pruner(repository, now, PruneResult()).collect_garbage()
-
-
-def list_recoverable_ids(repository: Repository) -> list[str]:
-    """List the IDs of the backups whose manifests another tool has deleted, but which a versioned bucket still has."""
-    names = repository.list_recoverable(BACKUPS)
-    return [name.removesuffix(".json") for name in names if _MANIFEST_NAME.fullmatch(name)]
 
 
 @contextlib.contextmanager
@@ -143,7 +143,7 @@ class _Pruner:
         """Delete partial writes, and then the abandoned markers, which show that there may be some."""
         selectors: dict[str, Callable[[str], bool]] = {
             FILES: _is_digest,
-            BACKUPS: lambda name: name.endswith(".json"),
+            BACKUPS: lambda name: MANIFEST_NAME.fullmatch(name) is not None,
             RUNNING: self._is_abandoned_marker,
         }
         try:

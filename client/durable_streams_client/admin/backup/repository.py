@@ -141,7 +141,12 @@ def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
     return FileRepository(Path(location))
 
 
-def read_overrides(environ: Mapping[str, str]) -> dict[str, str]:
+def shares_settings(location: str, bucket_url: str, environ: Mapping[str, str]) -> bool:
+    """Return whether one set of AWS settings serves a repository and a cluster's bucket."""
+    return location.startswith("s3://") and bucket_url.startswith("s3://") and not _read_overrides(environ)
+
+
+def _read_overrides(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the ``BACKUP_AWS_*`` variables, which apply only to a repository, by their names without ``BACKUP_``.
 
     Raises:
@@ -266,7 +271,7 @@ class S3Repository:
         self._transfer = TransferConfig(use_threads=False)
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
-        self._overrides = read_overrides(environ)
+        self._overrides = _read_overrides(environ)
         try:
             self._client: Any = S3Settings(bucket, environ, self._overrides).create_client()
         except (ValueError, *self._errors) as error:

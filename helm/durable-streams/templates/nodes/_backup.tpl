@@ -61,5 +61,5 @@ volumes:
 export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d)
 {{- end }}
 {{- $nodes := printf "%s-0.%s:4438,%s.%s.svc.%s:4438" (include "ds.fullname" .) (include "ds.nodeDomain" .) (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain }}
-exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target {{ $nodes }}
+exec durable-streams admin backup create "$BACKUP_REPOSITORY" --init --target {{ $nodes }}
 {{- end -}}

@@ -215,9 +215,18 @@ def test_final_backup_is_superseded_by_a_successor_whose_clock_is_behind(tmp_pat
     assert operations.find_superseding(final, [final, newer]) == newer
 
 
-def test_restore_does_not_create_a_repository(tmp_path: Path) -> None:
-    with operations.restore_marker(FileRepository(tmp_path / "typo"), NOW):
-        assert not (tmp_path / "typo").exists()
+def test_repository_that_has_lost_its_label_can_be_opened(tmp_path: Path) -> None:
+    backup = back_up(FakeCheckpoint(), operations.open_existing_repository(str(tmp_path), {}, init=True))
+    (tmp_path / operations.LABEL).unlink()
+    assert operations.list_backup_ids(operations.open_existing_repository(str(tmp_path), {})) == [backup.id]
+
+
+def test_backup_is_newer_than_those_that_can_be_recovered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    repository = FileRepository(tmp_path)
+    hidden = back_up(FakeCheckpoint(index=100), FileRepository(tmp_path / "versions"))
+    monkeypatch.setattr(repository, "list_recoverable", lambda _: [f"{hidden.id}.json"])
+    newer = back_up(FakeCheckpoint(index=2), repository)
+    assert operations.sort_by_age([newer, hidden]) == [hidden, newer]
 
 
 def test_read_manifest_reports_missing_or_corrupt_backup(tmp_path: Path) -> None:
