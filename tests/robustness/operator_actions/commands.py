@@ -2,10 +2,12 @@
 
 import contextlib
 import io
+import os
 import re
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -13,9 +15,10 @@ from unittest import mock
 
 from durable_streams_client.cli import main
 from tests.robustness.operator_actions import interrupted
+from tests.robustness.operator_actions.layouts import REGION, Layout, Storage
 from tests.support.server_process import READY_TIMEOUT_S, ROOT, clean_environment, wait_until
 
-MAX_ATTEMPTS = 4
+MAX_ATTEMPTS = 6
 POINTS = {"backup create": 110, "backup delete": 12, "restore": 180, "purge": 4, "repair-bucket": 4}
 """The approximate number of points at which each command can be interrupted. With two shards, it is twice as high."""
 
@@ -30,9 +33,12 @@ class Result(NamedTuple):
 class Terminal:
     """The runner of commands on one deployment and its repository. It prints each command and its output."""
 
-    def __init__(self, folder: Path, repository: Path, target: str) -> None:
+    def __init__(self, folder: Path, storage: Storage, target: str, check_backups: Callable[[], None]) -> None:
+        """Create the terminal. It calls ``check_backups`` whenever Object Lock has stopped a prune."""
         self._folder = folder
-        self._repository = repository
+        self._storage = storage
+        self._repository = storage.repository
+        self._check_backups = check_backups
         self._environ = {"DURABLE_STREAMS_TARGET": target}
 
     def run(self, command: str, *arguments: object) -> Result:
@@ -53,10 +59,17 @@ class Terminal:
 
         wait_until(is_accepted, "the node still serves an interrupted backup")
         self._print(words, results[-1])
+        if self._needs_confirmation(results[-1]):
+            with mock.patch.dict(os.environ, BACKUP_AWS_REGION=REGION):
+                return self.run(command, *arguments)
         return results[-1]
 
+    def _needs_confirmation(self, result: Result) -> bool:
+        """Return whether a command asks to confirm that there is only one store, and that is true."""
+        return self._storage.layout is not Layout.SEPARATE and "If both are on one store" in result.output
+
     def interrupt(self, rng: Random, command: str, *arguments: object) -> Result | None:
-        """Send SIGKILL or SIGINT to a command at a random point. Return its result if it ends before that point."""
+        """Send SIGKILL or SIGINT to a command at a random point. Return its result if it need not be repeated."""
         signal_number = rng.choice((signal.SIGKILL, signal.SIGKILL, signal.SIGINT))
         point = rng.randrange(POINTS[command] * rng.choice((1, 1, 2)))
         words = ["admin", *command.split(), *map(str, arguments)]
@@ -73,7 +86,7 @@ class Terminal:
         result = Result(process.returncode, process.stdout)
         self._print([f"({signal_number.name} at point {point})", *words], result)
         assert "Traceback" not in result.output
-        if result.code and interrupted.NOTICE in result.output:
+        if result.code and (interrupted.NOTICE in result.output or self._needs_confirmation(result)):
             return None
         return result
 
@@ -88,14 +101,21 @@ class Terminal:
 
     def delete_backups(self, backup_ids: list[str]) -> None:
         """Delete those of the backups that still exist."""
-        existing = [name for name in backup_ids if (self._repository / "backups" / f"{name}.json").exists()]
-        result = self.run("backup delete", self._repository, *existing)
-        if result.code:
+        manifests = self._storage.repository_dir / "backups"
+        for _ in range(MAX_ATTEMPTS):
+            existing = [name for name in backup_ids if (manifests / f"{name}.json").exists()]
+            result = self.run("backup delete", self._repository, *existing)
+            if result.code == 0:
+                return
             self._follow_next_step("backup delete", result)
-            self.complete("backup delete", self._repository)
+        raise AssertionError(f"the backups remain after the operator has followed the errors: {result.output}")
 
     def _follow_next_step(self, command: str, result: Result) -> None:
-        if advice := re.findall(r"Next step: .*admin backup delete REPOSITORY (.+)", result.output):
+        if self._storage.layout is Layout.LOCKED and "after the retention period" in result.output:
+            assert "running/" not in result.output, "rule 4: a locked marker is reported as remaining data"
+            self._check_backups()
+            self._storage.backup_store.end_retention()
+        elif advice := re.findall(r"Next step: .*admin backup delete REPOSITORY (.+)", result.output):
             self.delete_backups(" ".join(advice).split())
         elif "Next step: run durable-streams admin repair-bucket" in result.output and command != "repair-bucket":
             self.complete("repair-bucket", self._repository)

@@ -2,7 +2,8 @@
 
 Usage: ``python -m tests.robustness.operator_actions.interrupted SIGNAL POINT FOLDER admin ...``
 
-POINT counts the operations on the files in FOLDER and the writes to standard error, starting at 0.
+POINT counts the operations on the files in FOLDER, the connections of boto3 and the writes to standard error, starting
+at 0.
 """
 
 import itertools
@@ -28,7 +29,7 @@ def run(signal_number: int, point: int, folder: str, arguments: list[str]) -> in
 
     def audit(event: str, details: tuple[object, ...]) -> None:
         # ``shutil.rmtree`` removes files by relative names.
-        if event == "os.remove" or (event in _FILE_EVENTS and str(details[0]).startswith(folder)):
+        if event in ("os.remove", "socket.connect") or (event in _FILE_EVENTS and str(details[0]).startswith(folder)):
             pass_point()
 
     def write(text: str) -> int:
