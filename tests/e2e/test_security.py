@@ -58,12 +58,6 @@ class SecuritySetup:
         """The URLs of all servers that must pick up a change."""
         self._issuer_key: tuple[str, Any] = ("first", rsa.generate_private_key(65537, 2048))
         (self.directory / "keys.json").write_text(jwks(**dict([self._issuer_key])))
-        settings = tomllib.loads((self.directory / "node.toml").read_text())
-        gateway = {name: settings["tls"][name] for name in ("cert", "key")}
-        options = {"auth-file": str(self.auth_file), "target-ca": str(self.directory / "ca.crt")}
-        lines = [f"{name} = {json.dumps(text)}" for name, text in options.items()]
-        lines += ["[tls]", *(f"{name} = {json.dumps(text)}" for name, text in gateway.items())]
-        (self.directory / "gateway.toml").write_text("\n".join(lines))
 
     @property
     def signing_keys(self) -> list[str]:

@@ -168,6 +168,7 @@ class Admin:
         """
         assert targets
         self._metadata = create_metadata_provider(token)
+        self._tls = tls
         self._credentials = tls.for_grpc() if tls is not None else None
         self._targets = targets
         self._timeout_s = timeout_s
@@ -579,6 +580,9 @@ class Admin:
         # Ignore HTTP_PROXY and related variables, which are meant for external traffic.
         # The manifest of a checkpoint takes 80 bytes per object in the bucket, so it can exceed the default of 4 MiB.
         options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", -1)]
+        if self._tls is not None:
+            with contextlib.suppress(OSError):  # Keep the previous files while they are replaced.
+                self._credentials = self._tls.for_grpc()
         if self._credentials is None:
             new_channel = grpc.aio.insecure_channel(target, options=options)
         else:

@@ -23,6 +23,7 @@ from durable_streams_client.ai.chunks import JSON_TYPE
 from durable_streams_client.ai.multiplex_filter import FORWARDED_PARAMS, MultiplexFilter, decode_request, is_valid_path
 from durable_streams_client.ai.user_limits import SMALL_BUFFER_BYTES, BufferMeter, Usage, UserLimitError, UserLimits
 from durable_streams_client.errors import UnavailableError
+from durable_streams_client.transport.ca_reloader import create_ca_hooks
 from durable_streams_client.transport.http.bodies import is_close_delimited
 from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.tls import Tls
@@ -117,7 +118,8 @@ class ReadProxy:
         self._limits = UserLimits(max_reads_per_user)
         self._token = validate_token(token) if isinstance(token, str) else token
         self._headers = dict(headers or {})
-        self._verify = tls.for_http() if tls is not None else True
+        self._ssl_context = tls.for_http() if tls is not None else None
+        self._ca_hooks = create_ca_hooks(tls, self._ssl_context) if self._ssl_context is not None else []
         self._client: httpx.AsyncClient | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -264,7 +266,8 @@ class ReadProxy:
             UnavailableError: No node responded, or the proxy has no valid token.
         """
         client = self._client = self._client or httpx.AsyncClient(
-            verify=self._verify,
+            verify=self._ssl_context or True,
+            event_hooks={"request": [*self._ca_hooks]},
             timeout=httpx.Timeout(10.0, read=READ_TIMEOUT_S),
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=100),
         )

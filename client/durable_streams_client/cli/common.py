@@ -25,6 +25,8 @@ from durable_streams_proto.scopes import OPERATOR_SUBJECT
 TARGET_ENV = "DURABLE_STREAMS_TARGET"
 TOKEN_ENV = "DURABLE_STREAMS_TOKEN"  # noqa: S105  # the name of a variable, not a secret
 CA_ENV = "DURABLE_STREAMS_CA"
+CERT_ENV = "DURABLE_STREAMS_CERT"
+KEY_ENV = "DURABLE_STREAMS_KEY"
 AUTH_FILE_ENV = "DURABLE_STREAMS_AUTH_FILE"
 SYSTEM_CA = "system"
 
@@ -76,8 +78,8 @@ def add_connection_options(
         metavar="FILE",
         help=f"use TLS and trust this CA (default {CA_ENV}); '{SYSTEM_CA}' uses the system's trust store",
     )
-    parser.add_argument("--cert", metavar="FILE", help="client certificate, for mutual TLS")
-    parser.add_argument("--key", metavar="FILE", help="private key of --cert")
+    parser.add_argument("--cert", metavar="FILE", help=f"client certificate, for mutual TLS (default {CERT_ENV})")
+    parser.add_argument("--key", metavar="FILE", help=f"private key of --cert (default {KEY_ENV})")
     parser.add_argument(
         "--timeout",
         metavar="TIME",
@@ -106,9 +108,11 @@ def resolve_credentials(options: argparse.Namespace, environ: Mapping[str, str])
     if options.token is None and all(map(_is_loopback, options.target)):
         options.token = _operator_token(environ.get(AUTH_FILE_ENV))
     ca = options.ca or environ.get(CA_ENV) or None
+    certificate = options.cert or environ.get(CERT_ENV) or None
+    key = options.key or environ.get(KEY_ENV) or None
     options.tls = None
-    if ca is not None or options.cert is not None or options.key is not None:
-        options.tls = Tls(None if ca == SYSTEM_CA else ca, options.cert, options.key)
+    if ca is not None or certificate is not None or key is not None:
+        options.tls = Tls(None if ca == SYSTEM_CA else ca, certificate, key)
 
 
 def _is_loopback(target: str) -> bool:

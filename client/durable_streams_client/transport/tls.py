@@ -14,7 +14,10 @@ class Tls:
     """Paths of the PEM files for TLS. ``Tls()`` trusts the system's CAs and presents no client certificate."""
 
     ca: str | None = None
-    """The CA bundle that verifies servers, or None for the system's CAs."""
+    """The CA bundle that verifies servers, or None for the system's CAs.
+
+    A running client trusts a CA that you add to the file. It may trust a removed CA until it restarts.
+    """
     certificate: str | None = None
     """The client certificate, for mutual TLS. Requires ``key``."""
     key: str | None = None

@@ -4,14 +4,22 @@ import argparse
 import os
 import secrets
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.net.pki import CertKeyPair, create_ca, issue_certificate, subject_alt_names
+from durable_streams_cluster.net.pki import (
+    CertKeyPair,
+    create_ca,
+    has_matching_key,
+    is_issued_by,
+    issue_certificate,
+    split_bundle,
+    subject_alt_names,
+)
 from durable_streams_common.parsing import parse_host
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -22,7 +30,7 @@ CERT_VALIDITY_DAYS = 825
 
 _DESCRIPTION = """\
 Create a directory with everything that secures a cluster: a certificate authority, a node certificate and a key that
-signs tokens. Nodes that use it speak TLS to clients and peers, and require a token for every request.
+signs tokens. Nodes and gateways that use its settings files speak TLS, and require a token for every request.
 The file auth.toml sets rate limits and storage quotas for each principal and tenant; adjust them to your workload.
 The directory contains a .gitignore file, so that git ignores the keys.
 """
@@ -30,6 +38,7 @@ _EPILOG = """\
 examples:
   durable-streams secure ./secure
   durable-streams serve --config ./secure/node.toml
+  durable-streams gateway --config ./secure/gateway.toml --target localhost:4438
   durable-streams token mint --auth-file ./secure/auth.toml --read chats/42 --ttl 1h
 
   durable-streams secure ./secure --host a.example --host b.example --host c.example    # copy it to every node
@@ -38,7 +47,12 @@ Clients verify the nodes with --ca DIR/ca.crt, or by adding that file to their s
 can impersonate a node, so store it elsewhere. You need it again to renew the certificate for the same hosts:
 durable-streams secure DIR --renew.
 
-exit codes: 0 success, 2 usage error, or the directory already exists
+To replace the CA without downtime, run --add-ca, --renew and --remove-old-cas, in this order. After each step, copy the
+files that it has written to every machine that uses them, and wait five seconds. You do not need the old ca.key.
+Open connections are not checked again, and a running SDK client may still trust a removed CA. If a key has leaked,
+finish by restarting the nodes, gateways and clients, one at a time.
+
+exit codes: 0 success, 2 usage error, the directory already exists, or its files do not allow this step
 """
 _AUTH_TEMPLATE = """\
 # Authentication and authorization for this cluster: see docs/operations/security.md.
@@ -80,6 +94,32 @@ peer-cert = "{directory}/node.crt"
 peer-key = "{directory}/node.key"
 peer-ca = "{directory}/ca.crt"
 """
+_GATEWAY_TEMPLATE = """\
+# durable-streams gateway --config {directory}/gateway.toml --target HOST:4438
+auth-file = "{directory}/auth.toml"
+target-ca = "{directory}/ca.crt"
+
+# Remove this table if a load balancer terminates TLS. The gateway then needs neither of these files.
+[tls]
+cert = "{directory}/node.crt"
+key = "{directory}/node.key"
+"""
+_INITIAL_REPORT = """\
+written: {directory}/ node.toml, gateway.toml, auth.toml, node.crt, node.key, ca.crt, ca.key
+limits:  review the rate limits and storage quotas in {directory}/auth.toml
+next:    durable-streams serve --config {directory}/node.toml
+then:    durable-streams token mint --auth-file {directory}/auth.toml --read chats/42 --ttl 1h
+"""
+_RENEW_REPORT = "written: {directory}/ node.crt, node.key\n"
+_ADD_CA_REPORT = """\
+written: {directory}/ ca.crt, ca.key
+next:    copy ca.crt to every node, gateway and client, and wait five seconds
+then:    durable-streams secure {directory} --renew
+"""
+_REMOVE_OLD_CAS_REPORT = """\
+written: {directory}/ ca.crt
+next:    once every node and gateway has the new node.crt, copy ca.crt to them and to every client
+"""
 
 
 def configure(parser: CommandParser) -> None:
@@ -92,22 +132,36 @@ def configure(parser: CommandParser) -> None:
         type=_parse_host_pattern,
         action="append",
         default=[],
-        help="a name, wildcard (*.NAME) or address of the nodes, in addition to localhost; repeatable",
+        help="a name, wildcard (*.NAME) or address of the nodes and gateways, in addition to localhost; repeatable",
     )
-    parser.add_argument("--renew", action="store_true", help="only issue a new certificate for the same hosts")
+    step = parser.add_mutually_exclusive_group()
+    step.add_argument("--renew", action="store_true", help="only issue a new certificate for the same hosts")
+    step.add_argument("--add-ca", action="store_true", help="add a new CA to ca.crt, and replace ca.key with its key")
+    step.add_argument("--remove-old-cas", action="store_true", help="keep only the newest CA in ca.crt")
 
 
 @reports_config_errors
 def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) -> int:
     options = parser.parse_args(argv)
-    directory = Path(options.directory).absolute()
+    if options.host and (options.add_ca or options.remove_old_cas):
+        parser.error("--host has no effect in this step; pass it with --renew")
+    name = options.directory
+    directory = Path(name).absolute()
     now = datetime.now(UTC)
     try:
-        ca = _load_ca(directory) if options.renew else _initialize_directory(directory, now)
-        hosts = dict.fromkeys([*LOCAL_HOSTS, *options.host, *_existing_hosts(directory / "node.crt")])
-        node_cert = issue_certificate(ca, "durable-streams node", [*hosts], now, timedelta(days=CERT_VALIDITY_DAYS))
-        _write_atomically(directory / "node.key", node_cert.key, secret=True)
-        _write_atomically(directory / "node.crt", node_cert.certificate)
+        if options.add_ca:
+            _add_ca(directory, _read_cas(directory), now)
+            report = _ADD_CA_REPORT
+        elif options.remove_old_cas:
+            _remove_old_cas(directory)
+            report = _REMOVE_OLD_CAS_REPORT
+        elif options.renew:
+            _issue_node_certificate(directory, options.host, now)
+            report = _RENEW_REPORT
+        else:
+            _initialize_directory(directory, now)
+            _issue_node_certificate(directory, options.host, now)
+            report = _INITIAL_REPORT
     except FileExistsError as error:
         raise ConfigError(
             f"cannot create the security files: {error.filename} already exists. Next step: name a new directory, or "
@@ -116,15 +170,7 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     except (OSError, ValueError) as error:
         reason = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
         raise ConfigError(f"cannot create the security files: {reason}") from None
-    if options.renew:
-        sys.stdout.write(f"written: {options.directory}/ node.crt, node.key\n")
-        return 0
-    sys.stdout.write(
-        f"written: {options.directory}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
-        f"limits:  review the rate limits and storage quotas in {options.directory}/auth.toml\n"
-        f"next:    durable-streams serve --config {options.directory}/node.toml\n"
-        f"then:    durable-streams token mint --auth-file {options.directory}/auth.toml --read chats/42 --ttl 1h\n"
-    )
+    sys.stdout.write(report.format(directory=name))
     return 0
 
 
@@ -135,23 +181,57 @@ def _parse_host_pattern(text: str) -> str:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _initialize_directory(directory: Path, now: datetime) -> CertKeyPair:
+def _initialize_directory(directory: Path, now: datetime) -> None:
     directory.mkdir(parents=True, mode=0o700)
     _write_atomically(directory / ".gitignore", b"# This directory holds private keys. Never commit it.\n*\n")
-    ca = create_ca("durable-streams cluster", now, timedelta(days=CA_VALIDITY_DAYS))
-    _write_atomically(directory / "ca.key", ca.key, secret=True)
-    _write_atomically(directory / "ca.crt", ca.certificate)
+    _add_ca(directory, [], now)
     _write_atomically(directory / "auth.toml", _AUTH_TEMPLATE.format(key=secrets.token_hex(32)).encode(), secret=True)
     _write_atomically(directory / "node.toml", _NODE_TEMPLATE.format(directory=directory).encode())
-    return ca
+    _write_atomically(directory / "gateway.toml", _GATEWAY_TEMPLATE.format(directory=directory).encode())
+
+
+def _add_ca(directory: Path, old_cas: Sequence[bytes], now: datetime) -> None:
+    # The name is unique, because TLS libraries look up an issuer by its name.
+    ca = create_ca(f"durable-streams cluster {secrets.token_hex(4)}", now, timedelta(days=CA_VALIDITY_DAYS))
+    _write_atomically(directory / "ca.key", ca.key, secret=True)
+    _write_atomically(directory / "ca.crt", b"".join([ca.certificate, *old_cas]))
+
+
+def _remove_old_cas(directory: Path) -> None:
+    newest = _read_cas(directory)[0]
+    if not is_issued_by((directory / "node.crt").read_bytes(), newest):
+        raise ConfigError(
+            "cannot remove the old CAs, because one of them has issued node.crt. Next step: run this command with "
+            "--renew, and copy node.crt and node.key to every node and gateway"
+        )
+    _write_atomically(directory / "ca.crt", newest)
+
+
+def _issue_node_certificate(directory: Path, new_hosts: Sequence[str], now: datetime) -> None:
+    ca = _load_ca(directory)
+    hosts = dict.fromkeys([*LOCAL_HOSTS, *new_hosts, *_existing_hosts(directory / "node.crt")])
+    node_cert = issue_certificate(ca, "durable-streams node", [*hosts], now, timedelta(days=CERT_VALIDITY_DAYS))
+    _write_atomically(directory / "node.key", node_cert.key, secret=True)
+    _write_atomically(directory / "node.crt", node_cert.certificate)
 
 
 def _existing_hosts(certificate: Path) -> list[str]:
     return subject_alt_names(certificate.read_bytes()) if certificate.exists() else []
 
 
+def _read_cas(directory: Path) -> list[bytes]:
+    """Return the trusted CA certificates, newest first."""
+    return split_bundle((directory / "ca.crt").read_bytes())
+
+
 def _load_ca(directory: Path) -> CertKeyPair:
-    return CertKeyPair((directory / "ca.crt").read_bytes(), (directory / "ca.key").read_bytes())
+    ca = CertKeyPair(_read_cas(directory)[0], (directory / "ca.key").read_bytes())
+    if not has_matching_key(ca):
+        raise ConfigError(
+            "cannot renew the certificate: ca.key does not belong to the first CA in ca.crt. Next step: put the key "
+            "of that CA into the directory, or create a new CA with --add-ca"
+        )
+    return ca
 
 
 def _write_atomically(path: Path, content: bytes, *, secret: bool = False) -> None:

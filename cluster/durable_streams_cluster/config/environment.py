@@ -8,7 +8,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import ENV_PREFIX
 
-CLIENT_ENV = tuple(ENV_PREFIX + name for name in ("CONFIG", "TARGET", "TOKEN", "CA", "POSTGRES_DSN"))
+CLIENT_ENV = tuple(ENV_PREFIX + name for name in ("CONFIG", "TARGET", "TOKEN", "CA", "CERT", "KEY", "POSTGRES_DSN"))
 """Recognized variables that are not server settings: the config file path, and those of the client commands."""
 
 # With enableServiceLinks, Kubernetes injects these variables for every Service in the namespace whose name starts with

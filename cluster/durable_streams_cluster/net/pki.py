@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
@@ -72,6 +73,27 @@ def subject_alt_names(certificate: bytes) -> list[str]:
 def certificate_expiry_s(certificate: bytes) -> float:
     """Return the expiry time of the first certificate in Unix seconds, or raise ValueError if the PEM is invalid."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
+
+
+def split_bundle(bundle: bytes) -> list[bytes]:
+    """Return each certificate of a bundle, or raise ValueError if the PEM is invalid."""
+    return [certificate.public_bytes(Encoding.PEM) for certificate in x509.load_pem_x509_certificates(bundle)]
+
+
+def has_matching_key(ca: CertKeyPair) -> bool:
+    """Return whether the key belongs to the certificate, or raise ValueError if either is invalid."""
+    return x509.load_pem_x509_certificate(ca.certificate).public_key() == load_key(ca.key).public_key()
+
+
+def is_issued_by(certificate: bytes, ca_certificate: bytes) -> bool:
+    """Return whether the CA has signed the certificate, or raise ValueError if a PEM is invalid."""
+    subject = x509.load_pem_x509_certificate(certificate)
+    issuer = x509.load_pem_x509_certificate(ca_certificate)
+    try:
+        subject.verify_directly_issued_by(issuer)
+    except (ValueError, InvalidSignature):
+        return False
+    return True
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:

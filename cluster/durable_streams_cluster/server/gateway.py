@@ -93,7 +93,7 @@ async def run_gateway(
     metrics = Metrics()
     security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
-    transport = GrpcTransport(config.target, token, load_target_tls(config))
+    transport = GrpcTransport(config.target, token, load_target_tls(config), reloads_tls=False)
     transport.pin.accept(deployment)
     gateway = Gateway(
         config=config, security=security, metrics=metrics, transport=transport, clock=clock, reuse_port=reuse_port

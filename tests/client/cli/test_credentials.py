@@ -27,6 +27,11 @@ def test_flags_override_environment() -> None:
     assert (resolve(TOKEN="b").token, resolve(CA="system").tls, resolve().token) == ("b", Tls(), None)
 
 
+def test_client_certificate_defaults_to_environment() -> None:
+    assert resolve(CERT="b.crt", KEY="b.key").tls == Tls(None, "b.crt", "b.key")
+    assert resolve("--cert", "a.crt", "--key", "a.key", CERT="b.crt", KEY="b.key").tls == Tls(None, "a.crt", "a.key")
+
+
 def test_mints_operator_token_from_auth_file(tmp_path: Path) -> None:
     file = tmp_path / "auth.toml"
     file.write_text(f'[signing]\nkeys = ["{KEY}", "another"]')

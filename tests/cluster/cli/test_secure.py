@@ -13,8 +13,9 @@ from durable_streams_client.cli import main
 from durable_streams_client.client import Client
 from durable_streams_client.errors import AuthenticationError
 from durable_streams_cluster.auth.policy import parse
+from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.net.pki import subject_alt_names
+from durable_streams_cluster.net.pki import is_issued_by, split_bundle, subject_alt_names
 from durable_streams_cluster.server.node import run_node
 
 
@@ -39,6 +40,42 @@ def test_generates_and_renews_valid_node_configuration(tmp_path: Path, capsys: p
     assert subject_alt_names((folder / "node.crt").read_bytes()) == hosts
     assert main.main(["secure", str(tmp_path / "none"), "--renew"]) == 2
     assert main.main(["secure", str(folder), "--host", "a b"]) == 2
+
+
+def test_generates_gateway_configuration(tmp_path: Path) -> None:
+    folder = tmp_path / "secure"
+    assert main.main(["secure", str(folder)]) == 0
+    config = GatewayConfig.load({"http": "0.0.0.0:1"}, {}, (folder / "gateway.toml").read_text())
+    assert config.auth_file == str(folder / "auth.toml")
+    assert config.target_ca == str(folder / "ca.crt")
+    assert config.tls is not None
+
+
+def test_ca_replacement_rejects_steps_that_would_lock_out_the_nodes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = tmp_path / "secure"
+    secure = ["secure", str(folder)]
+    assert main.main(secure) == 0
+    old_ca = (folder / "ca.crt").read_bytes()
+    old_key = (folder / "ca.key").read_bytes()
+    assert main.main([*secure, "--add-ca"]) == 0
+    new_ca, kept_ca = split_bundle((folder / "ca.crt").read_bytes())
+    assert kept_ca == old_ca
+
+    assert main.main([*secure, "--remove-old-cas"]) == 2
+    assert "one of them has issued node.crt" in capsys.readouterr().err
+    new_key = (folder / "ca.key").read_bytes()
+    (folder / "ca.key").write_bytes(old_key)
+    assert main.main([*secure, "--renew"]) == 2
+    assert "ca.key does not belong to the first CA" in capsys.readouterr().err
+    assert is_issued_by((folder / "node.crt").read_bytes(), old_ca)
+
+    (folder / "ca.key").write_bytes(new_key)
+    assert main.main([*secure, "--renew"]) == 0
+    assert main.main([*secure, "--remove-old-cas"]) == 0
+    assert (folder / "ca.crt").read_bytes() == new_ca
+    assert is_issued_by((folder / "node.crt").read_bytes(), new_ca)
 
 
 def test_generated_policy_limits_every_principal_and_tenant(tmp_path: Path) -> None:

@@ -96,7 +96,9 @@ class GrpcTransport:
 
     watch_includes_data = False
 
-    def __init__(self, targets: Sequence[str], token: Token | None = None, tls: Tls | None = None) -> None:
+    def __init__(
+        self, targets: Sequence[str], token: Token | None = None, tls: Tls | None = None, *, reloads_tls: bool = True
+    ) -> None:
         """Configure the transport. Channels are opened on first use.
 
         Args:
@@ -104,17 +106,21 @@ class GrpcTransport:
                 while a node is down.
             token: A bearer token, or a function that is called before each call to provide one.
             tls: The CA and client certificate, or None for plaintext.
+            reloads_tls: Whether to reload the TLS files when a connection has failed. Pass False if you call
+                ``reload_tls`` yourself.
         """
         self._credentials = create_metadata_provider(token)
         self._seeds = tuple(targets)
         self._tls = tls
         self._tls_files = tls.read() if tls is not None else None
+        self._reloads_tls = reloads_tls and tls is not None
+        self._tls_reload: asyncio.Task[None] | None = None
         self._table = RoutingTable(targets, RANDOM.randrange(len(targets)))
         self.pin = self._table.default.pin
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._retired_channels: list[grpc.aio.Channel] = []
-        self._stubs: dict[grpc.aio.Channel, StreamsAsyncStub] = {}
         """Channels from before the last TLS reload. They may still carry calls."""
+        self._stubs: dict[grpc.aio.Channel, StreamsAsyncStub] = {}
         self._writers = WriterPool(self._table, self._create_writer)
         self._follower = Follower(self._table, self._stub, self._metadata)
         self._discovery = NodeDiscovery(targets, self._table, self._stub, self._metadata, RANDOM.random)
@@ -360,7 +366,17 @@ class GrpcTransport:
                 channel = grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
             self._channels[target] = channel
             self._discovery.start()
+        elif self._reloads_tls and self._tls_reload is None and _has_failed(channel):
+            self._tls_reload = asyncio.create_task(self._reload_tls_after_failure())
         return channel
+
+    async def _reload_tls_after_failure(self) -> None:
+        """Reload the TLS files, because the node may have a certificate from a CA that was added to them."""
+        try:
+            with suppress(OSError):  # The next failure repeats the attempt.
+                await self.reload_tls()
+        finally:
+            self._tls_reload = None
 
     async def check_connection(self, timeout_s: float) -> None:
         """Call the health service, which needs no token or leader, on each configured target until one responds."""
@@ -400,6 +416,9 @@ class GrpcTransport:
     async def aclose(self) -> None:
         """Stop the live reads, the writers and discovery, and close all channels."""
         self._closed.set()
+        if self._tls_reload is not None:
+            self._tls_reload.cancel()
+            await asyncio.wait([self._tls_reload])
         await self._follower.aclose()
         await self._writers.aclose()
         await self._discovery.aclose()
@@ -409,6 +428,10 @@ class GrpcTransport:
         self._stubs.clear()
         for channel in channels:
             await channel.close()
+
+
+def _has_failed(channel: grpc.aio.Channel) -> bool:
+    return channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
 
 def create_metadata_provider(token: Token | None) -> MetadataProvider:

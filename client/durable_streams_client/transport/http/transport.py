@@ -20,6 +20,7 @@ from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
 from durable_streams_client.transport.base import EmitEvent, OnChange
+from durable_streams_client.transport.ca_reloader import create_ca_hooks
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
@@ -149,6 +150,9 @@ class HttpTransport:
             self._client = _create_client(ssl_context, MAX_CONNECTIONS)
             lease_client = _create_client(ssl_context, MAX_CONNECTIONS)
             live_client = _create_client(ssl_context, None)
+            ca_hooks = create_ca_hooks(tls, ssl_context)
+            for pool in (self._client, lease_client, live_client):
+                pool.event_hooks["request"].extend(ca_hooks)
         else:
             self._client = lease_client = live_client = client
         if follow_redirects:
