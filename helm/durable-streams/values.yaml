@@ -20,6 +20,9 @@ fullnameOverride: ""
 clusterDomain: cluster.local
 # -- Bind address of all listeners. Use `[::]` on IPv6-only clusters.
 bindHost: "0.0.0.0"
+# -- Additional labels for all objects and pods. They are not added to selectors or to the StatefulSets' claim templates,
+# which are immutable.
+commonLabels: {}
 
 # -- Security context of all pods. OpenShift assigns IDs itself, so there set `{runAsUser: null, runAsGroup: null,
 # fsGroup: null}`.
@@ -44,7 +47,8 @@ tls:
   existingSecret: ""
 
 serviceAccount:
-  # -- Create a ServiceAccount. Its token is not mounted, because no pod calls the Kubernetes API.
+  # -- Create a ServiceAccount for the nodes and for the backup, restore and debug pods. Its token is not mounted,
+  # because no pod calls the Kubernetes API.
   create: true
   # -- ServiceAccount name. Defaults to the release's full name, or to `default` if `create` is false.
   name: ""
@@ -77,6 +81,12 @@ nodes:
   preStopSeconds: 5
   # -- Additional environment variables for the node container.
   extraEnv: []
+  # -- Additional volumes for node pods.
+  extraVolumes: []
+  # -- Additional volume mounts for the node container.
+  extraVolumeMounts: []
+  # -- Init containers for node pods.
+  initContainers: []
   resources:
     requests:
       # -- CPU request. There is deliberately no CPU limit, because a throttled node misses heartbeats and causes
@@ -171,8 +181,21 @@ backup:
   # -- Split the backup that `restore` names into `shards` shards. Use only with `helm template`.
   split: false
   # -- Additional environment variables, such as BACKUP_AWS_ENDPOINT_URL, BACKUP_AWS_REGION, BACKUP_AWS_ACCESS_KEY_ID
-  # and BACKUP_AWS_SECRET_ACCESS_KEY for the repository. AWS_* variables also override those from `bucket`.
+  # and BACKUP_AWS_SECRET_ACCESS_KEY for the repository. AWS_* variables also override those from `bucket`. Set
+  # DURABLE_STREAMS_TOKEN here if the auth file has no signing key.
   extraEnv: []
+  # -- Additional volumes for backup, restore and debug pods.
+  extraVolumes: []
+  # -- Additional volume mounts for the container of those pods.
+  extraVolumeMounts: []
+  # -- Init containers for backup, restore and debug pods.
+  initContainers: []
+  # -- Additional annotations for backup, restore and debug pods.
+  podAnnotations: {}
+  # -- Additional labels for backup, restore and debug pods.
+  podLabels: {}
+  # -- Annotations of the CronJob and of all backup and restore Jobs.
+  jobAnnotations: {}
   # -- Resources of the backup container.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
@@ -185,18 +208,36 @@ gateway:
   replicas: 2
   # -- Settings of `durable-streams gateway`, named as in its TOML file.
   config: {}
-  # -- Also serve gRPC on port 4538 of the gateways' Service, for SDK clients that cannot reach the nodes.
+  # -- Also serve gRPC on port 4538 of the gateways' Service, for SDK clients that cannot reach the nodes. List them in
+  # `networkPolicy.clients`.
   grpc: false
-  # -- Serve HTTPS on the gateways, using `tls.existingSecret`. The ingress must then use HTTPS for its backend.
+  # -- Serve HTTPS on the gateways. The ingress must then use HTTPS for its backend.
   tls: false
+  # -- Name of a Secret with the gateways' own `tls.crt` and `tls.key`. Defaults to `tls.existingSecret`, which gives
+  # the gateways the nodes' private key.
+  tlsSecret: ""
   # -- External base URL. Set it if the ingress rewrites the host or the path.
   publicUrl: ""
   # -- Seconds that in-flight requests get to finish after SIGTERM.
   drainSeconds: 10
   # -- Seconds to keep serving before SIGTERM, so that load balancers stop sending new requests first.
   preStopSeconds: 5
-  # -- Additional environment variables for the gateway container.
+  # -- Additional environment variables for the gateway container. Set DURABLE_STREAMS_TOKEN here if the auth file has
+  # no signing key.
   extraEnv: []
+  # -- Additional volumes for gateway pods.
+  extraVolumes: []
+  # -- Additional volume mounts for the gateway container.
+  extraVolumeMounts: []
+  # -- Init containers for gateway pods.
+  initContainers: []
+  serviceAccount:
+    # -- Create a ServiceAccount for the gateways and the test pod.
+    create: true
+    # -- ServiceAccount name. Defaults to the release's full name plus `-gateway`, or to `default` if `create` is false.
+    name: ""
+    # -- ServiceAccount annotations.
+    annotations: {}
   resources:
     requests:
       # -- CPU request.
@@ -262,6 +303,19 @@ postgresSync:
   previousPaths: []
   # -- Additional environment variables. Set DURABLE_STREAMS_TOKEN here if the auth file has no signing key.
   extraEnv: []
+  # -- Additional volumes for connector pods.
+  extraVolumes: []
+  # -- Additional volume mounts for the connector container.
+  extraVolumeMounts: []
+  # -- Init containers for connector pods.
+  initContainers: []
+  serviceAccount:
+    # -- Create a ServiceAccount for the connectors.
+    create: true
+    # -- ServiceAccount name. Defaults to the release's full name plus `-postgres-sync`, or to `default` if `create` is false.
+    name: ""
+    # -- ServiceAccount annotations.
+    annotations: {}
   # -- Resources of the connector container.
   resources:
     requests: {cpu: 250m, memory: 512Mi}
@@ -275,6 +329,21 @@ postgresSync:
   # -- Additional annotations for connector pods.
   podAnnotations: {}
   # -- Additional labels for connector pods.
+  podLabels: {}
+
+tests:
+  # -- Additional environment variables for the pod of `helm test`. Set DURABLE_STREAMS_TOKEN here if the auth file has
+  # no signing key.
+  extraEnv: []
+  # -- Additional volumes for the test pod.
+  extraVolumes: []
+  # -- Additional volume mounts for the test container.
+  extraVolumeMounts: []
+  # -- Init containers for the test pod.
+  initContainers: []
+  # -- Additional annotations for the test pod.
+  podAnnotations: {}
+  # -- Additional labels for the test pod.
   podLabels: {}
 
 ingress:
@@ -319,10 +388,10 @@ certificate:
 networkPolicy:
   # -- Create NetworkPolicies. Only this release's nodes can then reach the peer port.
   enabled: true
-  # -- NetworkPolicy `from` entries for the nodes' gRPC and HTTP ports. The release's own pods are always allowed. Empty
-  # allows all.
+  # -- NetworkPolicy `from` entries for your backends, which may reach the nodes' gRPC and HTTP ports and the gateways'
+  # gRPC port. Empty allows only the release's own pods.
   clients: []
-  # -- NetworkPolicy `from` entries for the gateways' HTTP and gRPC ports. Empty allows all.
+  # -- NetworkPolicy `from` entries for the gateways' HTTP port. Empty allows all.
   web: []
   # -- NetworkPolicy `from` entries for the ops port (metrics and probes). Empty allows all.
   monitoring: []

@@ -24,6 +24,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from tests.helm import tools
 from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, Object, find_all, find_one, helm, render, to_golden
+from tests.helm.workloads import mounted_secrets
 
 pytestmark = pytest.mark.integration
 
@@ -237,8 +238,7 @@ def test_postgres_connector_reads_its_secrets_and_mints_a_token_for_its_streams_
     for operation in ("create", "read", "append", "delete"):
         assert re.findall(rf"--{operation}='([^']+)'", container["args"][0]) == paths
     assert re.findall(r"--list='([^']+)'", container["args"][0]) == ["app/db/", "org/", "team/"]
-    secrets = {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume}
-    assert secrets == {"streams-auth", "streams-tls", "app-database-ca"}
+    assert set(mounted_secrets(pod)) == {"streams-auth", "streams-tls", "app-database-ca"}
 
 
 def test_ingress_and_route_lead_to_the_gateways() -> None:
@@ -359,6 +359,8 @@ def test_schema_matches_values_yaml() -> None:
         assert set(values_by_key) == set(rule["properties"]) - {"global"}, path
         for key, value in values_by_key.items():
             inner = rule["properties"][key]
+            if inner.get("$ref") == "#/$defs/serviceAccount":
+                inner = schema["$defs"]["serviceAccount"]
             if isinstance(value, dict) and "properties" in inner and value:
                 compare(value, inner, f"{path}.{key}")
 
@@ -371,6 +373,8 @@ INVALID_VALUES = {
     "auth.existingSecret=tokens": ("mutually exclusive",),
     "auth.allowUnauthenticated=false,auth.existingSecret=tokens": ("requires tls.existingSecret",),
     "gateway.tls=true": ("gateway.tls requires tls.existingSecret",),
+    "gateway.tlsSecret=web": ("gateway.tls is true",),
+    r"commonLabels.app\.kubernetes\.io/name=x": ("commonLabels must not contain app.kubernetes.io/name",),
     "shards=0": ("shards",),
     "shards=257": ("shards",),
     "nodes.config.shards=2": ("shards",),
@@ -419,6 +423,7 @@ CHANGES = (
     {"nodes.config.memory-budget": "1GiB", "nodes.drainSeconds": "30", "gateway.drainSeconds": "30"},
     {"gateway.autoscaling.enabled": "true", "networkPolicy.enabled": "false"},
     {"nodes.podLabels.team": "streams", "gateway.podLabels.team": "streams"},
+    {"commonLabels.team": "streams"},
     {"metrics.serviceMonitor.enabled": "true", "metrics.prometheusRule.enabled": "true"},
 )
 
@@ -534,6 +539,10 @@ def test_notes_show_next_steps_and_warnings() -> None:
     assert "WARNING: single node" not in text
     assert "port-forward service/rel-durable-streams 4437" in notes("gateway.enabled=false")
     assert "shard" not in text
+    assert "your backends cannot connect" in text
+    advice = yaml.safe_load(text[text.index("  networkPolicy:") :].partition("\n\n")[0])
+    assert advice["networkPolicy"]["clients"][0].keys() == {"namespaceSelector", "podSelector"}
+    assert "your backends cannot connect" not in notes("networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8")
     assert "2 shards, each with 3 nodes" in notes("shards=2")
     assert "every pod in this Kubernetes cluster" in notes("networkPolicy.enabled=false")
 

@@ -94,4 +94,7 @@ def test_gateway_grpc_port_is_reachable() -> None:
     assert 'grpc = "0.0.0.0:4538"' in find_one(objects, "ConfigMap", name)["data"]["durable-streams.toml"]
     assert {"name": "grpc", "containerPort": 4538} in container["ports"]
     assert "grpc" in [port["targetPort"] for port in find_one(objects, "Service", name)["spec"]["ports"]]
-    assert {"port": "grpc"} in find_one(objects, "NetworkPolicy", name)["spec"]["ingress"][0]["ports"]
+    backend = {"podSelector": {"matchLabels": {"app": "backend"}}}
+    assert {"ports": [{"port": "grpc"}], "from": [backend]} in find_one(objects, "NetworkPolicy", name)["spec"][
+        "ingress"
+    ]

@@ -13,6 +13,7 @@ import yaml
 
 from durable_streams_proto.slots import SlotMap
 from tests.helm.rendering import CHART
+from tests.helm.workloads import merge
 from tests.kubernetes import guide
 from tests.kubernetes.cluster import TIMEOUT_S, Kubernetes
 
@@ -69,7 +70,7 @@ class Release:
 
     def set_values(self, values: Mapping[str, Any]) -> None:
         """Merge values into ``values.yaml``."""
-        self._values = _merge(self._values, values)
+        self._values = merge(self._values, values)
         (self.kubernetes.directory / "values.yaml").write_text(yaml.safe_dump(self._values))
 
     def set_documented_values(self, heading: str) -> None:
@@ -156,11 +157,6 @@ class Release:
         texts = json.loads(self.kubernetes.run(f"{dump} {' '.join(streams or self.acknowledged)}"))
         for stream in streams or self.acknowledged:
             _check_sequence(stream, texts[stream], self.acknowledged[stream])
-
-
-def _merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    nested = {key: _merge(base.get(key, {}), value) for key, value in changes.items() if isinstance(value, dict)}
-    return {**base, **changes, **nested}
 
 
 def _check_sequence(source: str, text: str, count: int) -> None:

@@ -102,9 +102,19 @@ def enable_tls_and_tokens(release: Release) -> None:
         release.run(heading, 1)
     for origin in (release.gateway_url, f"https://{NODES_HOST}:4437"):
         assert release.http_status(f"{origin}/v1/stream/tls/0") == 401
+    _check_gateway_isolation(release)
     reader_token = release.run(heading, 2).strip()
     with pytest.raises(AssertionError, match="exit code 3"):  # The token is accepted, and the stream is not found.
         kubernetes.run(f"durable-streams read chats/42 --target {release.gateway_url} --token {reader_token}")
+
+
+def _check_gateway_isolation(release: Release) -> None:
+    """Assert that the gateways have neither the nodes' private key nor their ServiceAccount."""
+    _wait_until(lambda: len(release.pods("gateway")) == 2, "the old gateways have stopped")
+    for name, pod in release.pods("gateway").items():
+        assert pod["spec"]["serviceAccountName"] == f"{NAME}-gateway"
+        files = release.kubernetes.run(f"kubectl -n streams exec {name} -- ls /etc/durable-streams-tls")
+        assert files.split() == ["ca.crt"]
 
 
 def write_history(release: Release) -> None:
@@ -294,6 +304,8 @@ def abandon_split(release: Release) -> None:
         _check_writes_are_refused(release)
         release.set_documented_values(heading)
         release.run(heading, 1)
+        log = release.kubernetes.run(f"kubectl -n streams logs job/{NAME}-restore")
+        assert "does not reach the old deployment" not in log
         release.run(heading, 1)  # The Jobs can be repeated.
         with pytest.raises(AssertionError, match="cannot change shards from 1 to 2"):
             release.apply()

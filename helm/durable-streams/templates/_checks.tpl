@@ -10,7 +10,10 @@
 {{- fail "auth.existingSecret requires tls.existingSecret, because nodes authenticate each other with certificates (see docs/operations/kubernetes.md)" -}}
 {{- end -}}
 {{- if and .Values.gateway.tls (not .Values.tls.existingSecret) -}}
-{{- fail "gateway.tls requires tls.existingSecret, which provides the server certificate" -}}
+{{- fail "gateway.tls requires tls.existingSecret, which provides the CA certificate and the default server certificate" -}}
+{{- end -}}
+{{- if and .Values.gateway.tlsSecret (not .Values.gateway.tls) -}}
+{{- fail "gateway.tlsSecret has no effect unless gateway.tls is true" -}}
 {{- end -}}
 {{- if not (or .Values.auth.existingSecret .Values.auth.allowUnauthenticated) -}}
 {{- fail "authentication is not configured. Set auth.existingSecret and tls.existingSecret (see docs/operations/kubernetes.md), or set auth.allowUnauthenticated=true to let any client that networkPolicy admits read and write" -}}
@@ -45,5 +48,6 @@
 {{- fail "gateway.autoscaling.minReplicas must not exceed maxReplicas" -}}
 {{- end -}}
 {{- end -}}
+{{- include "ds.validateCommonLabels" . -}}
 {{- include "ds.validateNodes" . -}}
 {{- end -}}

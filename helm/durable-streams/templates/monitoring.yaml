@@ -21,10 +21,7 @@ kind: ServiceMonitor
 metadata:
   name: "{{ include "ds.fullname" $ }}"
   labels:
-    {{- include "ds.labels" $ | nindent 4 }}
-    {{- with .serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- include "ds.labelsWith" (dict "root" $ "labels" .serviceMonitor.labels) | nindent 4 }}
 spec:
   jobLabel: app.kubernetes.io/instance
   selector:
@@ -54,10 +51,7 @@ kind: PrometheusRule
 metadata:
   name: "{{ include "ds.fullname" $ }}"
   labels:
-    {{- include "ds.labels" $ | nindent 4 }}
-    {{- with .prometheusRule.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- include "ds.labelsWith" (dict "root" $ "labels" .prometheusRule.labels) | nindent 4 }}
 spec:
   {{- $.Files.Get "files/alerts.yaml" | nindent 2 }}
 ---
@@ -68,10 +62,7 @@ kind: ConfigMap
 metadata:
   name: "{{ include "ds.fullname" $ }}-dashboard"
   labels:
-    {{- include "ds.labels" $ | nindent 4 }}
-    {{- with .dashboard.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- include "ds.labelsWith" (dict "root" $ "labels" .dashboard.labels) | nindent 4 }}
 data:
   durable-streams.json: |
     {{- $.Files.Get "files/dashboard.json" | nindent 4 }}

@@ -80,6 +80,14 @@ spec:
   concurrencyPolicy: Forbid
   failedJobsHistoryLimit: 3
   jobTemplate:
+    metadata:
+      labels:
+        app.kubernetes.io/component: backup
+        app.kubernetes.io/instance: rel
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: durable-streams
+        app.kubernetes.io/version: 0.1.0
+        helm.sh/chart: durable-streams-0.1.0
     spec:
       activeDeadlineSeconds: 43200
       backoffLimit: 2
@@ -100,12 +108,10 @@ spec:
           automountServiceAccountToken: false
           containers:
           - args:
-            - 'export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d)
-
-              exec durable-streams admin backup create "$BACKUP_REPOSITORY" --init --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
-              --keep 14 --rate 50MiB
-
-              '
+            - "if ! DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d); then\n  echo \"Continuing\
+              \ without a token. To provide one, set DURABLE_STREAMS_TOKEN in backup.extraEnv.\" >&2\nfi\nexport DURABLE_STREAMS_TOKEN\n\
+              exec durable-streams admin backup create \"$BACKUP_REPOSITORY\" --init --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438\
+              \ --keep 14 --rate 50MiB\n"
             command:
             - sh
             - -euc
@@ -174,11 +180,19 @@ spec:
           - name: auth
             secret:
               defaultMode: 288
+              items:
+              - key: auth.toml
+                path: auth.toml
               secretName: streams-auth
           - name: tls
-            secret:
+            projected:
               defaultMode: 288
-              secretName: streams-tls
+              sources:
+              - secret:
+                  items:
+                  - key: ca.crt
+                    path: ca.crt
+                  name: streams-tls
   schedule: 17 3 * * *
   startingDeadlineSeconds: 3600
   successfulJobsHistoryLimit: 1
@@ -312,7 +326,7 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
-      serviceAccountName: rel-durable-streams
+      serviceAccountName: rel-durable-streams-gateway
       terminationGracePeriodSeconds: 30
       volumes:
       - configMap:
@@ -326,9 +340,14 @@ spec:
           defaultMode: 288
           secretName: streams-auth
       - name: tls
-        secret:
+        projected:
           defaultMode: 288
-          secretName: streams-tls
+          sources:
+          - secret:
+              items:
+              - key: ca.crt
+                path: ca.crt
+              name: streams-tls
 ---
 apiVersion: batch/v1
 kind: Job
@@ -360,10 +379,6 @@ spec:
         - sh
         - -euc
         env:
-        - name: DURABLE_STREAMS_AUTH_FILE
-          value: /etc/durable-streams-auth/auth.toml
-        - name: DURABLE_STREAMS_CA
-          value: /etc/durable-streams-tls/ca.crt
         - name: BACKUP_REPOSITORY
           value: s3://backups/streams
         - name: AWS_ACCESS_KEY_ID
@@ -402,12 +417,6 @@ spec:
           name: tmp
         - mountPath: /data
           name: data
-        - mountPath: /etc/durable-streams-auth
-          name: auth
-          readOnly: true
-        - mountPath: /etc/durable-streams-tls
-          name: tls
-          readOnly: true
       enableServiceLinks: false
       restartPolicy: Never
       securityContext:
@@ -426,14 +435,6 @@ spec:
       - name: data
         persistentVolumeClaim:
           claimName: data-x2-rel-durable-streams-0
-      - name: auth
-        secret:
-          defaultMode: 288
-          secretName: streams-auth
-      - name: tls
-        secret:
-          defaultMode: 288
-          secretName: streams-tls
   ttlSecondsAfterFinished: 86400
 ---
 apiVersion: batch/v1
@@ -466,10 +467,6 @@ spec:
         - sh
         - -euc
         env:
-        - name: DURABLE_STREAMS_AUTH_FILE
-          value: /etc/durable-streams-auth/auth.toml
-        - name: DURABLE_STREAMS_CA
-          value: /etc/durable-streams-tls/ca.crt
         - name: BACKUP_REPOSITORY
           value: s3://backups/streams
         - name: AWS_ACCESS_KEY_ID
@@ -508,12 +505,6 @@ spec:
           name: tmp
         - mountPath: /data
           name: data
-        - mountPath: /etc/durable-streams-auth
-          name: auth
-          readOnly: true
-        - mountPath: /etc/durable-streams-tls
-          name: tls
-          readOnly: true
       enableServiceLinks: false
       restartPolicy: Never
       securityContext:
@@ -532,14 +523,6 @@ spec:
       - name: data
         persistentVolumeClaim:
           claimName: data-x2-rel-durable-streams-s1-0
-      - name: auth
-        secret:
-          defaultMode: 288
-          secretName: streams-auth
-      - name: tls
-        secret:
-          defaultMode: 288
-          secretName: streams-tls
   ttlSecondsAfterFinished: 86400
 ---
 apiVersion: networking.k8s.io/v1
@@ -557,6 +540,11 @@ spec:
   ingress:
   - ports:
     - port: http
+  - from:
+    - podSelector:
+        matchLabels:
+          app: backend
+    ports:
     - port: grpc
   - ports:
     - port: ops
@@ -589,7 +577,25 @@ spec:
           app.kubernetes.io/name: durable-streams
     ports:
     - port: peer
-  - ports:
+  - from:
+    - podSelector:
+        matchLabels:
+          app: backend
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/component: gateway
+          app.kubernetes.io/instance: rel
+          app.kubernetes.io/name: durable-streams
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/component: node
+          app.kubernetes.io/instance: rel
+          app.kubernetes.io/name: durable-streams
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/instance: rel
+          app.kubernetes.io/name: durable-streams-job
+    ports:
     - port: grpc
     - port: http
   - ports:
@@ -656,29 +662,13 @@ spec:
   automountServiceAccountToken: false
   containers:
   - args:
-    - 'export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --all helm-test/ --ttl 5m)
-
-      stream=helm-test/$(cat /proc/sys/kernel/random/uuid)
-
-      durable-streams create $stream --target "$GATEWAY_URL" --content-type text/plain
-
-      durable-streams append $stream "through the gateway, " --target "$GATEWAY_URL"
-
-      durable-streams append $stream "and to the nodes" --target "$NODES"
-
-      text=$(durable-streams read $stream --target "$GATEWAY_URL")
-
-      # Listing fails unless every shard answers.
-
-      durable-streams list helm-test/ --target "$GATEWAY_URL"
-
-      durable-streams delete $stream --target "$NODES"
-
-      test "$text" = "through the gateway, and to the nodes"
-
-      echo "read: $text"
-
-      '
+    - "if ! DURABLE_STREAMS_TOKEN=$(durable-streams token mint --all helm-test/ --ttl 5m); then\n  echo \"Continuing without\
+      \ a token. To provide one, set DURABLE_STREAMS_TOKEN in tests.extraEnv.\" >&2\nfi\nexport DURABLE_STREAMS_TOKEN\nstream=helm-test/$(cat\
+      \ /proc/sys/kernel/random/uuid)\ndurable-streams create $stream --target \"$GATEWAY_URL\" --content-type text/plain\n\
+      durable-streams append $stream \"through the gateway, \" --target \"$GATEWAY_URL\"\ndurable-streams append $stream \"\
+      and to the nodes\" --target \"$NODES\"\ntext=$(durable-streams read $stream --target \"$GATEWAY_URL\")\n# Listing fails\
+      \ unless every shard answers.\ndurable-streams list helm-test/ --target \"$GATEWAY_URL\"\ndurable-streams delete $stream\
+      \ --target \"$NODES\"\ntest \"$text\" = \"through the gateway, and to the nodes\"\necho \"read: $text\"\n"
     command:
     - sh
     - -euc
@@ -719,7 +709,7 @@ spec:
     runAsUser: 10001
     seccompProfile:
       type: RuntimeDefault
-  serviceAccountName: rel-durable-streams
+  serviceAccountName: rel-durable-streams-gateway
   volumes:
   - emptyDir:
       sizeLimit: 16Mi
@@ -727,11 +717,19 @@ spec:
   - name: auth
     secret:
       defaultMode: 288
+      items:
+      - key: auth.toml
+        path: auth.toml
       secretName: streams-auth
   - name: tls
-    secret:
+    projected:
       defaultMode: 288
-      secretName: streams-tls
+      sources:
+      - secret:
+          items:
+          - key: ca.crt
+            path: ca.crt
+          name: streams-tls
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -898,6 +896,18 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+---
+apiVersion: v1
+automountServiceAccountToken: false
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-gateway
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -1105,9 +1115,21 @@ spec:
           defaultMode: 288
           secretName: streams-auth
       - name: tls
-        secret:
+        projected:
           defaultMode: 288
-          secretName: streams-tls
+          sources:
+          - secret:
+              items:
+              - key: ca.crt
+                path: ca.crt
+              name: streams-tls
+          - secret:
+              items:
+              - key: tls.crt
+                path: tls.crt
+              - key: tls.key
+                path: tls.key
+              name: streams-tls
   updateStrategy:
     rollingUpdate:
       partition: 0
@@ -1334,9 +1356,21 @@ spec:
           defaultMode: 288
           secretName: streams-auth
       - name: tls
-        secret:
+        projected:
           defaultMode: 288
-          secretName: streams-tls
+          sources:
+          - secret:
+              items:
+              - key: ca.crt
+                path: ca.crt
+              name: streams-tls
+          - secret:
+              items:
+              - key: tls.crt
+                path: tls.crt
+              - key: tls.key
+                path: tls.key
+              name: streams-tls
   updateStrategy:
     rollingUpdate:
       partition: 0

@@ -3,6 +3,11 @@
 app.kubernetes.io/component: gateway
 {{- end -}}
 
+{{- define "ds.gatewayServiceAccountName" -}}
+{{- $account := .Values.gateway.serviceAccount -}}
+{{- default (ternary (include "ds.gatewayName" .) "default" $account.create) $account.name -}}
+{{- end -}}
+
 {{- define "ds.gatewayToml" -}}
 {{- $host := .Values.bindHost -}}
 {{- $managed := dict "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
@@ -35,7 +40,7 @@ podAntiAffinity:
 {{- end -}}
 
 {{- define "ds.gatewayPod" -}}
-serviceAccountName: "{{ include "ds.serviceAccountName" . }}"
+serviceAccountName: "{{ include "ds.gatewayServiceAccountName" . }}"
 automountServiceAccountToken: false
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ add (int .Values.gateway.preStopSeconds) (int .Values.gateway.drainSeconds) 15 }}

@@ -1,4 +1,7 @@
 {{- if .Values.gateway.enabled }}
+{{- $keySecret := .Values.gateway.tls | ternary (.Values.gateway.tlsSecret | default .Values.tls.existingSecret) "" }}
+{{- $keys := dict "root" . "auth" "all" "keySecret" $keySecret }}
+{{- $annotations := dict "checksum/config" (include "ds.gatewayToml" . | sha256sum) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,18 +26,10 @@ spec:
       {{- include "ds.gatewaySelectorLabels" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- with .Values.gateway.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        {{- include "ds.gatewaySelectorLabels" . | nindent 8 }}
-      annotations:
-        {{- with .Values.gateway.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        checksum/config: {{ include "ds.gatewayToml" . | sha256sum | quote }}
+      {{- include "ds.podMetadata" (dict "root" . "component" .Values.gateway "labels" (include "ds.gatewaySelectorLabels" .) "annotations" $annotations) | nindent 6 }}
     spec:
       {{- include "ds.gatewayPod" . | nindent 6 }}
+      {{- include "ds.initContainers" .Values.gateway | nindent 6 }}
       containers:
         - name: gateway
           image: {{ include "ds.image" . | quote }}
@@ -43,7 +38,7 @@ spec:
           args: [gateway, --config, /etc/durable-streams/durable-streams.toml]
           {{- if or .Values.gateway.extraEnv .Values.tls.existingSecret }}
           env:
-            {{- include "ds.secretEnv" . | nindent 12 }}
+            {{- include "ds.secretEnv" $keys | nindent 12 }}
             {{- with .Values.gateway.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -62,7 +57,8 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/durable-streams, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- include "ds.secretMounts" . | nindent 12 }}
+            {{- include "ds.secretMounts" $keys | nindent 12 }}
+            {{- include "ds.items" .Values.gateway.extraVolumeMounts | nindent 12 }}
       volumes:
         - name: config
           configMap:
@@ -70,5 +66,6 @@ spec:
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi
-        {{- include "ds.secretVolumes" . | nindent 8 }}
+        {{- include "ds.secretVolumes" $keys | nindent 8 }}
+        {{- include "ds.items" .Values.gateway.extraVolumes | nindent 8 }}
 {{- end }}

@@ -13,7 +13,7 @@ spec:
       {{- include "ds.gatewaySelectorLabels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: http}{{ if $.Values.gateway.grpc }}, {port: grpc}{{ end }}]
+    - ports: [{port: http}]
       {{- with .web }}
       from:
         {{- toYaml . | nindent 8 }}
@@ -21,6 +21,12 @@ spec:
             matchLabels:
               {{- include "ds.jobLabels" $ | nindent 14 }}
       {{- end }}
+    {{- /* A rule with an empty `from` would admit everyone. */}}
+    {{- if and $.Values.gateway.grpc .clients }}
+    - ports: [{port: grpc}]
+      from:
+        {{- toYaml .clients | nindent 8 }}
+    {{- end }}
     - ports: [{port: ops}]
       {{- with .monitoring }}
       from:

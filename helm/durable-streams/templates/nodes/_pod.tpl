@@ -36,7 +36,7 @@ env:
         name: "{{ include "ds.shardName" . }}-members"
         key: initial-cluster
   {{- include "ds.shardEnv" . | nindent 2 }}
-  {{- include "ds.secretEnv" . | nindent 2 }}
+  {{- include "ds.secretEnv" (dict "root" . "auth" "all") | nindent 2 }}
   {{- with include "ds.bucketEnv" (dict "root" . "overrides" .Values.nodes.extraEnv) }}
   {{- trim . | nindent 2 }}
   {{- end }}

@@ -11,6 +11,7 @@ metadata:
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: backup
+  {{- include "ds.jobAnnotations" . | nindent 2 }}
 spec:
   schedule: {{ .Values.backup.schedule | quote }}
   concurrencyPolicy: Forbid
@@ -18,6 +19,11 @@ spec:
   successfulJobsHistoryLimit: 1
   failedJobsHistoryLimit: 3
   jobTemplate:
+    metadata:
+      labels:
+        {{- include "ds.labels" . | nindent 8 }}
+        app.kubernetes.io/component: backup
+      {{- include "ds.jobAnnotations" . | nindent 6 }}
     spec:
       backoffLimit: 2
       # Exit code 5 means that only the pruning is incomplete. A retry would push an older backup out.
@@ -29,11 +35,7 @@ spec:
       activeDeadlineSeconds: 43200
       template:
         metadata:
-          labels:
-            {{- with $.Values.bucket.podLabels }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-            {{- include "ds.jobLabels" . | nindent 12 }}
+          {{- include "ds.jobPodMetadata" . | nindent 10 }}
         spec:
           {{- include "ds.maintenancePod" (dict "root" . "resources" .Values.backup.resources "run" $run) | nindent 10 }}
 {{- end }}

@@ -1,6 +1,7 @@
 {{- if .Values.nodes.debugPod.enabled }}
 {{- range $shard := until (int .Values.shards) }}
 {{- $context := set (pick $ "Values" "Release" "Chart") "shard" $shard }}
+{{- $labels := printf "%s\napp.kubernetes.io/component: debug%s" (include "ds.jobLabels" $) (include "ds.shardLabels" $context) }}
 {{- range $ordinal := until (int $.Values.nodes.replicas) }}
 {{- $claim := printf "%s-%d" (include "ds.claimPrefix" $context) $ordinal }}
 ---
@@ -10,15 +11,9 @@ kind: Pod
 metadata:
   name: "{{ include "ds.shardName" $context }}-debug-{{ $ordinal }}"
   namespace: {{ $.Release.Namespace | quote }}
-  labels:
-    {{- with $.Values.bucket.podLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-    {{- include "ds.jobLabels" $ | nindent 4 }}
-    app.kubernetes.io/component: debug
-    {{- include "ds.shardLabels" $context | nindent 4 }}
+  {{- include "ds.podMetadata" (dict "root" $ "component" $.Values.backup "labels" $labels "usesBucket" true) | nindent 2 }}
 spec:
-  {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" "exec sleep 1d" "claim" $claim) | nindent 2 }}
+  {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" "exec sleep 1d" "claim" $claim "isOffline" true) | nindent 2 }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -9,16 +9,13 @@ metadata:
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: final-backup
+  {{- include "ds.jobAnnotations" . | nindent 2 }}
 spec:
   # The operator reads the backup's ID from the log, so the Job must have only one pod.
   backoffLimit: 0
   template:
     metadata:
-      labels:
-        {{- with .Values.bucket.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        {{- include "ds.jobLabels" . | nindent 8 }}
+      {{- include "ds.jobPodMetadata" . | nindent 6 }}
     spec:
       {{- include "ds.maintenancePod" (dict "root" . "resources" .Values.backup.resources "run" $run) | nindent 6 }}
 {{- end }}

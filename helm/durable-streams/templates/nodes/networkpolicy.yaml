@@ -19,9 +19,8 @@ spec:
             matchLabels:
               {{- include "ds.nodeSelectorLabels" $ | nindent 14 }}
     - ports: [{port: grpc}, {port: http}]
-      {{- with .clients }}
       from:
-        {{- toYaml . | nindent 8 }}
+        {{- include "ds.items" .clients | nindent 8 }}
         - podSelector:
             matchLabels:
               {{- include "ds.gatewaySelectorLabels" $ | nindent 14 }}
@@ -36,7 +35,6 @@ spec:
             matchLabels:
               {{- include "ds.postgresSelectorLabels" $ | nindent 14 }}
         {{- end }}
-      {{- end }}
     - ports: [{port: ops}]
       {{- with .monitoring }}
       from:

@@ -1,3 +1,5 @@
+{{- $keys := dict "root" . "auth" "all" "keySecret" .Values.tls.existingSecret }}
+{{- $annotations := dict "checksum/config" (include "ds.nodeToml" . | sha256sum) }}
 {{- range $shard := until (int .Values.shards) }}
 {{- with set (pick $ "Values" "Release" "Chart") "shard" $shard }}
 ---
@@ -24,18 +26,10 @@ spec:
       {{- include "ds.shardSelectorLabels" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- with merge (dict) .Values.nodes.podLabels .Values.bucket.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        {{- include "ds.shardSelectorLabels" . | nindent 8 }}
-      annotations:
-        {{- with .Values.nodes.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        checksum/config: {{ include "ds.nodeToml" . | sha256sum | quote }}
+      {{- include "ds.podMetadata" (dict "root" . "component" .Values.nodes "labels" (include "ds.shardSelectorLabels" .) "annotations" $annotations "usesBucket" true) | nindent 6 }}
     spec:
       {{- include "ds.nodePod" . | nindent 6 }}
+      {{- include "ds.initContainers" .Values.nodes | nindent 6 }}
       containers:
         - name: node
           image: {{ include "ds.image" . | quote }}
@@ -49,7 +43,8 @@ spec:
             - {name: {{ include "ds.dataVolume" . }}, mountPath: /data}
             - {name: config, mountPath: /etc/durable-streams, readOnly: true}
             - {name: tmp, mountPath: /tmp}
-            {{- include "ds.secretMounts" . | nindent 12 }}
+            {{- include "ds.secretMounts" $keys | nindent 12 }}
+            {{- include "ds.items" .Values.nodes.extraVolumeMounts | nindent 12 }}
       volumes:
         - name: config
           configMap:
@@ -57,7 +52,8 @@ spec:
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi
-        {{- include "ds.secretVolumes" . | nindent 8 }}
+        {{- include "ds.secretVolumes" $keys | nindent 8 }}
+        {{- include "ds.items" .Values.nodes.extraVolumes | nindent 8 }}
   volumeClaimTemplates:
     - metadata:
         name: {{ include "ds.dataVolume" . }}

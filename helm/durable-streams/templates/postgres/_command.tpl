@@ -14,13 +14,8 @@ stream, and the fixed part of each route. A path is quoted for the shell, and `$
 {{/* The token exists only in the process. After a key rotation, the connector exits and the restart mints a new one.
 It has no subject, so that neither a logout nor a full revocation list revokes it. */}}
 {{- define "ds.postgresCommand" -}}
-{{- if .Values.auth.existingSecret }}
-if [ -z "${DURABLE_STREAMS_TOKEN:-}" ]; then
-  DURABLE_STREAMS_TOKEN=$(durable-streams token mint --ttl 365d
-    {{- include "ds.postgresTokenOptions" .Values.postgresSync }})
-  export DURABLE_STREAMS_TOKEN
-fi
-{{- end }}
+{{- $options := printf "--ttl 365d%s" (include "ds.postgresTokenOptions" .Values.postgresSync) -}}
+{{- include "ds.mintToken" (dict "root" . "component" "postgresSync" "options" $options) }}
 exec durable-streams postgres sync --config /etc/durable-streams/postgres.toml \
   --target {{ include "ds.fullname" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:4438 \
   --ops '{{ .Values.bindHost }}:4640' --log-format json

@@ -5,6 +5,11 @@
 app.kubernetes.io/component: postgres-sync
 {{- end -}}
 
+{{- define "ds.postgresServiceAccountName" -}}
+{{- $account := .Values.postgresSync.serviceAccount -}}
+{{- default (ternary (include "ds.postgresName" .) "default" $account.create) $account.name -}}
+{{- end -}}
+
 {{- define "ds.postgresToml" -}}
 {{- $config := dict "stream" .Values.postgresSync.stream "compact" .Values.postgresSync.compact "tables" .Values.postgresSync.tables -}}
 {{- with .Values.postgresSync.slot }}{{ $_ := set $config "slot" . }}{{ end -}}
@@ -23,6 +28,7 @@ podAntiAffinity:
 {{- end -}}
 
 {{- define "ds.postgresContainer" -}}
+{{- $keys := dict "root" . "auth" (include "ds.clientAuth" .Values.postgresSync.extraEnv) -}}
 name: postgres-sync
 image: {{ include "ds.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -34,7 +40,7 @@ env:
   - name: DURABLE_STREAMS_POSTGRES_DSN
     valueFrom:
       secretKeyRef: {name: {{ .Values.postgresSync.existingSecret | quote }}, key: {{ .Values.postgresSync.secretKey | quote }}}
-  {{- include "ds.secretEnv" . | nindent 2 }}
+  {{- include "ds.secretEnv" $keys | nindent 2 }}
   {{- with .Values.postgresSync.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
@@ -53,5 +59,6 @@ volumeMounts:
   {{- if .Values.postgresSync.tlsSecret }}
   - {name: postgres-tls, mountPath: /etc/postgres-tls, readOnly: true}
   {{- end }}
-  {{- include "ds.secretMounts" . | nindent 2 }}
+  {{- include "ds.secretMounts" $keys | nindent 2 }}
+  {{- include "ds.items" .Values.postgresSync.extraVolumeMounts | nindent 2 }}
 {{- end -}}

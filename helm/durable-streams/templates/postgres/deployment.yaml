@@ -1,4 +1,6 @@
 {{- if .Values.postgresSync.enabled }}
+{{- $keys := dict "root" . "auth" (include "ds.clientAuth" .Values.postgresSync.extraEnv) }}
+{{- $annotations := dict "checksum/config" (include "ds.postgresToml" . | sha256sum) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -26,23 +28,15 @@ spec:
       {{- include "ds.postgresSelectorLabels" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- with .Values.postgresSync.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        {{- include "ds.postgresSelectorLabels" . | nindent 8 }}
-      annotations:
-        {{- with .Values.postgresSync.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        checksum/config: {{ include "ds.postgresToml" . | sha256sum | quote }}
+      {{- include "ds.podMetadata" (dict "root" . "component" .Values.postgresSync "labels" (include "ds.postgresSelectorLabels" .) "annotations" $annotations) | nindent 6 }}
     spec:
-      serviceAccountName: "{{ include "ds.serviceAccountName" . }}"
+      serviceAccountName: "{{ include "ds.postgresServiceAccountName" . }}"
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
         {{- include "ds.podSecurityContext" . | nindent 8 }}
       {{- include "ds.scheduling" (dict "root" . "component" .Values.postgresSync "affinity" (include "ds.postgresAffinity" .)) | nindent 6 }}
+      {{- include "ds.initContainers" .Values.postgresSync | nindent 6 }}
       containers:
         - {{ include "ds.postgresContainer" . | indent 10 | trim }}
       volumes:
@@ -55,5 +49,6 @@ spec:
         - name: postgres-tls
           secret: {secretName: {{ . | quote }}, defaultMode: 0440}
         {{- end }}
-        {{- include "ds.secretVolumes" . | nindent 8 }}
+        {{- include "ds.secretVolumes" $keys | nindent 8 }}
+        {{- include "ds.items" .Values.postgresSync.extraVolumes | nindent 8 }}
 {{- end }}
