@@ -37,7 +37,7 @@ from durable_streams_cluster.admin.objects import (
     marker_path,
 )
 from durable_streams_cluster.admin.offline import inspect_data_dir, recover
-from durable_streams_cluster.admin.split import SplitHook, check_not_split, record_split, split_checkpoint
+from durable_streams_cluster.admin.split import check_not_split, record_split, split_checkpoint
 from durable_streams_cluster.admin.staging import (
     StagingCleaner,
     create_staging,
@@ -112,7 +112,6 @@ class Split(NamedTuple):
 
     shard_count: int
     """A multiple of the backup's shard count."""
-    hooks: Sequence[SplitHook]
     on_copy: Callable[[int, int], None]
     """Called with a new shard's number and the number of additional bytes that were written to it."""
 
@@ -325,7 +324,7 @@ class _Stager:
         for shard in shards:
             staging_dir = self._staging_dir(shard)
             on_copy = partial(self.split.on_copy, shard)
-            split_checkpoint(source, staging_dir, slots, shard, next_stream_id, self.split.hooks, on_copy)
+            split_checkpoint(source, staging_dir, slots, shard, next_stream_id, on_copy)
             self._recover(shard, _inspect_checkpoint(staging_dir), on_progress)
             (staging_dir / "ballast").unlink(missing_ok=True)  # The next shard needs the space.
         shutil.rmtree(source)

@@ -29,9 +29,6 @@ from durable_streams_proto.slots import SlotMap
 
 BATCH_BYTES = MIB
 
-SplitHook = Callable[[StreamReader, SlotMap, int], Iterable[Command]]
-"""Takes the parent's state, the new slot map and a new shard's number. Returns the commands to apply to that shard."""
-
 
 def check_not_split(repository: Repository, backup: Manifest, shard_count: int, attempts: Mapping[int, str]) -> None:
     """Raise ConfigError if another split of the deployment has one of the shards, or another backup or shard count.
@@ -71,7 +68,6 @@ def split_checkpoint(
     slots: SlotMap,
     shard: int,
     next_stream_id: int,
-    hooks: Sequence[SplitHook],
     on_progress: Callable[[int], None],
 ) -> None:
     """Create the checkpoint of a new shard in ``target``. It replaces any store that an earlier attempt left there.
@@ -86,7 +82,7 @@ def split_checkpoint(
     for name in ("format", "identity"):
         write_file_atomic(target / name, (source / name).read_bytes())
     with closing(ReadOnlyStore.open(source)) as parent, closing(open_store(target)) as child:
-        copy_shard(parent, child, slots, shard, next_stream_id, hooks, on_progress)
+        copy_shard(parent, child, slots, shard, next_stream_id, on_progress)
 
 
 def copy_shard(
@@ -95,7 +91,6 @@ def copy_shard(
     slots: SlotMap,
     shard: int,
     next_stream_id: int,
-    hooks: Sequence[SplitHook],
     on_progress: Callable[[int], None],
 ) -> None:
     """Write the state of a new shard to an empty store. ``on_progress`` receives the size of each batch in bytes."""
@@ -108,18 +103,3 @@ def copy_shard(
             batch = WriteBatch()
     write_blocking(target, batch)
     on_progress(batch.size)
-    store = StreamStore(target)
-    _apply(target, store, SetWriteMode(WriteMode.WRITABLE, unseal=True))  # The restore sets the final mode.
-    for hook in hooks:
-        for command in hook(StreamReader(source), slots, shard):
-            _apply(target, store, command)
-
-
-def _apply(kv: Kv, store: StreamStore, command: Command) -> None:
-    """Apply a command as if it were part of the last applied entry."""
-    batch = WriteBatch()
-    last = store.applied
-    store.stage(batch, state_machine.apply(store, command, Stamp(last.cluster_ms, wall_ms=0)).writes)
-    store.finish(batch, last.index, last.term, last.cluster_ms, feature_level=last.feature_level)
-    write_blocking(kv, batch)
-    store.commit()

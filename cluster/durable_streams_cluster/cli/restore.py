@@ -30,7 +30,6 @@ from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, rep
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError, Unavailable
 from durable_streams_cluster.config.node import parse_bucket, parse_node
 from durable_streams_cluster.server.environment import open_bucket
-from durable_streams_cluster.server.features import SPLIT_HOOKS
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.objects import ObjectRow
@@ -264,7 +263,7 @@ def _plan_split(repository: Repository, backup: Manifest, options: argparse.Name
         copied_bytes[shard] += count
         bar.show(None, f"{copied_bytes[shard] / 1e6:.1f} MB copied")
 
-    return Split(shard_count, SPLIT_HOOKS, on_copy)
+    return Split(shard_count, on_copy)
 
 
 def _check_current(repository: Repository, backup: Manifest, options: argparse.Namespace) -> None:

@@ -11,7 +11,6 @@ from typing import Generic, TypeVar
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from durable_streams_cluster.admin.split import SplitHook
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ControlCalls, ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -113,11 +112,9 @@ class Feature:
             service is built before ``on_node`` is called.
         grpc_services: The protobuf services that the feature implements. They are declared here because the gRPC
             listener starts before the node has joined its cluster.
-        on_split: Adapts the streams whose location depends on the shard count, when a restore splits a shard.
     """
 
     on_node: Callable[[NodeContext], Contribution]
     on_gateway: Callable[[GatewayContext], Contribution]
     append_validators: Sequence[AppendValidator] = ()
     grpc_services: Sequence[ServiceDescriptor] = ()
-    on_split: SplitHook | None = None

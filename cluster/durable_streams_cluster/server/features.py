@@ -17,7 +17,6 @@ _REGISTERED: tuple[str, ...] = (
 
 FEATURES: tuple[Feature, ...] = tuple(map(pkgutil.resolve_name, _REGISTERED))
 GRPC_SERVICES = tuple(service for feature in FEATURES for service in feature.grpc_services)
-SPLIT_HOOKS = tuple(feature.on_split for feature in FEATURES if feature.on_split is not None)
 
 
 class FeatureSet:

@@ -12,6 +12,7 @@ Modules:
     ``state_machine``, ``append``, ``repeated_create``: command application.
     ``metadata``, ``user_metadata``, ``offsets``, ``generations``: per-stream state and offsets.
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
+    ``wake_events``: the appends that the server makes for subscriptions.
     ``packing``, ``blocks``: the replacement of old records with compressed blocks, and their format.
     ``offloading``, ``objects``: the move of old data to the bucket, and the description of what is there.
     ``ownership``, ``write_mode``: the slots that this group serves as a shard, and whether it accepts writes.

@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import intents, leases, ownership, producers, retention, usage, write_mode
+from durable_streams_cluster.streams import intents, leases, ownership, producers, retention, usage, wake_events, write_mode
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
 from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, content_types_match
@@ -91,7 +91,10 @@ def apply_appends(
                 meta, group = start_generation(group, meta)
                 writes.append(PutGroup(group))
             bodies.append(body)
-            added_bytes += len(body)
+            if command.is_wake_event:
+                meta = wake_events.extend_run(meta, len(body))
+            else:
+                added_bytes += len(body)
             meta = replace(meta, touched_at=stamp.cluster_ms, tail=meta.tail + len(body), appended_wall_ms=wall_ms)
         else:
             meta = replace(meta, touched_at=stamp.cluster_ms)
@@ -166,6 +169,8 @@ def _check_append(
         return StreamFull(max_bytes=retention.size_limit(meta))
     if command.reject_unless_noop:
         return WouldStoreData()
+    if command.is_wake_event:
+        return StreamFull(max_bytes=wake_events.MAX_STREAM_BYTES) if wake_events.is_full(meta, size) else None
     limit = usage.append_limit(command.quota, ref, meta) if command.quota is not None else None
     if limit is None or meta.owner is None:
         return None

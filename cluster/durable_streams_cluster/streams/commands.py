@@ -165,6 +165,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Whether to release the lease of ``producer``, if it has one, with this append. ``body`` may then be empty."""
     session: SessionTag | None = None
     """Set if a router has sent the command. The command is applied only while the router's session is open."""
+    is_wake_event: bool = False
+    """Whether the server makes the append on behalf of a subscription (see ``wake_events``)."""
 
 
 class RenewLease(msgspec.Struct, frozen=True, array_like=True, tag=27):
@@ -636,7 +638,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         is_destructive=lambda c: c.close or c.release_lease,
         policy_inputs=lambda c: (c,),
         needs_quota=True,
-        node_only_fields=("is_quota_exempt", "quota", "reject_unless_noop"),
+        node_only_fields=("is_quota_exempt", "quota", "reject_unless_noop", "is_wake_event"),
     ),
     RenewLease: CommandProperties[RenewLease](
         payload_bytes=lambda c: len(c.final_message or b""),

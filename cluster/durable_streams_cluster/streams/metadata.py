@@ -162,6 +162,15 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.holder.producer_id if self.holder is not None else ""
 
 
+class WakeEventRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive wake events, from byte position ``start`` to ``end`` (see ``wake_events``)."""
+
+    start: int
+    end: int
+    charged_bytes: int
+    """The size of the stream's data that counted against its owner's quota at ``end``."""
+
+
 class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The metadata of one stream.
 
@@ -249,6 +258,8 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The ranges that were packed. Parts of them may have been deleted or offloaded since."""
     cold_upto: int = 0
     """The byte position before which all of the stream's own data is in the bucket (see ``offloading``)."""
+    wake_events: WakeEventRun | None = None
+    """The newest run of wake events, if the stream has received any."""
 
     @property
     def tail_offset(self) -> Offset:

@@ -103,6 +103,11 @@ def oldest_append_ms(view: RetentionView, ref: StreamRef, meta: StreamMeta) -> i
     return _append_at(view, ref, meta, meta.head)[2] if meta.head < meta.tail else None
 
 
+def append_time_ms(view: RetentionView, ref: StreamRef, meta: StreamMeta, end: int) -> int:
+    """Return the cluster time (ms) of the append that ends at byte position ``end``."""
+    return _append_at(view, ref, meta, end - 1)[2]
+
+
 def trim_position_by_age(
     view: RetentionView, ref: StreamRef, meta: StreamMeta, before_ms: int
 ) -> Generator[None, None, int]:

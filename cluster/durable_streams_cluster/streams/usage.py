@@ -44,12 +44,20 @@ def stream_usage(meta: StreamMeta | None) -> OwnerUsage:
     """Return one stream's contribution to its owner's usage, which is zero if it is missing or soft-deleted."""
     if meta is None or meta.deleted:
         return ZERO_USAGE
-    data_bytes = meta.own_data_bytes
-    if meta.forks:  # The forks pay for the trimmed records that they keep.
-        data_bytes -= meta.stored_bytes_upto(min(meta.head, meta.pinned_upto)) - meta.stored_bytes_upto(0)
+    data_bytes = charged_data_bytes(meta)
     if meta.parent is not None:
         data_bytes += meta.parent.retained_bytes
     return OwnerUsage(1, data_bytes + meta.producer_bytes + meta.user_metadata_bytes + lease_bytes(meta.leases))
+
+
+def charged_data_bytes(meta: StreamMeta) -> int:
+    """Return the size of the stream's own data that counts against its owner's quota. Wake events never add to it."""
+    data_bytes = meta.own_data_bytes
+    if meta.forks:  # The forks pay for the trimmed records that they keep.
+        data_bytes -= meta.stored_bytes_upto(min(meta.head, meta.pinned_upto)) - meta.stored_bytes_upto(0)
+    if (run := meta.wake_events) is not None:
+        return min(data_bytes, run.charged_bytes + meta.tail - run.end)
+    return data_bytes
 
 
 def lease_bytes(leases: tuple[Lease, ...]) -> int:

@@ -23,7 +23,7 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.features.yjs import wiring as yjs
 from durable_streams_cluster.raft import EntryId, Membership
 from durable_streams_cluster.replica.unsafe_recovery import LogSummary, force_new_cluster, verify_data
-from durable_streams_cluster.server.features import FEATURES, SPLIT_HOOKS
+from durable_streams_cluster.server.features import FEATURES
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -157,7 +157,7 @@ def split_stores(parents: Sequence[KvView], shard_count: int, random: Random) ->
     stores = [StallingKv() for _ in range(shard_count)]
     for shard, kv in enumerate(stores):
         parent = parents[shard // (shard_count // len(parents))]
-        copy_shard(parent, kv, SlotMap.even(shard_count), shard, next_stream_id, SPLIT_HOOKS, lambda *_: None)
+        copy_shard(parent, kv, SlotMap.even(shard_count), shard, next_stream_id, lambda *_: None)
         applied = StreamReader(kv).applied
         last = EntryId(Term(applied.term), Index(applied.index))
         summary = LogSummary(last.term, last, last, Membership(()))

@@ -6,9 +6,10 @@ Each subscription is stored as a log of changes in a reserved stream.
 - ``index``, ``service``, ``compactor``: the in-memory state, compare-and-append changes to it, and log compaction.
 - ``pending``: the fair order of the streams that have pending work.
 - ``quota``: the limits on subscriptions and links, per owner and in total.
-- ``catalog``, ``watch_client``, ``watch_server``, ``wake_streams``, ``shard_calls``: streams on other shards.
+- ``catalog``, ``watch_client``, ``watch_server``, ``shard_calls``: streams on other shards.
 - ``pacer``: the bound on the work of all of these, and its fair division among owners.
 - ``dispatcher``, ``limiter``, ``webhooks``, ``signing``: the leader's delivery of wakes.
+- ``wake_trimmer``: the removal of old events from wake streams.
 - ``authorization``: the scopes that callers need, and suspension after revocation.
 - ``interface``: the typed API. ``handlers`` implements it for one shard, and ``forwarding`` for all shards and
   on a gateway.

@@ -198,7 +198,7 @@ def _may_wake(scopes: Scopes, path: str) -> bool:
     """Return whether scopes allow the use of a stream as a wake stream.
 
     A principal that may create the stream and append to it could write the events itself, so that implies ``wake``.
-    ``append`` alone does not: the owner's patterns skip a wake stream, so it could hide a stream from them.
+    ``append`` alone does not, because it is granted to the producers of streams that are meant for other data.
     """
     return scopes.allows("wake", path) or (scopes.allows("create", path) and scopes.allows("append", path))
 

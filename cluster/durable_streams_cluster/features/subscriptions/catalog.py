@@ -39,8 +39,6 @@ class _Describe(msgspec.Struct, frozen=True):
 
 class _Scan(msgspec.Struct, frozen=True):
     pattern: str
-    owner: str | None
-    """The owner of the subscription."""
     requester: str | None
     """The principal whose share of the pacer does the work."""
 
@@ -113,9 +111,9 @@ class StreamCatalog:
             return read.classify_by_metadata(self._group.view, meta, offset) or OffsetStatus.BOUNDARY
         return read.classify_offset(self._group.view, ref, meta, offset)
 
-    async def scan(self, pattern: str, owner: str | None, requester: str | None) -> AsyncGenerator[Match, None]:
-        """Yield the streams of all shards that match a pattern, in path order. This includes wake streams."""
-        request = _Scan(pattern, owner, requester)
+    async def scan(self, pattern: str, requester: str | None) -> AsyncGenerator[Match, None]:
+        """Yield the streams of all shards that match a pattern, in path order."""
+        request = _Scan(pattern, requester)
         scans = [self._scan_remote(shard, request) for shard in other_shards(self._shards)]
         scans.append(self._scan_local(request))
         async with AsyncExitStack() as stack:
@@ -148,7 +146,7 @@ class StreamCatalog:
 
     async def _scan_local(self, request: _Scan) -> AsyncGenerator[Match, None]:
         async for path in self._index.matching_paths(Pattern(request.pattern), request.requester):
-            if (stream := self._index.lookup_for(request.owner, path)) is not None:
+            if (stream := self._index.lookup_local(path)) is not None:
                 yield path, stream
 
     async def _scan_remote(self, shard: int, request: _Scan) -> AsyncGenerator[Match, None]:
@@ -164,7 +162,7 @@ class StreamCatalog:
         descriptions: list[_Description] = []
         for path, offset in request.lookups:
             status = await self._classify_with_download(path, offset) if offset is not None else None
-            descriptions.append((self._index.lookup_for(request.owner, path), status))
+            descriptions.append((self._index.lookup_local(path), status))
         return descriptions
 
     async def _serve_scan(self, request: _Scan) -> AsyncGenerator[list[Match], None]:

@@ -35,9 +35,8 @@ from durable_streams_cluster.features.subscriptions.next_action import Action, W
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import JSON, MAX_STREAMS_PER_WAKE, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
-from durable_streams_cluster.features.subscriptions.wake_streams import WakeStreamRegistry
 from durable_streams_cluster.streams.commands import Append
-from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome, StreamFull
 from durable_streams_cluster.telemetry.metrics import EXTERNAL_BUCKETS_S, Histogram, Metric, Metrics, counter, gauge
 
 DISPATCH_TASK = "wake-dispatch"
@@ -129,6 +128,15 @@ class _DispatchState:
         """Webhook requests that are queued or in flight."""
 
 
+def _describe_rejection(rejection: Outcome | BadRequest) -> str:
+    """Return the error message for a wake event that was not appended."""
+    if isinstance(rejection, NotFound):
+        return "wake stream does not exist"
+    if isinstance(rejection, StreamFull):
+        return f"wake stream has reached {rejection.max_bytes} bytes; trim it, and store other data in another stream"
+    return f"wake stream rejected the event: {type(rejection).__name__}"
+
+
 class WakeDispatcher:
     """Background task that starts, delivers, retries and expires wakes while this node is the leader."""
 
@@ -137,7 +145,6 @@ class WakeDispatcher:
         *,
         group: GroupHandle,
         streams: StreamService,
-        wake_streams: WakeStreamRegistry,
         service: SubscriptionService,
         authorizer: SubscriptionAuthorizer,
         pacer: Pacer,
@@ -149,7 +156,6 @@ class WakeDispatcher:
     ) -> None:
         self._group = group
         self._streams = streams
-        self._wake_streams = wake_streams
         self._service = service
         self._index = service.index
         self._authorizer = authorizer
@@ -385,11 +391,10 @@ class WakeDispatcher:
         """Append a wake event to the wake stream, and schedule a retry if the stream rejects it."""
         wake_stream = subscription.checked_definition.spec.wake_stream
         assert wake_stream is not None
-        await self._wake_streams.register(subscription)
         event = schemas.encode_wake_event(subscription.id, path, lease.generation, self._clock.wall_ms())
         result: Outcome | BadRequest
         try:
-            result = await self._streams.submit(Append(wake_stream, JSON, event, False, None, None))
+            result = await self._streams.submit(Append(wake_stream, JSON, event, False, None, None, is_wake_event=True))
         except BadRequest as error:  # For example, the stream accepts only state change events.
             result = error
         self._wake_events["appended" if isinstance(result, Appended) else "rejected"] += 1
@@ -397,8 +402,7 @@ class WakeDispatcher:
             cause = type(result).__name__
             fields = {"subscription": subscription.id, "wake_stream": wake_stream, "reason": cause}
             log.warning("wake stream rejected wake event", extra={"fields": fields})
-            reason = "does not exist" if isinstance(result, NotFound) else f"rejected the event: {cause}"
-            await self._swap_lease(subscription, lease, self._schedule_retry(lease, f"wake stream {reason}"))
+            await self._swap_lease(subscription, lease, self._schedule_retry(lease, _describe_rejection(result)))
 
     def _schedule_retry(self, lease: SubscriptionLease, error: str, wake_id: str | None = None) -> SubscriptionLease:
         failure = DeliveryFailure(truncate(error, MAX_ERROR_CHARS), self._clock.wall_ms())

@@ -16,7 +16,7 @@ from durable_streams_client.types import (
     SubscriptionSpec,
 )
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Unavailable
+from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.text import quote_value
 from durable_streams_cluster.features.subscriptions import leases, validation
 from durable_streams_cluster.features.subscriptions.authorization import Subscriber, SubscriptionAuthorizer
@@ -28,7 +28,6 @@ from durable_streams_cluster.features.subscriptions.model import Definition
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import Authorize, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import Keyring
-from durable_streams_cluster.features.subscriptions.wake_streams import WakeStreamRegistry
 
 MAX_LISTED_STREAMS = 10_000
 """Maximum number of streams that one ``SubscriptionInfo`` lists."""
@@ -46,7 +45,6 @@ class LocalSubscriptions:
         authorizer: SubscriptionAuthorizer,
         pacer: Pacer,
         keys: Keyring,
-        wake_streams: WakeStreamRegistry,
         is_webhook_allowed: Callable[[str], bool],
         max_path_bytes: int,
         clock: Clock,
@@ -55,7 +53,6 @@ class LocalSubscriptions:
         self._authorizer = authorizer
         self._pacer = pacer
         self._keys = keys
-        self._wake_streams = wake_streams
         self._is_webhook_allowed = is_webhook_allowed
         self._max_path_bytes = max_path_bytes
         self._clock = clock
@@ -86,10 +83,7 @@ class LocalSubscriptions:
         created = await self._service.create(name, definition, owner, id_prefix, is_admin=caller.scopes.is_admin)
         if created:
             with errors_as_unknown_outcome():
-                subscription = await self._service.get(name)
-                with suppress(ClusterError):  # The dispatcher tries again before the first wake event.
-                    await self._wake_streams.register(subscription)
-                return await self._describe(caller, subscription), True
+                return await self._describe(caller, await self._service.get(name)), True
         subscription = await self._service.get(name)
         may_adopt = subscription.checked_definition.spec == canonical_spec and caller.owns(subscription)
         if may_adopt and (subscription.creator == caller.name or await self._authorizer.is_suspended(subscription)):

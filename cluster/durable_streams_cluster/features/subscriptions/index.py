@@ -10,7 +10,7 @@ the stream has pending work.
 """
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
@@ -28,7 +28,6 @@ from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
 from durable_streams_cluster.features.subscriptions.model import (
-    CanonicalSpec,
     Change,
     Definition,
     StoredCheckpoint,
@@ -42,6 +41,7 @@ from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.prefetch import plan_listing, plan_stream
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
+from durable_streams_cluster.streams.wake_events import work_tail
 from durable_streams_cluster.telemetry.supervisor import RESTART_DELAY_S
 
 LOG_PREFIX = f"{RESERVED_PREFIX}subscriptions/"
@@ -59,18 +59,6 @@ T = TypeVar("T")
 def count_path_bytes(paths: Iterable[str]) -> int:
     """Return the total size of paths in UTF-8."""
     return sum(len(path.encode()) for path in paths)
-
-
-def hidden_from(spec: CanonicalSpec, owner: str | None) -> str | None:
-    """Return the owner whose patterns skip the wake stream of a subscription, or None if all patterns do.
-
-    Subscriptions whose patterns match each other's wake streams would wake each other in an endless loop. But a tenant
-    must not be able to hide a stream from other owners. Only a pattern that starts with a wildcard therefore affects
-    them, because it requires access to all streams.
-    """
-    if spec.pattern is not None and not Pattern(spec.pattern).prefix:
-        return None
-    return owner
 
 
 class Target(NamedTuple):
@@ -244,8 +232,6 @@ class SubscriptionIndex:
             WeakValueDictionary()
         )
         """Changed paths and subscriptions, by owner. A queue exists for as long as its task runs."""
-        self.wake_streams: dict[str, Counter[str | None]] = {}
-        """Number of subscriptions that use each of this shard's wake streams, by path and by ``hidden_from``."""
         self._paths = PathPool()
         self._wakeup = asyncio.Event()
         self._has_failed = False
@@ -481,32 +467,15 @@ class SubscriptionIndex:
             subscription.pattern = Pattern(spec.pattern)
             self._watch(f"{subscription.pattern.prefix}/", subscription)
             self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=True)
-        if spec.wake_stream is not None and self.is_local(spec.wake_stream):
-            self.count_wake_stream(spec.wake_stream, hidden_from(spec, subscription.owner), 1)
-
-    def count_wake_stream(self, path: str, owner: str | None, change: int) -> None:
-        """Record that one more (1) or one fewer (-1) subscription uses a path on this shard as its wake stream.
-
-        ``owner`` is the result of ``hidden_from`` for that subscription.
-        """
-        counts = self.wake_streams.setdefault(path, Counter())
-        counts[owner] += change
-        if not counts[owner]:
-            del counts[owner]
-        if not counts:
-            del self.wake_streams[path]
-        self._on_stream_changed(path)  # Patterns may have started or stopped matching it.
 
     def _unindex(self, subscription: IndexedSubscription) -> None:
-        """Remove a subscription's pattern, links and wake stream from the index, and clear its definition."""
+        """Remove a subscription's pattern and links from the index, and clear its definition."""
         if subscription.definition is not None:
             spec = subscription.definition.spec
             subscription.explicit_path_bytes -= count_path_bytes(spec.streams)
             if subscription.pattern is not None and spec.pattern is not None:
                 self._unwatch(f"{subscription.pattern.prefix}/", subscription)
                 self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=False)
-            if spec.wake_stream is not None and self.is_local(spec.wake_stream):
-                self.count_wake_stream(spec.wake_stream, hidden_from(spec, subscription.owner), -1)
         subscription.links = {}
         subscription.definition = None
         subscription.pattern = None
@@ -618,17 +587,6 @@ class SubscriptionIndex:
         """Return a stream's state from the local replica, or from ``remote`` if it belongs to another shard."""
         return self.lookup_local(path) if self.is_local(path) else remote.get(path)
 
-    def lookup_for(self, owner: str | None, path: str) -> StreamState | None:
-        """Like ``lookup_local``, and also set ``is_hidden`` for the subscriptions of ``owner`` on another shard."""
-        stream = self.lookup_local(path)
-        if stream is not None and self._is_hidden(path, owner):
-            return replace(stream, is_hidden=True)
-        return stream
-
-    def _is_hidden(self, path: str, owner: str | None) -> bool:
-        counts = self.wake_streams.get(path, ())
-        return None in counts or owner in counts
-
     def lookup_local(self, path: str) -> StreamState | None:
         """Return the state of a stream on this shard, or None if it does not exist."""
         stream = self._streams.expiry.lookup_local(path)
@@ -636,24 +594,19 @@ class SubscriptionIndex:
             return None
         ref, meta = stream
         fork_position = meta.parent.fork_position if meta.parent is not None else 0
-        return StreamState(ref.id, meta.head, meta.tail, fork_position, meta.generations, owner=meta.owner)
+        return StreamState(ref.id, meta.head, work_tail(meta), fork_position, meta.generations, owner=meta.owner)
 
     def contains(self, subscription: IndexedSubscription) -> bool:
         """Return whether a subscription is still the current one under its name."""
         return self.by_name.get(subscription.id) is subscription
 
-    def covers(self, subscription: IndexedSubscription, path: str, stream: StreamState | None = None) -> bool:
+    def covers(self, subscription: IndexedSubscription, path: str) -> bool:
         """Return whether a path is linked explicitly or by pattern. The stream does not have to exist."""
-        return path in subscription.explicit_paths or self.matches_pattern(subscription, path, stream)
+        return path in subscription.explicit_paths or self.matches_pattern(subscription, path)
 
-    def matches_pattern(self, subscription: IndexedSubscription, path: str, stream: StreamState | None = None) -> bool:
-        """Return whether the subscription's pattern matches a path.
-
-        Dead-letter streams never match, nor do the wake streams that are hidden from the subscription's owner. Only
-        ``stream`` can tell that a path on another shard is hidden.
-        """
-        is_hidden = self._is_hidden(path, subscription.owner) or (stream is not None and stream.is_hidden)
-        if subscription.pattern is None or is_hidden or path.startswith(RESERVED_PREFIX):
+    def matches_pattern(self, subscription: IndexedSubscription, path: str) -> bool:
+        """Return whether the subscription's pattern matches a path. Dead-letter streams never match."""
+        if subscription.pattern is None or path.startswith(RESERVED_PREFIX):
             return False
         return DEAD_LETTER_INFIX not in path and subscription.pattern.matches(path)
 
@@ -664,7 +617,7 @@ class SubscriptionIndex:
         if stream is None and link is not None and not link.explicit and self.is_local(path):
             del subscription.links[path]  # A stream that is recreated at this path starts unacknowledged.
         is_pending = (
-            stream is not None and stream.tail > stream.acked_position(link) and self.covers(subscription, path, stream)
+            stream is not None and stream.tail > stream.acked_position(link) and self.covers(subscription, path)
         )
         if not is_pending:
             subscription.remote_streams.pop(path, None)

@@ -78,11 +78,10 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: int
     head: int
     tail: int
+    """The end of the work. The stream may continue with wake events."""
     fork_position: int
     """The end of the inherited data, or 0 if the stream is not a fork."""
     generations: tuple[Generation, ...]
-    is_hidden: bool = False
-    """Whether this is a wake stream that the patterns of the receiving owner skip. Only set for another shard."""
     owner: str | None = None
 
     def offset_at(self, position: int) -> Offset:
@@ -126,7 +125,7 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         for generation in reversed(self.generations):
             if generation.number <= link.generation:
                 break
-            end = generation.start
+            end = min(end, generation.start)
         return max(self.fork_position, min(link.acked, end))
 
 

@@ -236,6 +236,10 @@ def encode_wake_event(name: str, path: str, generation: int, now_ms: int) -> byt
     return _encode({"type": "wake", "subscription_id": name, "stream": path, "generation": generation, "ts": now_ms})
 
 
+WAKE_EVENT_PREFIX = b'{"type":"wake",'
+"""The start of every result of ``encode_wake_event``."""
+
+
 class _WakeEvent(msgspec.Struct, tag="wake", forbid_unknown_fields=True):
     subscription_id: str
     stream: str

@@ -223,7 +223,7 @@ class SubscriptionService:
             path: _link_at_tail(self.index.lookup(path, remote), explicit=True) for path in spec.streams
         }
         if spec.pattern is not None:
-            async with aclosing(self._catalog.scan(spec.pattern, owner, owner)) as matches:
+            async with aclosing(self._catalog.scan(spec.pattern, owner)) as matches:
                 async for path, stream in matches:
                     # A stream without data of its own needs no cursor.
                     if path not in links and stream.tail > stream.fork_position:
@@ -245,15 +245,10 @@ class SubscriptionService:
             links: dict[str, SubscriptionLink | None] = {}
             for path in paths:
                 link = subscription.links.get(path)
-                if path == subscription.checked_definition.spec.wake_stream:
-                    raise SubscriptionError(
-                        "INVALID_REQUEST",
-                        f"cannot link the wake stream {quote_value(path)}: each wake would trigger another one",
-                    )
                 if link is not None and link.explicit:
                     continue
                 stream = self.index.lookup(path, remote)
-                if self.index.covers(subscription, path, stream):
+                if self.index.covers(subscription, path):
                     links[path] = replace(link or SubscriptionLink(0, 0), explicit=True)
                 else:
                     links[path] = _link_at_tail(stream, explicit=True)
@@ -406,7 +401,7 @@ class SubscriptionService:
             stream = self.index.lookup(path, remote)
             if stream is None:
                 continue
-            if not self.index.covers(subscription, path, stream):
+            if not self.index.covers(subscription, path):
                 continue  # The stream was unlinked after the wake was delivered. The other acks still apply.
             link = subscription.links.get(path)
             current = self._get_progress(subscription, path, stream)
@@ -554,9 +549,9 @@ class SubscriptionService:
                 await self._pacer.acquire(reader)
                 yield self._get_progress(subscription, path, self.index.lookup(path, remote))
         if with_matches and definition is not None and definition.spec.pattern is not None:
-            async with aclosing(self._catalog.scan(definition.spec.pattern, subscription.owner, reader)) as matches:
+            async with aclosing(self._catalog.scan(definition.spec.pattern, reader)) as matches:
                 async for path, stream in matches:
-                    if path not in subscription.explicit_paths and self.index.covers(subscription, path, stream):
+                    if path not in subscription.explicit_paths and self.index.covers(subscription, path):
                         yield self._get_progress(subscription, path, stream)
 
     # ---------------------------------------------------------------------------------------------------------- changes

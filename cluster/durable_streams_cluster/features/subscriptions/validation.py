@@ -93,8 +93,6 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> CanonicalSpec
     wake_stream = (
         None if is_webhook else _check_path((spec.wake_stream or "").strip("/"), "wake_stream", max_path_bytes)
     )
-    if wake_stream in streams:
-        raise invalid("wake_stream", "must not be listed in streams: each wake would trigger another one")
     webhook = spec.webhook if is_webhook else None
     return CanonicalSpec(spec.type, pattern, streams, webhook, wake_stream, spec.lease_ttl_ms, spec.description)
 

@@ -178,7 +178,7 @@ class WatchServer:
                 paths.append(entry)
         flushed = await self._advance_scans(watch, paths)
         await self._index.prefetch(paths)
-        streams = [(path, self._index.lookup_for(watch.owner, path)) for path in paths]
+        streams = [(path, self._index.lookup_local(path)) for path in paths]
         return Notices(streams, self._group.view.group_state().next_stream_id, flushed)
 
     async def _advance_scans(self, watch: _Watch, paths: list[str]) -> int:

@@ -24,7 +24,6 @@ from durable_streams_cluster.features.subscriptions.service import SubscriptionS
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
 from durable_streams_cluster.features.subscriptions.shard_calls import path_on_shard
 from durable_streams_cluster.features.subscriptions.signing import Keyring
-from durable_streams_cluster.features.subscriptions.wake_streams import AUDIT_TASK, WakeStreamRegistry, move_markers
 from durable_streams_cluster.features.subscriptions.wake_trimmer import TRIM_TASK, WakeStreamTrimmer
 from durable_streams_cluster.features.subscriptions.watch_client import WATCH_TASK, WatchClient
 from durable_streams_cluster.features.subscriptions.watch_server import WatchServer
@@ -49,7 +48,6 @@ class SubscriptionComponents:
         pacer = Pacer()
         index = self.index = SubscriptionIndex(group, streams, shards, pacer)
         watches = WatchClient(shards, index, group.supervisor, rng)
-        wake_streams = WakeStreamRegistry(group, streams, shards, index, pacer)
         service = SubscriptionService(
             group=group,
             streams=streams,
@@ -68,7 +66,6 @@ class SubscriptionComponents:
         wake_dispatcher = dispatcher.WakeDispatcher(
             group=group,
             streams=context.streams,
-            wake_streams=wake_streams,
             service=service,
             authorizer=authorizer,
             pacer=pacer,
@@ -86,14 +83,13 @@ class SubscriptionComponents:
             authorizer=authorizer,
             pacer=pacer,
             keys=keys,
-            wake_streams=wake_streams,
             is_webhook_allowed=sender.is_allowed,
             max_path_bytes=config.limits.max_path_bytes,
             clock=clock,
         )
         compactor = SubscriptionLogCompactor(group, index)
         index.on_change.append(compactor.on_change)
-        trimmer = WakeStreamTrimmer(group, streams, index, context.authenticator, pacer)
+        trimmer = WakeStreamTrimmer(group, streams.cold, pacer)
         self.tasks: dict[str, Task] = {
             INDEX_TASK: index.run,
             dispatcher.DISPATCH_TASK: wake_dispatcher.run,
@@ -108,7 +104,6 @@ class SubscriptionComponents:
             self.tasks |= {
                 WATCH_TASK: watches.run,
                 "subscription-watch-server": WatchServer(group, shards, index, pacer).run,
-                AUDIT_TASK: wake_streams.run,
             }
 
 
@@ -142,4 +137,4 @@ def _on_gateway(context: GatewayContext) -> Contribution:
     )
 
 
-FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, grpc_services=[SERVICE], on_split=move_markers)
+FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, grpc_services=[SERVICE])

@@ -440,7 +440,7 @@ async def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.
         assert node.deliveries or await node.wake_events()
 
 
-async def test_patterns_do_not_match_wake_streams() -> None:
+async def test_wake_events_are_not_work() -> None:
     async with subscription_node() as node:
         for name in ("one", "two"):
             await node.write(f"wakes/{name}")
@@ -449,6 +449,5 @@ async def test_patterns_do_not_match_wake_streams() -> None:
         for name in ("one", "two"):
             grant = await node.claim(name=name)
             assert [stream["path"] for stream in grant["streams"]] == ["a/1"]
-        await node.request("delete", "two")
         await node.write("wakes/two", 1)
-        assert "wakes/two" in node.index.by_name["one"].pending, "a former wake stream matches patterns again"
+        assert "wakes/two" in node.index.by_name["one"].pending, "any other append to a wake stream is work"

@@ -47,7 +47,6 @@ def test_normalizes_spec() -> None:
         ({**WEBHOOK, "pattern": "a", "lease_ttl_ms": 999}, "lease_ttl_ms: must be an integer from 1000 to 600000"),
         ({**WEBHOOK, "pattern": "a", "lease_ttl_ms": 600_001}, "lease_ttl_ms: must be"),
         ({**WEBHOOK, "pattern": "a", "description": "x" * 1025}, "description: is longer than 1024"),
-        ({**PULL, "streams": ["wake/pool"]}, "wake_stream: must not be listed in streams"),
     ],
 )
 def test_rejects_invalid_spec(fields: dict[str, Any], message: str) -> None:

@@ -4,13 +4,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
+from random import Random
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.features.subscriptions import quota, signing, wake_streams, watch_server
+from durable_streams_cluster.features.subscriptions import quota, signing, watch_server
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.features.subscriptions.model import Change, encode
 from durable_streams_cluster.streams.commands import Append, Create, Delete
@@ -255,7 +256,7 @@ async def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
         assert sorted(cluster.subscription.pending) == sorted(paths)
 
 
-async def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> None:
+async def test_wake_event_wakes_no_subscription_even_after_a_restart() -> None:
     async with running_cluster() as cluster:
         await cluster.subscribe()
         other = cluster.name_on(0)
@@ -266,13 +267,16 @@ async def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> 
         assert await node.wake_events(cluster.wake_stream)
         cluster.deployment.cut(HOME)
         await cluster.restart(2)
-        await asyncio.sleep(RECONNECT_S + wake_streams.AUDIT_INTERVAL_S)
+        await asyncio.sleep(RECONNECT_S)
         assert not node.deliveries
         cluster.deployment.heal(HOME)
         await asyncio.sleep(RECONNECT_S)
         assert not node.deliveries
         await cluster.request("delete")
-        await asyncio.sleep(2 * wake_streams.AUDIT_INTERVAL_S)
+        await asyncio.sleep(RECONNECT_S)
+        assert not node.deliveries
+        await cluster.write(cluster.wake_stream, 1)
+        await asyncio.sleep(1)
         assert [body["streams"][0]["path"] for _, _, body in node.deliveries] == [cluster.wake_stream]
 
 
@@ -350,17 +354,42 @@ async def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch:
         assert list(cluster.subscription.pending) == [first]
 
 
-@pytest.mark.parametrize("shard", range(3))
-async def test_wake_stream_is_hidden_only_from_the_patterns_of_its_owner(shard: int) -> None:
+@pytest.mark.parametrize("seed", range(6))
+async def test_every_append_is_delivered_and_wakes_end_whichever_streams_are_wake_streams(seed: int) -> None:
+    random = Random(seed)
     async with running_cluster() as cluster:
-        node = cluster.nodes[HOME]
-        orders = cluster.deployment.path_on(shard, "e/orders")
-        own = cluster.name_on(HOME, "own")
-        await cluster.write(orders)
-        await cluster.subscribe(pattern="e/*")
-        assert (await node.request("create", own, pull_spec(pattern="e/*", wake_stream=orders), **EVE))[0] == 201
-        await cluster.write(orders, 1)
-        await asyncio.sleep(1)
-        assert list(await cluster.process()) == [orders]
-        assert not node.index.by_name[own].pending
-        assert (await node.request("read", own, **EVE))[1]["streams"] == []
+        paths = [cluster.deployment.path_on(random.randrange(3), f"a/{number}") for number in range(3)]
+        for path in paths:
+            await cluster.write(path)
+        followed: dict[str, list[str]] = {}
+        for number in range(4):
+            name = cluster.name_on(random.randrange(3), f"sub-{number}")
+            pattern = random.choice(["a/*", None])
+            links = random.sample(paths, 2)
+            followed[name] = paths if pattern else links
+            spec = pull_spec(pattern=pattern, streams=links, wake_stream=random.choice(paths), lease_ttl_ms=600_000)
+            status, _ = await cluster.nodes[2].request("create", name, spec, scopes=("all:a/",), owner=name)
+            assert status == 201
+
+        async def process(name: str) -> list[str]:
+            status, grant = await cluster.nodes[2].request("claim", name, {"worker": "worker"})
+            if status != 200:
+                assert grant["error"]["code"] == "NO_PENDING_WORK"
+                return []
+            acks = [{"stream": stream["path"], "offset": stream["tail_offset"]} for stream in grant["streams"]]
+            body = {"wake_id": grant["wake_id"], "generation": grant["generation"], "acks": acks, "done": True}
+            assert (await cluster.nodes[2].request("ack", name, body, grant["token"]))[0] == 200
+            return [stream["path"] for stream in grant["streams"]]
+
+        for restarts in (False, True, False):
+            path = random.choice(paths)
+            await cluster.write(path, 1)
+            await asyncio.sleep(1)
+            if restarts:
+                await cluster.restart(random.randrange(3))
+                await asyncio.sleep(RECONNECT_S)
+            for name, its_paths in followed.items():
+                assert await process(name) == ([path] if path in its_paths else [])
+            await asyncio.sleep(1)
+            for name in followed:
+                assert await process(name) == []
