@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from uuid import uuid4
 
-from durable_streams_client.errors import PermissionDeniedError
+from durable_streams_client.errors import PermissionDeniedError, SubscriptionNotFoundError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions import dead_letters
 from durable_streams_client.subscriptions.attempts import RetryPolicy
@@ -165,7 +165,11 @@ class Subscription:
             ValueError: The dead-letter stream holds other data.
             UnavailableError, OutcomeUnknownError: The replay is incomplete. Repeat the call.
         """
-        return await dead_letters.replay(self._session, self.id, path)
+        name = self.id
+        # Dead letters are stored under the full ID, which a tenant may abbreviate. They outlive the subscription.
+        with suppress(PermissionDeniedError, SubscriptionNotFoundError):
+            name = (await self.read()).id
+        return await dead_letters.replay(self._session, name, path)
 
     async def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> Claim:
         """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.

@@ -25,7 +25,7 @@ import httpx
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from durable_streams_client.errors import DurableStreamError, WebhookVerificationError
+from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, SubscriptionNotFoundError, WebhookVerificationError
 from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
@@ -139,7 +139,7 @@ class WebhookReceiver:
             subscriptions: The names of the subscriptions to accept. Others may belong to other users of the cluster.
             now_s: A function that returns the Unix time in seconds.
         """
-        self._subscriptions = (subscriptions,) if isinstance(subscriptions, str) else tuple(subscriptions)
+        self._subscriptions = {subscriptions} if isinstance(subscriptions, str) else set(subscriptions)
         self._key_source = keys
         self._now_s = now_s
         self._keys: dict[str, Ed25519PublicKey] = {}
@@ -175,9 +175,24 @@ class WebhookReceiver:
             wake = Wake(json.loads(body))
         except (InvalidSignature, ValueError, LookupError, TypeError):
             raise WebhookVerificationError("invalid webhook signature or body") from None
-        if wake.subscription not in self._subscriptions:
+        if not await self._accepts(wake.subscription):
             raise WebhookVerificationError(f"unexpected subscription {wake.subscription!r}")
         return wake
+
+    async def _accepts(self, full_id: str) -> bool:
+        """Return whether a subscription is accepted. A tenant's client may name its own without the tenant's prefix."""
+        if full_id in self._subscriptions:
+            return True
+        _, _, short_id = full_id.partition("~")
+        if short_id not in self._subscriptions or isinstance(self._key_source, str):
+            return False
+        session = self._key_source.session
+        try:
+            info = await session.transport.subscriptions.get(short_id, session.timeout())
+        except (PermissionDeniedError, SubscriptionNotFoundError):
+            return False
+        self._subscriptions.add(info.id)
+        return info.id == full_id
 
     async def _get_key(self, key_id: str) -> Ed25519PublicKey:
         if self._needs_refresh(key_id):

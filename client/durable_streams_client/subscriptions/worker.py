@@ -81,6 +81,7 @@ class Worker:
         self._session = session
         self._wake_stream = wake_stream
         self._subscription = subscription
+        self._has_read_subscription = False
         """The only subscription to serve, or empty to serve every subscription of the wake stream."""
         self.name: str = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
         """The name that other workers see as the lease holder."""
@@ -320,11 +321,13 @@ class Worker:
 
     async def _consume_wake_stream(self) -> Consumer:
         """Poll for existing work, and return a consumer of all wake events since before the poll."""
-        if not self._wake_stream:
+        if self._subscription and not self._has_read_subscription:
             info = await self._session.transport.subscriptions.get(self._subscription, self._session.timeout())
             if info.wake_stream is None:
                 raise ValueError(f"cannot claim work from {self._subscription!r}: it is a webhook subscription")
-            self._wake_stream = info.wake_stream
+            self._wake_stream = self._wake_stream or info.wake_stream
+            self._subscription = info.id  # Events and dead letters have the full ID, which a tenant may abbreviate.
+            self._has_read_subscription = True
         stream = Stream(self._session, self._wake_stream)
         tail = (await stream.read(NOW)).next_offset
         await self._poll()

@@ -1,5 +1,6 @@
 // Verification and processing of the webhook requests that subscriptions send (PROTOCOL 7.1).
-import { Claim, REQUEST_TIMEOUT_MS, resolveOptions } from "./claim.js";
+import { Claim, REQUEST_TIMEOUT_MS, resolveOptions, subscriptionUrl } from "./claim.js";
+import { ClusterError } from "./cluster.js";
 import { decodeBase64Url } from "./encoding.js";
 
 const SIGNATURE = /^t=([0-9]{1,12}),kid=([^,]+),ed25519=([A-Za-z0-9_-]{86})$/;
@@ -94,10 +95,30 @@ export class WebhookReceiver {
       throw new WebhookVerificationError("invalid webhook signature");
     }
     const wake = JSON.parse(await body.text());
-    if (!this.#subscriptions.includes(wake.subscription_id)) {
+    if (!(await this.#accepts(wake.subscription_id))) {
       throw new WebhookVerificationError(`unexpected subscription "${wake.subscription_id}"`);
     }
     return wake;
+  }
+
+  /**
+   * Return whether a subscription is accepted. A tenant's client may name its own without the tenant's prefix.
+   * @param {string} fullId
+   */
+  async #accepts(fullId) {
+    if (this.#subscriptions.includes(fullId)) return true;
+    const shortId = fullId.slice(fullId.indexOf("~") + 1);
+    if (!this.#subscriptions.includes(shortId)) return false;
+    try {
+      const url = subscriptionUrl(this.#cluster, shortId);
+      const response = await this.#cluster.request("GET", url, { timeoutMs: REQUEST_TIMEOUT_MS });
+      if ((await response.json()).id !== fullId) return false;
+    } catch (error) {
+      if (error instanceof ClusterError && (error.status === 403 || error.status === 404)) return false;
+      throw error;
+    }
+    this.#subscriptions.push(fullId);
+    return true;
   }
 
   /** @param {string} keyId */

@@ -88,7 +88,12 @@ export async function runWorker(cluster, subscription, handler, options = {}) {
 
   while (!signal?.aborted) {
     try {
-      wakeStream ??= await findWakeStream(cluster, url, signal);
+      if (wakeStream === undefined) {
+        const info = await readPullSubscription(cluster, url, signal);
+        wakeStream = info.wake_stream;
+        // Events and dead letters have the full ID, which a tenant may abbreviate.
+        worker.subscription = info.id;
+      }
       // Read the tail first, so that no event between the claim and the wait is missed.
       const tail = await readTail(cluster, wakeStream, signal);
       const grant = await claim().catch(ignoreLackOfWork);
@@ -113,11 +118,11 @@ export async function runWorker(cluster, subscription, handler, options = {}) {
  * @param {import("./cluster.js").Cluster} cluster
  * @param {URL} url The subscription's URL.
  * @param {AbortSignal} [signal]
- * @returns {Promise<string>}
+ * @returns {Promise<{id: string, wake_stream: string}>}
  */
-async function findWakeStream(cluster, url, signal) {
+async function readPullSubscription(cluster, url, signal) {
   const info = await (await cluster.request("GET", url, { signal })).json();
-  if (info.wake_stream) return info.wake_stream;
+  if (info.wake_stream) return info;
   const message = `cannot claim work from "${info.id}": it is a webhook subscription; use WebhookReceiver`;
   throw new ClusterError(message, { status: 400, code: "INVALID_REQUEST" });
 }

@@ -48,6 +48,16 @@ for (const [name, fields] of Object.entries({
   });
 }
 
+for (const ownId of ["billing", "acme~billing"]) {
+  test(`a receiver whose short ID means ${ownId} accepts no other tenant's subscription`, async () => {
+    await receiver.verify(request());
+    fetchKeys.mock.mockImplementation(async () => Response.json({ id: ownId }));
+    const verify = (id) => receiver.verify(request({ body: JSON.stringify({ ...WAKE, subscription_id: id }) }));
+    await assert.rejects(verify("eve~billing"), WebhookVerificationError);
+    assert.equal((await verify(ownId)).subscription_id, ownId);
+  });
+}
+
 test("an unknown key causes at most one fetch in five seconds", async () => {
   await receiver.verify(request());
   keyIds.push("two");

@@ -18,7 +18,7 @@ from durable_streams_client.errors import PermissionDeniedError, QuotaExceededEr
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import StreamAttempts
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
-from durable_streams_client.subscriptions.webhooks import Wake, WebhookReceiver
+from durable_streams_client.subscriptions.webhooks import Wake, WebhookReceiver, WebhookVerificationError
 from tests.support.fake_webhook import Delivery, response, running_webhook_server
 from tests.support.server_process import LOOPBACK, Server, running_server
 
@@ -363,7 +363,7 @@ async def test_tenant_without_quota_for_a_cursor_stalls_no_other_subscription(se
             await create_job(backend, "bob", "tenants/bob/queue")
             assert await served.get() == "bob"
             await filler.delete()
-            assert await served.get() == "eve"
+            assert await served.get() == "eve~eve"
             working.cancel()
             await asyncio.wait({working})
 
@@ -397,7 +397,37 @@ async def test_tenant_can_use_a_shared_wake_stream_without_the_right_to_change_i
             await wakes.close()
         with pytest.raises(PermissionDeniedError):
             await wakes.append({"subscription_id": "forged"})
-        assert (await anext(worker)).subscription == "eve"
+        assert (await anext(worker)).subscription == "eve~eve"
+
+
+async def test_tenant_can_use_its_subscription_by_the_short_id(secured_server: Server) -> None:
+    async with connect(secured_server, "eve", "all:tenants/eve/") as eve:
+        jobs = await create_job(eve, "jobs", "tenants/eve/queue")
+        subscription = eve.subscription("jobs")
+        claim = await subscription.claim("eve")
+        await claim.ack({}, done=True)
+        async with subscription.worker(retry=RetryPolicy(max_attempts=1)) as worker:
+            assert (await anext(worker)).subscription == "eve~jobs"
+            worker.fail(ValueError())
+            await jobs.append("next")
+            assert (await anext(worker)).json() == ["next"]
+        assert await subscription.replay(jobs.path) == 1
+
+
+async def test_receiver_accepts_a_short_id_only_from_its_own_tenant(secured_server: Server) -> None:
+    async with (
+        connect(secured_server, "backend", "all:tenants/") as backend,
+        connect(secured_server, "eve", "all:tenants/eve/") as eve,
+        running_webhook_server() as endpoint,
+    ):
+        await backend.subscription("hook").create("tenants/bob/*", webhook=endpoint.url)
+        await eve.subscription("hook").create("tenants/eve/*", webhook=endpoint.url)
+        await eve.stream("tenants/eve/jobs", content_type=JSON).create(body="job")
+        request = await endpoint.wait_for_delivery(1)
+        wake = await WebhookReceiver(eve, "hook").verify(request.headers, request.body)
+        assert wake.subscription == "eve~hook"
+        with pytest.raises(WebhookVerificationError, match="unexpected subscription"):
+            await WebhookReceiver(backend, "hook").verify(request.headers, request.body)
 
 
 @pytest.mark.parametrize("is_iterated", [False, True], ids=["run", "iterate"])

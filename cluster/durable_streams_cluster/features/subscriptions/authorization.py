@@ -13,7 +13,6 @@ import msgspec
 
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
-from durable_streams_cluster.auth.policy import TENANT
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.scopes import WILDCARD, Operation, Scopes, encode_path
 from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
@@ -85,21 +84,11 @@ class SubscriptionAuthorizer:
         This is the tenant if the caller may subscribe only to the streams of one, and otherwise the caller. A backend
         is thus never subject to the quota of a tenant that it serves.
         """
-        return self._find_tenant(caller) or caller.name
-
-    def find_id_prefix(self, caller: Subscriber) -> str:
-        """Return the text with which the ID of the caller's new subscriptions must start.
-
-        All principals share one namespace, so a tenant is confined to the IDs that start with its name.
-        """
-        tenant = self._find_tenant(caller)
-        return tenant.removeprefix(f"{TENANT} ") if tenant is not None else ""
-
-    def _find_tenant(self, caller: Subscriber) -> str | None:
         if self._authenticator is None or caller.name is None:
-            return None
+            return caller.name
         tenants = {self._authenticator.find_tenant(path) for path in caller.scopes.granted_paths("subscribe")}
-        return tenants.pop() if len(tenants) == 1 else None
+        tenant = tenants.pop() if len(tenants) == 1 else None
+        return tenant or caller.name
 
     async def check_spec(self, caller: Subscriber, spec: CanonicalSpec, paths: Collection[str]) -> None:
         """Require the scopes for a spec's pattern and wake stream, and for ``paths``."""

@@ -18,7 +18,7 @@ from durable_streams_client.types import (
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.text import quote_value
-from durable_streams_cluster.features.subscriptions import leases, validation
+from durable_streams_cluster.features.subscriptions import leases, namespaces, validation
 from durable_streams_cluster.features.subscriptions.authorization import Subscriber, SubscriptionAuthorizer
 from durable_streams_cluster.features.subscriptions.dispatcher import TOKEN_TTL_MS
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError, errors_as_unknown_outcome
@@ -67,6 +67,7 @@ class LocalSubscriptions:
         """
         validation.check_size("url", len(base_url), validation.MAX_URL_BYTES)
         caller = self._admit(principal, name)
+        namespaces.check_may_create(name, caller.scopes)
         await self._pacer.acquire(caller.name, len(spec.streams))
         canonical_spec = validation.normalize_spec(spec, self._max_path_bytes)
         await self._authorizer.check_spec(caller, canonical_spec, canonical_spec.streams)
@@ -79,8 +80,7 @@ class LocalSubscriptions:
         await self._authorizer.check_credential_resolves(caller)
         definition = Definition(canonical_spec, self._clock.wall_ms(), base_url, caller.credential, caller.name)
         owner = self._authorizer.find_owner(caller)
-        id_prefix = self._authorizer.find_id_prefix(caller)
-        created = await self._service.create(name, definition, owner, id_prefix, is_admin=caller.scopes.is_admin)
+        created = await self._service.create(name, definition, owner, is_admin=caller.scopes.is_admin)
         if created:
             with errors_as_unknown_outcome():
                 return await self._describe(caller, await self._service.get(name)), True
@@ -157,6 +157,8 @@ class LocalSubscriptions:
             subscription = index.by_name.get(name)
             if subscription is None or (definition := subscription.definition) is None:
                 continue
+            if namespaces.qualify(name, caller.scopes) != name:
+                continue  # The caller could not address it.
             if await self._authorizer.covers(caller.scopes, subscription, caller.name):
                 visible.append((subscription, definition))
         await self._service.watches.flush(subscription for subscription, _ in visible)

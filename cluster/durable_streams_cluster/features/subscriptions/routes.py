@@ -12,7 +12,7 @@ from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import PUBLIC_PRINCIPAL, PolicyEpoch, Principal, UsageCounters
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.errors import Forbidden
-from durable_streams_cluster.features.subscriptions import schemas, validation
+from durable_streams_cluster.features.subscriptions import namespaces, schemas, validation
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf, SubscriptionApi
@@ -136,16 +136,21 @@ class SubscriptionRoutes:
         return HttpApi(routes={f"subscription.{name}": route for name, route in routes.items()}, resolve=_resolve)
 
     async def _authenticate_worker(self, request: Request, route: RouteMatch) -> Principal:
+        token = request.bearer_token()
         try:
-            await self._handler.api.verify_token(route.name, request.bearer_token())
+            await self._handler.api.verify_token(namespaces.qualify_by_token(route.name, token), token)
         except SubscriptionError as error:
             raise _reject(error) from None
         return _WORKER_PRINCIPAL
 
     async def _serve(self, request: Request, route: RouteMatch, caller: Principal) -> Response:
+        if route.operation in WORKER_OPERATIONS:
+            name = namespaces.qualify_by_token(route.name, request.bearer_token())
+        else:
+            name = namespaces.qualify(route.name, caller.scopes)
         status, body = await self._handler.handle(
             RoutedRequest(
-                route=route,
+                route=RouteMatch(route.operation, name, route.stream),
                 body=await self._host.read_body(request, caller),
                 principal=delegate(caller),
                 worker_token=request.bearer_token() if route.operation in WORKER_OPERATIONS else "",

@@ -142,25 +142,14 @@ class SubscriptionService:
 
     # ---------------------------------------------------------------------------------------------------- lifecycle
 
-    async def create(
-        self, name: str, definition: Definition, owner: str | None, id_prefix: str, *, is_admin: bool
-    ) -> bool:
-        """Create a subscription, unless it exists with the same spec. Return whether it is new (PROTOCOL 6.2).
-
-        The name of a new subscription must start with ``id_prefix``.
-        """
+    async def create(self, name: str, definition: Definition, owner: str | None, *, is_admin: bool) -> bool:
+        """Create a subscription, unless it exists with the same spec. Return whether it is new (PROTOCOL 6.2)."""
         spec = definition.spec
         for _ in range(MAX_ATTEMPTS):
             subscription = await self.find(name)
             existing = subscription.definition if subscription is not None else None
             if existing is not None and existing.spec == spec:
                 return False
-            if not name.startswith(id_prefix):
-                message = (
-                    "permission denied: the ID of a tenant's subscription must start with the tenant's name; "
-                    f"use an ID such as {quote_value(f'{id_prefix}-{name}')}"
-                )
-                raise SubscriptionError("FORBIDDEN", message)
             # Only the owner may complete an interrupted creation, because the owner pays for the log.
             if subscription is not None and (existing is not None or subscription.owner != owner):
                 message = (

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from durable_streams_client import types
 from durable_streams_client.transport.grpc.subscriptions import TYPES, decode_checkpoint
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.features.subscriptions import validation
+from durable_streams_cluster.features.subscriptions import namespaces, validation
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
@@ -61,12 +61,14 @@ class SubscriptionsServicer:
         return {method.full_name: partial(_handle, methods[method.name]) for method in SERVICE.methods}
 
     async def _create(self, caller: Principal, request: pb.CreateSubscriptionRequest) -> pb.CreateSubscriptionResponse:
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
         spec = _decode_spec(request.spec)
-        info, created = await self._api.create(request.subscription_id, spec, delegate(caller), self._base_url())
+        info, created = await self._api.create(name, spec, delegate(caller), self._base_url())
         return pb.CreateSubscriptionResponse(subscription=_encode_info(info), created=created)
 
     async def _get(self, caller: Principal, request: pb.GetSubscriptionRequest) -> pb.GetSubscriptionResponse:
-        info = await self._api.get(request.subscription_id, delegate(caller))
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
+        info = await self._api.get(name, delegate(caller))
         return pb.GetSubscriptionResponse(subscription=_encode_info(info))
 
     async def _list(self, caller: Principal, _: pb.ListSubscriptionsRequest) -> pb.ListSubscriptionsResponse:
@@ -74,28 +76,31 @@ class SubscriptionsServicer:
         return pb.ListSubscriptionsResponse(subscriptions=map(_encode_info, subscriptions))
 
     async def _delete(self, caller: Principal, request: pb.DeleteSubscriptionRequest) -> pb.DeleteSubscriptionResponse:
-        max_stream_id = await self._api.read_last_stream_id(request.subscription_id)
-        await self._api.delete(request.subscription_id, delegate(caller), max_stream_id)
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
+        max_stream_id = await self._api.read_last_stream_id(name)
+        await self._api.delete(name, delegate(caller), max_stream_id)
         return pb.DeleteSubscriptionResponse()
 
     async def _link(self, caller: Principal, request: pb.LinkStreamsRequest) -> pb.LinkStreamsResponse:
-        await self._api.link(request.subscription_id, request.paths, delegate(caller))
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
+        await self._api.link(name, request.paths, delegate(caller))
         return pb.LinkStreamsResponse()
 
     async def _unlink(self, caller: Principal, request: pb.UnlinkStreamsRequest) -> pb.UnlinkStreamsResponse:
-        max_stream_id = await self._api.read_last_stream_id(request.subscription_id)
-        await self._api.unlink(request.subscription_id, request.paths, delegate(caller), max_stream_id)
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
+        max_stream_id = await self._api.read_last_stream_id(name)
+        await self._api.unlink(name, request.paths, delegate(caller), max_stream_id)
         return pb.UnlinkStreamsResponse()
 
     async def _skip(self, caller: Principal, request: pb.SkipMessageRequest) -> pb.SkipMessageResponse:
-        max_stream_id = await self._api.read_last_stream_id(request.subscription_id)
-        await self._api.skip(request.subscription_id, request.path, delegate(caller), max_stream_id)
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
+        max_stream_id = await self._api.read_last_stream_id(name)
+        await self._api.skip(name, request.path, delegate(caller), max_stream_id)
         return pb.SkipMessageResponse()
 
     async def _claim(self, caller: Principal, request: pb.ClaimRequest) -> pb.ClaimResponse:
-        grant = await self._api.claim(
-            request.subscription_id, request.worker, delegate(caller), request.idempotency_key
-        )
+        name = namespaces.qualify(request.subscription_id, caller.scopes)
+        grant = await self._api.claim(name, request.worker, delegate(caller), request.idempotency_key)
         return pb.ClaimResponse(
             wake_id=grant.lease.wake_id,
             generation=grant.lease.generation,
@@ -158,7 +163,8 @@ def _decode_spec(spec: pb.SubscriptionSpec) -> types.SubscriptionSpec:
 
 
 def _decode_lease(lease: pb.SubscriptionLeaseRef) -> types.SubscriptionLeaseRef:
-    return types.SubscriptionLeaseRef(lease.subscription_id, lease.wake_id, lease.generation, lease.token)
+    name = namespaces.qualify_by_token(lease.subscription_id, lease.token)
+    return types.SubscriptionLeaseRef(name, lease.wake_id, lease.generation, lease.token)
 
 
 def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:

@@ -8,6 +8,7 @@ from functools import partial
 from hashlib import sha256
 from random import Random
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -290,21 +291,57 @@ async def test_subscription_of_a_tenant_counts_against_its_quota_but_belongs_to_
         node.change_policy(limits="[tenants]\nstreams = 1", ada=scopes, eve=scopes)
         spec = webhook_spec(pattern="tenants/acme/*")
         assert (await node.send("root", "PUT", "backend", spec))[0] == 201
-        assert (await node.send("ada", "PUT", "acme-one", spec))[0] == 201
-        assert (await node.send("eve", "PUT", "acme-two", spec))[0] == 413
-        assert (await node.send("eve", "DELETE", "acme-one"))[0] == 403
-        assert (await node.send("ada", "DELETE", "acme-one"))[0] == 204
+        assert (await node.send("ada", "PUT", "one", spec))[0] == 201
+        assert (await node.send("eve", "PUT", "two", spec))[0] == 413
+        assert (await node.send("eve", "DELETE", "one"))[0] == 403
+        assert (await node.send("ada", "DELETE", "one"))[0] == 204
 
 
-async def test_tenant_cannot_take_the_subscription_id_of_the_backend() -> None:
+@pytest.mark.parametrize("limits", ["", "[tenants]\nstreams = 100"], ids=["without tenants table", "with it"])
+async def test_no_tenant_can_take_an_id_from_the_backend_or_another_tenant(limits: str) -> None:
+    tenants = ["bill", "billing", "bill~ing", "bill%7Eing"]
     async with secure_node() as node:
-        node.change_policy(limits="[tenants]\nstreams = 10", eve=["all:tenants/acme/"])
-        spec = webhook_spec(pattern="tenants/acme/*")
-        status, response = await node.send("eve", "PUT", "billing", spec)
-        assert status == 403
-        assert "acme-billing" in response["error"]["message"]
-        assert (await node.send("root", "PUT", "billing", spec))[0] == 201
-        assert (await node.send("eve", "PUT", "billing", spec))[0] == 200, "a tenant may confirm an existing ID"
+        scopes = {f"user{n}": [f"all:tenants/{quote(name)}/", "read+subscribe:a/"] for n, name in enumerate(tenants)}
+        node.change_policy(limits=limits, **scopes)
+        creators: dict[str, str] = {}
+        for token in [*scopes, "root"]:
+            for name in ["billing"] if token == "root" else ["billing", "ing~x", "x", "billing~y"]:
+                status, created = await node.send(token, "PUT", name, webhook_spec())
+                assert status == 201
+                assert creators.setdefault(created["id"], token) == token
+                for caller, its_name in ((token, name), (token, created["id"]), ("root", created["id"])):
+                    assert (await node.send(caller, "GET", quote(its_name)))[1]["id"] == created["id"]
+        assert creators["billing"] == "root"
+        for token in scopes:
+            _, listing = await node.send(token, "GET", "")
+            assert {creators[each["id"]] for each in listing["subscriptions"]} == {token}
+
+
+@pytest.mark.parametrize(
+    ("tenants", "name", "status"),
+    [
+        ((), "jobs", 201),
+        ((), "ann~jobs", 403),
+        (("ann", "bob"), "jobs", 403),
+        (("ann", "bob"), "cy~jobs", 403),
+        (("ann", "bob"), "bob~jobs", 201),
+    ],
+)
+async def test_scopes_decide_which_ids_a_caller_can_create(tenants: tuple[str, ...], name: str, status: int) -> None:
+    async with secure_node() as node:
+        node.change_policy(eve=["all:a/", *(f"all:tenants/{tenant}/" for tenant in tenants)])
+        assert (await node.send("eve", "PUT", name, webhook_spec()))[0] == status
+
+
+async def test_tenant_can_omit_its_prefix_in_the_requests_of_a_worker() -> None:
+    async with secure_node() as node:
+        node.change_policy(eve=[*SUBSCRIBER, "all:tenants/acme/"])
+        await node.send("eve", "PUT", body=pull_spec())
+        await node.write("a/1", 1)
+        await asyncio.sleep(0.5)
+        assert (await node.wake_events())[0]["subscription_id"] == "acme~sub"
+        _, grant = await node.claim_as("eve")
+        assert await node.heartbeat(grant) == 200
 
 
 async def test_subscriptions_count_against_the_stream_quota() -> None:

@@ -48,8 +48,6 @@ async def test_explicit_link_and_unlink() -> None:
         assert (await node.request("claim", body={"worker": "Ada"}))[0] == 409, "a new link starts at the tail"
         await node.write("a/named", 3)
         assert [stream["link_type"] for stream in (await node.claim())["streams"]] == ["explicit"]
-        status, response = await node.request("link", body={"streams": ["wake"]})
-        assert (status, response["error"]["code"]) == (400, "INVALID_REQUEST")
 
 
 @pytest.mark.parametrize("operation", ["create", "link"])
