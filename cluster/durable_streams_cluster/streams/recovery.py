@@ -19,6 +19,7 @@ from durable_streams_cluster.streams.commands import (
     RestorePin,
     Stamp,
     WriteMode,
+    is_revocation,
 )
 from durable_streams_cluster.streams.generations import (
     MAX_LOST_GENERATIONS,
@@ -73,9 +74,10 @@ def is_allowed_while_recovering(command: Command) -> bool:
     """Return whether a recovering shard may propose the command.
 
     Any other command could remove data whose pin was lost, or issue an offset below a lost one. The directory must
-    stay writable, because other recovered shards have to register before shard 0 can reach them.
+    stay writable, because other recovered shards have to register before shard 0 can reach them. So must the
+    revocation list, because a recovery lasts as long as another shard is down. Neither stream can be forked.
     """
-    if COMMAND_PROPERTIES[type(command)].is_recovery_step:
+    if COMMAND_PROPERTIES[type(command)].is_recovery_step or is_revocation(command):
         return True
     return bool(command.path) and slot_of(command.path) == DIRECTORY_SLOT
 

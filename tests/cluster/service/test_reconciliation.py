@@ -8,6 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
+from durable_streams_cluster.auth.revocation_list import RevocationList, revocation_key
+from durable_streams_cluster.features.revocation.store import RevocationStore
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import codecs, keys
@@ -120,6 +122,24 @@ async def test_keeps_source_until_every_shard_has_answered() -> None:
         scene.deployment.heal(2)
         await asyncio.sleep(SETTLE_S)
         assert await scene.read(fork) == b"a"
+
+
+async def test_revokes_tokens_while_recovering() -> None:
+    async with running_scene() as scene:
+        shards = scene.deployment.shards
+        revoked = RevocationList()
+        store = RevocationStore(shards[1].router, revoked, shards[1].world.clock)
+        await store.revoke("ann", 1.0)
+        survivor = scene.copy_store(0)
+        for subject in ("bob", "cy"):  # The recovery loses these, and the store's offset is then beyond the tail.
+            await store.revoke(subject, 1.0)
+        scene.deployment.cut(2)
+        await scene.recover(0, survivor)
+        await asyncio.sleep(SETTLE_S)
+        await RevocationStore(shards[0].router, RevocationList(), shards[0].world.clock).revoke("eve", 1.0)
+        await store.revoke("mallory", 1.0)
+        assert shards[0].group.view.group_state().is_recovering
+        assert revocation_key("eve") in revoked.cutoffs
 
 
 async def test_pins_source_of_fork_whose_deletion_was_lost() -> None:
