@@ -25,7 +25,12 @@ import httpx
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, SubscriptionNotFoundError, WebhookVerificationError
+from durable_streams_client.errors import (
+    DurableStreamError,
+    PermissionDeniedError,
+    SubscriptionNotFoundError,
+    WebhookVerificationError,
+)
 from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper

@@ -7,7 +7,7 @@ deployment deletes its records.
 
 import io
 import shutil
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 
@@ -21,10 +21,6 @@ from durable_streams_cluster.storage.data_dir import write_file_atomic
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv, KvView, WriteBatch
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.split import split_store
-from durable_streams_cluster.storage.stream_reader import StreamReader
-from durable_streams_cluster.storage.stream_store import StreamStore
-from durable_streams_cluster.streams import state_machine
-from durable_streams_cluster.streams.commands import Command, SetWriteMode, Stamp, WriteMode
 from durable_streams_proto.slots import SlotMap
 
 BATCH_BYTES = MIB

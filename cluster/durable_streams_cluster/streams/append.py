@@ -10,7 +10,16 @@ from itertools import accumulate
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import intents, leases, ownership, producers, retention, usage, wake_events, write_mode
+from durable_streams_cluster.streams import (
+    intents,
+    leases,
+    ownership,
+    producers,
+    retention,
+    usage,
+    wake_events,
+    write_mode,
+)
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
 from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, content_types_match

@@ -24,7 +24,15 @@ from durable_streams_cluster.replica.read_barrier import ReadBarrier, ReadBarrie
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.streams.commands import Command, Delete, RenewLease, SetWriteMode, WriteMode, consumes_disk_space, estimate_size
+from durable_streams_cluster.streams.commands import (
+    Command,
+    Delete,
+    RenewLease,
+    SetWriteMode,
+    WriteMode,
+    consumes_disk_space,
+    estimate_size,
+)
 from durable_streams_proto.slots import REVOCATION_STREAM
 from tests.cluster.replica.harness import Policy, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
@@ -146,8 +154,12 @@ def test_small_write_does_not_overtake_rejected_write(monkeypatch: pytest.Monkey
     ) == [(RejectReason.OVERLOADED, (4, 5))]
 
 
-@pytest.mark.parametrize("command", [RenewLease("s"), append(REVOCATION_STREAM, b"1"), SetWriteMode(WriteMode.READ_ONLY)])
-def test_heartbeat_or_operator_action_is_accepted_after_rejected_write(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "command", [RenewLease("s"), append(REVOCATION_STREAM, b"1"), SetWriteMode(WriteMode.READ_ONLY)]
+)
+def test_heartbeat_or_operator_action_is_accepted_after_rejected_write(
+    command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
     leader = ReplicaCluster().boot().leader.replica
     commands = append("s", bytes(4_500)), append("s", b"x"), command, append("s", b"y")

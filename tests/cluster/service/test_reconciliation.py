@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
 from durable_streams_cluster.auth.revocation_list import RevocationList, revocation_key
-from durable_streams_cluster.features.revocation.store import RevocationStore
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.features.revocation.store import RevocationStore
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch

@@ -269,6 +269,7 @@ class WakeDispatcher:
 
     async def _dispatch_loop(self, subscription: IndexedSubscription, state: _DispatchState) -> None:
         """Dispatch wakes for one subscription until it is idle or deleted, or this node loses leadership."""
+        current_principal.set(subscription.owner)  # Any principal's request may have caused the start of this task.
         try:
             while self._should_dispatch(subscription):
                 try:
@@ -412,7 +413,6 @@ class WakeDispatcher:
         self, subscription: IndexedSubscription, lease: SubscriptionLease, key_limits: list[KeyLimit]
     ) -> None:
         """Call the webhook within the concurrency limits, and record the outcome in the subscription's log."""
-        current_principal.set(subscription.owner)
         work: list[StreamProgress] = []
         try:
             async with self._limiter.acquire(*key_limits):

@@ -24,6 +24,7 @@ from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.scopes import Scopes
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
@@ -191,6 +192,7 @@ class _UpdateQueue(Generic[T]):
         return [entry for entry in self._entries if isinstance(entry, asyncio.Future) and not entry.done()]
 
     async def _drain(self) -> None:
+        current_principal.set(None)  # A request may have started the task, but it works for all principals.
         while self._entries:
             entry, _ = self._entries.popitem(last=False)
             if isinstance(entry, asyncio.Future):

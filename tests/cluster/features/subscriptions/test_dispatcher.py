@@ -7,6 +7,7 @@ import pytest
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.egress.errors import UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions import dispatcher
@@ -450,4 +451,26 @@ async def test_wake_events_are_not_work() -> None:
             grant = await node.claim(name=name)
             assert [stream["path"] for stream in grant["streams"]] == ["a/1"]
         await node.write("wakes/two", 1)
+        await node.index.catch_up("one")
         assert "wakes/two" in node.index.by_name["one"].pending, "any other append to a wake stream is work"
+
+
+async def test_wakes_count_against_the_share_of_the_subscriptions_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the dispatch task inherited the principal of whichever request had started the index's queue."""
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.request("create", body=pull_spec(), owner="backend")
+        submit = node.world.streams.submit
+        principals = []
+
+        def record_principal(command: Any) -> Any:
+            if command.path == "wake":
+                principals.append(current_principal.get())
+            return submit(command)
+
+        monkeypatch.setattr(node.world.streams, "submit", record_principal)
+        current_principal.set("eve")
+        await node.write("a/1", 1)
+        await node.index.catch_up("")
+        await asyncio.sleep(0.5)
+        assert principals == ["backend"]

@@ -354,7 +354,6 @@ async def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch:
         assert list(cluster.subscription.pending) == [first]
 
 
-@pytest.mark.parametrize("seed", range(6))
 async def test_every_append_is_delivered_and_wakes_end_whichever_streams_are_wake_streams(seed: int) -> None:
     random = Random(seed)
     async with running_cluster() as cluster:

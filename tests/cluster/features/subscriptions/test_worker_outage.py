@@ -22,6 +22,7 @@ from durable_streams_client.types import (
     HeadResult,
     Page,
     StreamAck,
+    SubscriptionInfo,
     SubscriptionLeaseGrant,
     SubscriptionLeaseRef,
 )
@@ -65,6 +66,9 @@ class DirectTransport:
 
     def shard_of(self, path: str) -> int:
         return 0
+
+    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
+        return await _call(self._node.api.get(name, PRINCIPAL), timeout_s)
 
     async def claim(self, name: str, worker: str, idempotency_key: str, timeout_s: float) -> SubscriptionLeaseGrant:
         if self.is_cut:
