@@ -319,6 +319,7 @@ keys = ["{SIGNING_KEY}"]
 
 [tenants]
 stored-bytes = "4KiB"
+overrides.ann = {{ stored-bytes = "1MiB" }}
 """
 
 
@@ -327,7 +328,7 @@ def secured_server(tmp_path: Path) -> Iterator[Server]:
     auth_file = tmp_path / "auth.toml"
     auth_file.write_text(AUTH_FILE)
     auth_file.chmod(0o600)
-    with running_server("--in-memory", auth_file=str(auth_file)) as node:
+    with running_server("--in-memory", auth_file=str(auth_file), webhooks_allow="http://127.0.0.1:*") as node:
         yield node
 
 
@@ -401,13 +402,13 @@ async def test_tenant_can_use_a_shared_wake_stream_without_the_right_to_change_i
 
 
 async def test_tenant_can_use_its_subscription_by_the_short_id(secured_server: Server) -> None:
-    async with connect(secured_server, "eve", "all:tenants/eve/") as eve:
-        jobs = await create_job(eve, "jobs", "tenants/eve/queue")
-        subscription = eve.subscription("jobs")
-        claim = await subscription.claim("eve")
+    async with connect(secured_server, "ann", "all:tenants/ann/") as ann:
+        jobs = await create_job(ann, "jobs", "tenants/ann/queue")
+        subscription = ann.subscription("jobs")
+        claim = await subscription.claim("ann")
         await claim.ack({}, done=True)
         async with subscription.worker(retry=RetryPolicy(max_attempts=1)) as worker:
-            assert (await anext(worker)).subscription == "eve~jobs"
+            assert (await anext(worker)).subscription == "ann~jobs"
             worker.fail(ValueError())
             await jobs.append("next")
             assert (await anext(worker)).json() == ["next"]
