@@ -1,8 +1,8 @@
 """Wake events, which the server appends on behalf of a subscription (PROTOCOL 7.2).
 
 A wake stream is an ordinary stream, and the principal that causes an event need not own it. An event therefore has no
-effect on anybody else. It is not work for any subscription, so subscriptions cannot wake each other in a loop. It does
-not count against the quota of the stream's owner; ``MAX_STREAM_BYTES`` bounds the events instead.
+effect on other principals. It is not work for any subscription, so subscriptions cannot wake each other in a loop. It
+does not count against the quota of the stream's owner; ``MAX_STREAM_BYTES`` bounds the events instead.
 """
 
 from msgspec.structs import replace
