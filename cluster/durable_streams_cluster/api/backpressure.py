@@ -3,8 +3,8 @@
 Under pressure, pages shrink so that they fit into the socket buffer, and well-behaved readers simply read more often. A
 page that cannot shrink (one large append) is rejected. The listeners disconnect readers that make no progress.
 
-One principal can fill the budget. A principal with few unsent bytes may therefore exceed it, by up to the size of the
-largest append for all such principals together.
+One principal can fill the budget. It therefore has a reserve in addition (see ``common.fairness``), in which the
+allowance of a principal covers the largest page.
 
 Backpressure on writes is in ``driver.admission``.
 """
@@ -14,12 +14,10 @@ from contextlib import contextmanager
 
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.fairness import current_principal
-from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.fairness import current_principal, fits_reserve
+from durable_streams_cluster.common.limits import TRANSFER_RESERVE_ALLOWANCES, Limits
 from durable_streams_cluster.common.named_limits import Limit, Usage
 
-RESERVE_SHARE_DIVISOR = 8
-"""A principal may exceed the budget while its unsent bytes are at most 1/N of the budget."""
 SHED_FACTOR = 1.5
 """The threshold of ``should_shed``, as a multiple of the budget. Only responses that are never rejected reach it."""
 
@@ -80,7 +78,8 @@ class ResponseBudget:
         """Return whether a stalled response of ``size`` bytes to the current principal must be dropped.
 
         That is the case if the principal's other responses exceed the threshold, or if all principals together exceed
-        twice the threshold. Each adds at most the threshold to that sum, so no principal can cause it alone.
+        twice the threshold. Each adds at most the threshold to that sum, so no principal can cause it alone. A
+        principal that is within its allowance loses no response.
         """
         threshold = SHED_FACTOR * self._limits.max_unsent_bytes
         principal = current_principal.get()
@@ -88,6 +87,8 @@ class ResponseBudget:
             return False
         if principal is None or self._unsent_by_principal.get(principal, 0) - size > threshold:
             return True
+        if self._fits_reserve(principal, 0):
+            return False
         return sum(min(own, threshold) for own in self._unsent_by_principal.values()) > 2 * threshold
 
     def page_bytes(self) -> int | None:
@@ -106,14 +107,20 @@ class ResponseBudget:
             return True
         if size <= limits.backpressure_read_bytes or unsent + size <= limits.max_unsent_bytes:
             return True
-        if (principal := current_principal.get()) is None:
+        principal = current_principal.get()
+        return principal is not None and self._fits_reserve(principal, size)
+
+    def _fits_reserve(self, principal: str, size: int) -> bool:
+        """Return whether the reserve covers the principal's unsent bytes and ``size`` more."""
+        allowance = self._limits.response_allowance_bytes
+        own = self._unsent_by_principal.get(principal, 0)
+        if own + size > allowance:
             return False
-        share = limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
-        if self._unsent_by_principal.get(principal, 0) + size > share:
-            return False
-        # Small responses are always sent, so a principal can exceed the budget. That must not use up the reserves.
-        within_shares = sum(own for own in self._unsent_by_principal.values() if own <= share)
-        return min(within_shares, unsent - limits.max_unsent_bytes) + size <= limits.max_append_bytes
+        # Small responses are always sent, so a principal can exceed its allowance. That must not use up the reserve.
+        within_allowances = sum(min(unsent, allowance) for unsent in self._unsent_by_principal.values())
+        used_by_others = min(within_allowances, self.unsent_bytes - self._limits.max_unsent_bytes) - own
+        free = TRANSFER_RESERVE_ALLOWANCES * allowance - used_by_others
+        return fits_reserve(own + size, allowance, free, TRANSFER_RESERVE_ALLOWANCES)
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""

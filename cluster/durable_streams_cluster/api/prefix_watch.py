@@ -4,26 +4,33 @@ For each shard, the watch first takes a position in the shard's log, then reads 
 paths that have changed since that position. A change only names a path. The watch looks the path up and compares the
 result with what it has reported, so repeated or late changes are harmless. If changes were lost, it lists the shard
 again.
+
+If there is no memory for a new stream, the watch skips it and continues to report changes. It lists the shard again
+only when there is memory.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import NoReturn
+from weakref import WeakValueDictionary
 
 import msgspec
 
-from durable_streams_cluster.api.interface import PrefixShard, StreamInfo, StreamService
+from durable_streams_cluster.api.interface import ListingChanges, PrefixShard, StreamInfo, StreamService
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
-from durable_streams_cluster.common.errors import ClusterError, ShuttingDown
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
+from durable_streams_cluster.common.single_flight import retrieve_exception
 
 MAX_PREFIX_STREAMS = 10_000
 """Maximum number of streams that one watch remembers."""
 LISTING_PAGE_STREAMS = 100
 """The page size of a listing. It is small, because the watch holds a page while it waits for a slow client."""
 RETRY_DELAY_S = 1.0
+SPACE_CHECK_INTERVAL_S = 0.1
+"""The interval at which the first of a principal's watches that wait for memory checks for it."""
 
 
 class StreamCreated(msgspec.Struct, frozen=True):
@@ -60,10 +67,30 @@ PrefixEvent = StreamCreated | StreamChanged | StreamDeleted | Listed | Interrupt
 Emit = Callable[[PrefixEvent], Awaitable[None]]
 
 
-def create_known_streams_limit(limits: Limits, registry: LimitRegistry) -> FairCapacity:
-    """Return a limit in bytes. Each listener has one, and passes it to every ``PrefixWatch``."""
-    capacity = limits.shares.followed_stream_bytes
-    return FairCapacity(Limit.FOLLOWED_STREAM_BYTES, capacity, registry, max_excess=capacity // 8)
+class KnownStreamsLimit(FairCapacity):
+    """The limit on the bytes of followed streams. Each listener has one, and passes it to every ``PrefixWatch``."""
+
+    def __init__(self, limits: Limits, registry: LimitRegistry) -> None:
+        capacity = limits.shares.followed_stream_bytes
+        super().__init__(Limit.FOLLOWED_STREAM_BYTES, capacity, registry, max_excess=capacity // 8)
+        self._queues = WeakValueDictionary[str | None, asyncio.Lock]()
+
+    async def wait_for_space(self, principal: str | None, amount: int) -> None:
+        """Wait until the principal could reserve ``amount``. Its callers wait in a queue, and return one at a time."""
+        queue = self._queues.setdefault(principal, asyncio.Lock())
+        async with queue:
+            while True:
+                await asyncio.sleep(SPACE_CHECK_INTERVAL_S)  # The previous caller may be about to take the space.
+                if self.has_space(principal, amount):
+                    return
+
+
+class _NoMemoryError(Exception):
+    """The refusal of the memory for a new stream."""
+
+    def __init__(self, error: Overloaded, size_bytes: int) -> None:
+        self.error = error
+        self.size_bytes = size_bytes
 
 
 def estimate_known_bytes(paths: Iterable[str]) -> int:
@@ -75,7 +102,7 @@ class PrefixWatch:
     """One client's watch on one prefix."""
 
     def __init__(
-        self, streams: StreamService, prefix: str, known: Mapping[str, str] | None, capacity: FairCapacity
+        self, streams: StreamService, prefix: str, known: Mapping[str, str] | None, capacity: KnownStreamsLimit
     ) -> None:
         """Create the watch.
 
@@ -85,7 +112,7 @@ class PrefixWatch:
             known: The stream ID of each path that the client already knows. Every path must start with ``prefix``. If
                 None, the watch remembers nothing. It then reports the current state of each path that changes,
                 and may repeat it.
-            capacity: The result of ``create_known_streams_limit``.
+            capacity: The limit that the known streams count against.
         """
         self._streams = streams
         self._shards = streams.prefix_shards(prefix)
@@ -94,6 +121,10 @@ class PrefixWatch:
         self._principal = current_principal.get()
         self._lagging = set(self._shards)
         """The shards whose streams may differ from the reported ones for longer than a moment."""
+        self._interrupted: set[PrefixShard] = set()
+        """The lagging shards whose interruption has been reported."""
+        self._memory_waits: dict[PrefixShard, asyncio.Task[None]] = {}
+        """For each shard with a skipped stream, a task that ends when there is memory for that stream."""
 
     async def run(self, emit: Emit) -> NoReturn:
         """Pass events to ``emit`` until the task is cancelled. Calls for different shards may overlap.
@@ -113,36 +144,67 @@ class PrefixWatch:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
+            for wait in self._memory_waits.values():
+                wait.cancel()
             self._capacity.release(self._principal, estimate_known_bytes(known))
         raise AssertionError("the watch of a shard has returned")
 
     async def _watch_shard(self, shard: PrefixShard, emit: Emit) -> NoReturn:
         index = None
-        has_failed = False
         while True:
             try:
-                changes = await shard.wait_for_changes(index)
+                changes = await self._wait_for_changes(shard, index)
                 if changes.paths is None:
                     self._lagging.add(shard)
-                    await self._list(shard, emit)
+                    if (wait := self._memory_waits.pop(shard, None)) is not None:
+                        wait.cancel()
+                    await self._run_step(self._list(shard, emit), shard, emit)
                 for path in changes.paths or ():
-                    await self._look_up(path, emit)
+                    await self._run_step(self._look_up(path, emit), shard, emit)
             except ShuttingDown:
                 raise
             except ClusterError as error:
-                self._lagging.add(shard)
-                if not has_failed:
-                    await emit(Interrupted(error))
+                await self._interrupt(shard, error, emit)
                 index = None
-                has_failed = True
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
             index = changes.index
-            has_failed = False
-            if shard in self._lagging:
+            if shard in self._lagging and shard not in self._memory_waits:
                 self._lagging.remove(shard)
+                self._interrupted.discard(shard)
                 if not self._lagging:
                     await emit(Listed())
+
+    async def _wait_for_changes(self, shard: PrefixShard, index: int | None) -> ListingChanges:
+        """Return the changes after ``index``. If there is now memory for a skipped stream, ask for a new listing."""
+        memory_wait = self._memory_waits.get(shard)
+        if memory_wait is None:
+            return await shard.wait_for_changes(index)
+        changes = asyncio.ensure_future(shard.wait_for_changes(index))
+        changes.add_done_callback(retrieve_exception)
+        try:
+            await asyncio.wait({changes, memory_wait}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            changes.cancel()
+        if memory_wait.done():
+            return await shard.wait_for_changes(None)
+        return changes.result()
+
+    async def _run_step(self, step: Awaitable[None], shard: PrefixShard, emit: Emit) -> None:
+        """Run a listing or a lookup. If it finds no memory for a stream, start to wait for that memory."""
+        try:
+            await step
+        except _NoMemoryError as refusal:
+            if shard not in self._memory_waits:
+                wait = self._capacity.wait_for_space(self._principal, refusal.size_bytes)
+                self._memory_waits[shard] = asyncio.create_task(wait)
+            await self._interrupt(shard, refusal.error, emit)
+
+    async def _interrupt(self, shard: PrefixShard, error: ClusterError, emit: Emit) -> None:
+        self._lagging.add(shard)
+        if shard not in self._interrupted:
+            self._interrupted.add(shard)
+            await emit(Interrupted(error))
 
     async def _list(self, shard: PrefixShard, emit: Emit) -> None:
         """Report the differences between a shard's listing and the known streams."""
@@ -189,7 +251,11 @@ class PrefixWatch:
             await emit(StreamDeleted(path))
         if info is not None and path not in known:
             self._check_count(len(known) + 1)
-            self._capacity.reserve(self._principal, estimate_known_bytes([path]))
+            size_bytes = estimate_known_bytes([path])
+            try:
+                self._capacity.reserve(self._principal, size_bytes)
+            except Overloaded as error:
+                raise _NoMemoryError(error, size_bytes) from None
             known[path] = info.stream_id
             await emit(StreamCreated(info, is_from_listing))
 

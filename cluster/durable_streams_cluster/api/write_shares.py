@@ -5,7 +5,7 @@ from collections.abc import Callable
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.validation import validate_write_command
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.limits import ORDINARY_WRITE_BYTES, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.streams.commands import Append, WriteCommand, estimate_size
 from durable_streams_proto.slots import REVOCATION_STREAM
@@ -18,7 +18,9 @@ class WriteShares:
         # With this minimum cost, a share of the bytes is also a share of the number of writes.
         self._min_cost = limits.max_inflight_bytes // limits.max_pending_proposals
         self._submit = submit
-        self._bytes = FairCapacity(Limit.WRITE_BYTES, limits.max_inflight_bytes, registry)
+        self._bytes = FairCapacity(
+            Limit.WRITE_BYTES, limits.max_inflight_bytes, registry, min_allowance=ORDINARY_WRITE_BYTES
+        )
         max_heartbeats = (URGENT_HEADROOM - 1) * limits.max_pending_proposals
         self._heartbeats = FairCapacity(Limit.HEARTBEATS, max_heartbeats, registry)
 

@@ -1,17 +1,20 @@
-"""The principal on whose behalf code runs, and limits that no single principal can exhaust."""
+"""The principal on whose behalf code runs, and limits that a few principals cannot exhaust.
+
+Every shared limit has a *reserve*, which its ordinary use leaves free. From the reserve, each principal may hold one
+*allowance*. If more than eight principals have taken theirs, the allowance shrinks in proportion to what is left.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from math import inf
+from math import ceil, inf
 
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.limits import MAX_HOSTILE_PRINCIPALS, RESERVE_ALLOWANCES
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 
 MAX_SHARE = 3 / 4
 """The fraction that one principal may use of the capacity that the other principals leave free."""
-RESERVE_DIVISOR = 16
-"""The last 1/16 of a capacity is its reserve. A principal may use the reserve while it holds at most 1/16 of it."""
 
 current_principal: ContextVar[str | None] = ContextVar("current_principal", default=None)
 """The name of the principal whose request is being served. It selects shares and turns, and authorizes nothing.
@@ -21,11 +24,19 @@ APIs set it, links carry it to other processes, and a task inherits it from the 
 """
 
 
+def fits_reserve(total: int, allowance: int, free: int, allowance_count: int = RESERVE_ALLOWANCES) -> bool:
+    """Return whether a principal may hold ``total`` of a reserve of ``allowance_count`` allowances.
+
+    ``free`` is what the other principals leave of that reserve.
+    """
+    return total <= min(allowance, ceil(free / (allowance_count - MAX_HOSTILE_PRINCIPALS)))
+
+
 class FairCapacity:
     """A limit on a shared resource, of which each principal may use ``MAX_SHARE`` of what the others leave free.
 
-    A few principals together could take nearly everything with their shares. The end of the capacity is therefore
-    reserved for principals that hold little. The principal None has no share, and may use the whole capacity.
+    A few principals together could take nearly everything with their shares. The last eighth of the capacity is
+    therefore its reserve. The principal None has no share, and may use the whole capacity.
 
     A request may exceed the share if it is the only request of its principal. It may also exceed the capacity if the
     resource is idle. Without these two exceptions, a large request could never succeed.
@@ -36,18 +47,26 @@ class FairCapacity:
         used: The amount that they hold.
     """
 
-    def __init__(self, limit: Limit, capacity: int, registry: LimitRegistry, *, max_excess: float = inf) -> None:
+    def __init__(
+        self, limit: Limit, capacity: int, registry: LimitRegistry, *, max_excess: float = inf, min_allowance: int = 1
+    ) -> None:
         """Create the limit.
 
-        ``max_excess`` is the amount by which a principal's only request may exceed its share. Omit it only if the
-        size of a request has a fixed maximum, such as that of an append.
+        Args:
+            limit: The name of the limit.
+            capacity: The amount that all principals may hold together.
+            registry: Reports the use of the limit.
+            max_excess: The amount by which a principal's only request may exceed its share. Omit it only if the size
+                of a request has a fixed maximum, such as that of an append.
+            min_allowance: The size of an ordinary request. The reserve grows to at most a quarter of the capacity, so
+                that an allowance covers it.
         """
         self.limit = limit
         self.capacity = capacity
         self.used = 0
         self._max_excess = max_excess
-        self._reserve = capacity // RESERVE_DIVISOR
-        self._small_amount = self._reserve // RESERVE_DIVISOR
+        self._reserve = min(max(capacity // 8, RESERVE_ALLOWANCES * min_allowance), capacity // 4)
+        self._allowance = max(self._reserve // RESERVE_ALLOWANCES, 1)
         self._used_by: dict[str, int] = {}
         self._resources_in_use = registry.resources_in_use
         registry.declare(limit, capacity)
@@ -58,23 +77,29 @@ class FairCapacity:
         Raises:
             Overloaded: The amount exceeds the capacity or the principal's share.
         """
-        if self.used > held and self.used + amount > self.capacity:
-            raise Overloaded(self.limit)
-        if principal is not None and amount:
-            total = self._used_by.get(principal, 0) + amount
-            if total > self._small_amount and not self._fits_share(total, amount, held):
-                problem = Overloaded(self.limit).problem
-                raise Overloaded(self.limit, f"this principal has used up its share, so send less at once: {problem}")
+        if not self.has_space(principal, amount, held=held):
+            if self.used > held and self.used + amount > self.capacity:
+                raise Overloaded(self.limit)
+            problem = Overloaded(self.limit).problem
+            raise Overloaded(self.limit, f"this principal has used up its share, so send less at once: {problem}")
         self.charge(principal, amount)
 
-    def _fits_share(self, total: int, amount: int, held: int) -> bool:
-        """Return whether a principal may reserve ``amount``, after which it holds ``total``."""
-        own = total - amount
-        available = self.capacity - (self.used - own)
-        if self.used > held and total > available - self._reserve:
+    def has_space(self, principal: str | None, amount: int, *, held: int = 0) -> bool:
+        """Return whether ``reserve`` would succeed now."""
+        if not amount:
+            return True
+        if self.used > held and self.used + amount > self.capacity:
             return False
+        if principal is None:
+            return True
+        own = self._used_by.get(principal, 0)
+        total = own + amount
+        available = self.capacity - (self.used - own)
+        leaves_reserve = self.used <= held or total <= available - self._reserve
         excess = 0 if own > held else self._max_excess
-        return total <= MAX_SHARE * available + excess
+        if leaves_reserve and total <= MAX_SHARE * available + excess:
+            return True
+        return fits_reserve(total, self._allowance, available)
 
     @property
     def max_request(self) -> float:

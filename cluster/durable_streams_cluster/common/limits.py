@@ -169,10 +169,14 @@ MAX_APPEND_BYTES = 64 * MIB
 MAX_COMMAND_BYTES = MAX_APPEND_BYTES + 256 * KIB
 """Maximum encoded size of one command. A node rejects a larger one before it reaches the log or the transport."""
 
-SMALL_UPLOAD_BYTES = 512 * KIB
-SMALL_UPLOAD_SLOTS = 16
-LARGE_UPLOAD_SLOTS = 2
-"""The numbers of uploads up to and above ``SMALL_UPLOAD_BYTES`` that may exceed the budget of request bodies."""
+MAX_HOSTILE_PRINCIPALS = 8
+"""The number of principals after which the next still gets a full allowance of a reserve; see ``common.fairness``."""
+RESERVE_ALLOWANCES = MAX_HOSTILE_PRINCIPALS + 6
+"""The size of a limit's reserve, in allowances."""
+TRANSFER_RESERVE_ALLOWANCES = MAX_HOSTILE_PRINCIPALS + 3
+"""The same for uploads and responses. It is lower, because each of their allowances covers the largest append."""
+ORDINARY_WRITE_BYTES = 320 * KIB
+"""The size of a write that a principal's allowance covers in every limit, if the memory budget permits."""
 
 MIN_TRANSFER_BYTES_PER_S = 64 * KIB
 """Rate of the slowest client network on which the largest request or response must still succeed: 0.5 Mbit/s."""
@@ -319,6 +323,16 @@ class Limits:
         assert self.sse_lifetime_s > 0
 
     @property
+    def upload_allowance_bytes(self) -> int:
+        """A principal's allowance of request bodies: the largest one, and an ordinary one that it must not block."""
+        return self.max_append_bytes + ORDINARY_WRITE_BYTES
+
+    @property
+    def response_allowance_bytes(self) -> int:
+        """A principal's allowance of unsent responses: the largest page that is read under backpressure."""
+        return self.max_append_bytes + self.backpressure_read_bytes
+
+    @property
     def shares(self) -> MemoryShares:
         """The division of the memory budget."""
         return MemoryShares.from_budget(self.memory_budget)
@@ -458,6 +472,11 @@ class GrpcLimits:
 
     def __post_init__(self) -> None:
         assert self.message_bytes >= 4 * KIB * MAX_MEMBERS, "a message must be able to describe every member"
+
+    @property
+    def unfinished_allowance_bytes(self) -> int:
+        """A principal's allowance of unfinished messages. The reserve is half of their budget, unless that is small."""
+        return max(self.unfinished_bytes // (2 * RESERVE_ALLOWANCES), min(self.unfinished_bytes // 8, MIB))
 
     @classmethod
     def from_limits(cls, limits: Limits) -> "GrpcLimits":

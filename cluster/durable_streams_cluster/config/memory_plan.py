@@ -5,11 +5,10 @@ from dataclasses import dataclass
 from durable_streams_cluster.common.limits import (
     GRPC_CALLS,
     KIB,
-    LARGE_UPLOAD_SLOTS,
     MAX_READS_PER_NODE,
     MIB,
-    SMALL_UPLOAD_BYTES,
-    SMALL_UPLOAD_SLOTS,
+    RESERVE_ALLOWANCES,
+    TRANSFER_RESERVE_ALLOWANCES,
     YJS_SEGMENT_BYTES,
     GrpcLimits,
     Limits,
@@ -140,16 +139,18 @@ def _plan_held_pages(class_bytes: int, limits: Limits) -> int:
 
 def _plan_requests(limits: Limits, connection_bytes: int) -> dict[str, int]:
     shares = limits.shares
-    # Clients without credentials have their own budget. They are one principal, so they use one slot of each size.
-    upload_bytes = (LARGE_UPLOAD_SLOTS + 1) * limits.max_append_bytes + (SMALL_UPLOAD_SLOTS + 1) * SMALL_UPLOAD_BYTES
+    # Clients without credentials have their own budget. They are one principal, so they use one allowance.
+    upload_bytes = (TRANSFER_RESERVE_ALLOWANCES + 1) * limits.upload_allowance_bytes
+    response_reserve_bytes = TRANSFER_RESERVE_ALLOWANCES * limits.response_allowance_bytes
+    decompression_bytes = SIZE_CLASS_BYTES + limits.max_append_bytes
     return {
         "Writes in flight": 3 * limits.max_inflight_bytes,
-        "Held requests, and uploads over their limits": shares.held_request_bytes + upload_bytes,
+        "Held requests, and uploads over their limits": shares.held_request_bytes + upload_bytes + decompression_bytes,
         # Three size classes each have half of the limit.
         "Yjs updates and awareness": 3 * limits.max_inflight_bytes // 2 + shares.awareness_bytes,
         "Yjs validation": 3 * YJS_PROCESS_BYTES + YJS_PAYLOAD_COPIES * limits.max_append_bytes,
-        # Stalled responses are dropped at three times the budget. The reserves of principals add one append.
-        "Unsent responses": 3 * limits.max_unsent_bytes + limits.max_append_bytes,
+        # Stalled responses are dropped at three times the budget, except for those that fit into the reserve.
+        "Unsent responses": max(3 * limits.max_unsent_bytes, limits.max_unsent_bytes + response_reserve_bytes),
         "State views": STATE_VIEW_BYTES,
         "Multiplexed reads": MAX_READS_PER_NODE * MULTIPLEXED_READ_BYTES + shares.followed_stream_bytes,
         "HTTP connections": limits.max_connections * connection_bytes,
@@ -168,8 +169,10 @@ def _plan_grpc(limits: Limits, connection_bytes: int) -> dict[str, int]:
         "gRPC connections and calls": (
             grpc_connections(limits.max_connections) * connection_bytes + GRPC_CALLS * GRPC_CALL_BYTES
         ),
-        # The relay pauses the largest senders at one and a half times the budget. The others add less than the rest.
-        "gRPC requests": 2 * grpc.unfinished_bytes + grpc.open_call_bytes,
+        # The relay pauses the largest senders at one and a half times the budget. The reserve adds to that.
+        "gRPC requests": (
+            3 * grpc.unfinished_bytes // 2 + RESERVE_ALLOWANCES * grpc.unfinished_allowance_bytes + grpc.open_call_bytes
+        ),
         "gRPC live reads": MAX_READS_PER_NODE * FOLLOW_READ_BYTES + limits.shares.followed_stream_bytes,
         "gRPC clients without credentials": UnauthenticatedLimits.for_grpc(grpc).buffered_bytes,
     }

@@ -18,7 +18,7 @@ from durable_streams_cluster.api.interface import (
     resolve_fork_content_type,
 )
 from durable_streams_cluster.api.page_budget import release_page
-from durable_streams_cluster.api.prefix_watch import PrefixWatch, create_known_streams_limit
+from durable_streams_cluster.api.prefix_watch import KnownStreamsLimit, PrefixWatch
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
@@ -127,7 +127,7 @@ class StreamsHandlers:
         self._decode_queue = WorkQueue()
         self._calls: dict[WriteCall | LinkCall | WatchPrefixCall, str] = {}
         """The open ``Write``, ``Link`` and ``WatchPrefix`` calls, and their peers."""
-        self._known_streams = create_known_streams_limit(limits, metrics.limit_registry)
+        self._known_streams = KnownStreamsLimit(limits, metrics.limit_registry)
 
     def deployment(self) -> str:
         """Return the ID that clients pin, or an empty string while it is unknown."""

@@ -8,8 +8,8 @@ wire format is unchanged.
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -221,7 +221,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             await asyncio.wait({read_task}, timeout=SLOW_REQUEST_THRESHOLD_S)
             if not read_task.done():
                 # The relay bounds the requests of callers without credentials, so they take no permit from the others.
-                with self._slow_requests.hold(1 if has_credentials else 0):
+                with self._hold_slow_request() if has_credentials else nullcontext():
                     await asyncio.wait({read_task}, timeout=SLOW_REQUEST_TIMEOUT_S)
             if not read_task.done():
                 await context.abort(
@@ -233,6 +233,19 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         if request is grpc.aio.EOF:
             await context.abort(grpc.StatusCode.INTERNAL, "the call has no request message")
         return request
+
+    @contextmanager
+    def _hold_slow_request(self) -> Iterator[None]:
+        """Hold a permit. The limit is too small for a reserve, so each principal's first request may exceed it."""
+        principal = current_principal.get()
+        if principal is None or self._slow_requests.is_used_by(principal):
+            self._slow_requests.reserve(principal)
+        else:
+            self._slow_requests.charge(principal)  # There is a principal, so the relay bounds the bytes.
+        try:
+            yield
+        finally:
+            self._slow_requests.release(principal)
 
 
 class _Method:

@@ -19,8 +19,8 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Protocol, cast
 
-from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, UnauthenticatedLimits
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal, fits_reserve
+from durable_streams_cluster.common.limits import KIB, MIB, RESERVE_ALLOWANCES, GrpcLimits, UnauthenticatedLimits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.net.listener import Acceptor, listen
@@ -176,10 +176,19 @@ class GrpcRelay:
             return
         if not self._shed:
             self._start_shedding()
-        # The principals that hold little continue, and share a quarter of the budget.
-        if self.is_full and by_principal[sender.principal] * len(by_principal) > self.limits.unfinished_bytes // 4:
+        if self.is_full and not self._fits_reserve(sender.principal):
             self._paused.add(sender)
             sender.set_allowance(0)
+
+    def _fits_reserve(self, principal: str | None) -> bool:
+        """Return whether the principal may continue to send while the budget is full."""
+        by_principal = self._unfinished_bytes_by_principal
+        own = by_principal[principal]
+        allowance = self.limits.unfinished_allowance_bytes
+        if own > allowance:
+            return False
+        used_by_others = sum(min(size, allowance) for size in by_principal.values()) - own
+        return fits_reserve(own, allowance, RESERVE_ALLOWANCES * allowance - used_by_others)
 
     def _start_shedding(self) -> None:
         """End the streaming calls of the connections with the most unfinished bytes.

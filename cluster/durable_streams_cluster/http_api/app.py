@@ -139,9 +139,11 @@ class HttpApp:
         self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
-        self._bodies = BodyBudget(Limit.REQUEST_BODY_BYTES, limits.max_inflight_bytes, registry)
+        self._bodies = BodyBudget(Limit.REQUEST_BODY_BYTES, limits.max_inflight_bytes, limits, registry)
         """The bytes of the request bodies that are being received, decoded or written."""
-        self._unauthenticated_bodies = BodyBudget(Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, registry)
+        self._unauthenticated_bodies = BodyBudget(
+            Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, limits, registry
+        )
         self.holder = RequestHolder(limits, registry)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
@@ -549,16 +551,17 @@ class HttpApp:
         body = await self._receive_body(request, reservation)
         self.auth.check_not_expired(principal)  # The client decides how long the upload takes.
         if is_gzipped and body:
-            reservation.release()  # The decompressor reserves the body again, together with its content.
-            return await self._decompressor.decompress(body, principal, reservation.budget)
+            await self.holder.reserve(partial(reservation.grow_to, len(body)), headers, body_bytes=len(body))
+            content = await self._decompressor.decompress(body, principal)
+            reservation.release()  # Otherwise bodies could keep their space while they wait for more for their content.
+            return content
         await self.holder.reserve(partial(self.auth.charge, principal, append_bytes=len(body)), headers)
         return body
 
     async def _receive_body(self, request: Request, reservation: BodyReservation) -> bytes:
         """Receive a body. While its budget has no space, the connection is not read."""
-        content_length = request.headers.get(b"content-length")
-        if content_length is not None:
-            validation.check_body_size(int(content_length), self._limits)
+        final_bytes = int(request.headers.get(b"content-length", self._limits.max_append_bytes))
+        validation.check_body_size(final_bytes, self._limits)
         chunks = []
         size = 0
         try:
@@ -573,7 +576,8 @@ class HttpApp:
                     chunk: bytes = message.get("body", b"")
                     size += len(chunk)
                     validation.check_body_size(size, self._limits)
-                    await self.holder.reserve(partial(reservation.grow_to, size), request.headers)
+                    grow = partial(reservation.grow_to, size, final_bytes=final_bytes)
+                    await self.holder.reserve(grow, request.headers)
                     chunks.append(chunk)
                     if message["type"] != "http.request" or not message.get("more_body", False):
                         break

@@ -1,12 +1,13 @@
 """The memory budget of request bodies, and their decompression within it."""
 
+from collections import Counter
 from typing import Self
 
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import LARGE_UPLOAD_SLOTS, SMALL_UPLOAD_BYTES, SMALL_UPLOAD_SLOTS
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal, fits_reserve
+from durable_streams_cluster.common.limits import ORDINARY_WRITE_BYTES, TRANSFER_RESERVE_ALLOWANCES, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.threads import compute
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
@@ -17,53 +18,61 @@ INLINE_GUNZIP_BYTES = SIZE_CLASS_LIMITS[0]
 """Content up to this size is decompressed on the event loop."""
 
 
-class UploadSlots:
-    """A fixed number of permits to exceed a ``BodyBudget``, of which each principal can have one.
+class UploadReserve:
+    """The reserve of a ``BodyBudget`` (see ``common.fairness``), in which an allowance covers the largest body.
 
     Attributes:
-        holders: The upload of each principal that has a slot.
+        used: The bytes that all principals hold.
     """
 
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self.holders: dict[str | None, BodyReservation] = {}
+    def __init__(self, allowance: int) -> None:
+        self._allowance = allowance
+        self._used_by = Counter[str | None]()
+        self.used = 0
 
-    def acquire(self, principal: str | None, upload: "BodyReservation") -> bool:
-        """Give the upload a slot if possible, and return whether it has one."""
-        if len(self.holders) < self._count:
-            self.holders.setdefault(principal, upload)
-        return self.holders.get(principal) is upload
+    def acquire(self, principal: str | None, amount: int) -> bool:
+        """Take ``amount`` bytes if the principal may hold them, and return whether it has them."""
+        own = self._used_by[principal]
+        # A principal's stalled large uploads must not block its ordinary ones.
+        headroom = ORDINARY_WRITE_BYTES if amount > ORDINARY_WRITE_BYTES else 0
+        free = TRANSFER_RESERVE_ALLOWANCES * self._allowance - (self.used - own)
+        if not fits_reserve(own + amount + headroom, self._allowance, free, TRANSFER_RESERVE_ALLOWANCES):
+            return False
+        self._used_by[principal] += amount
+        self.used += amount
+        return True
 
-    def release(self, principal: str | None, upload: "BodyReservation") -> None:
-        """Free the upload's slot, if it has one."""
-        if self.holders.get(principal) is upload:
-            del self.holders[principal]
+    def release(self, principal: str | None, amount: int) -> None:
+        """Return bytes that the principal has acquired."""
+        self.used -= amount
+        self._used_by[principal] -= amount
+        if not self._used_by[principal]:
+            del self._used_by[principal]
 
 
 class BodyBudget(FairCapacity):
     """The limit on the bytes of the request bodies that a process holds.
 
     Uploads wait for space, so incomplete ones could fill the budget and then wait for each other. An upload that finds
-    no space may therefore continue in a slot, outside the budget. Small uploads have their own slots, so that stalled
-    large uploads cannot block them.
+    no space therefore continues in a reserve outside the budget, where it takes the space for all its remaining bytes.
     """
 
-    def __init__(self, limit: Limit, capacity: int, registry: LimitRegistry) -> None:
+    def __init__(self, limit: Limit, capacity: int, limits: Limits, registry: LimitRegistry) -> None:
         super().__init__(limit, capacity, registry)
-        self.small_slots = UploadSlots(SMALL_UPLOAD_SLOTS)
-        self.large_slots = UploadSlots(LARGE_UPLOAD_SLOTS)
+        self.max_body_bytes = limits.max_append_bytes
+        self.upload_reserve = UploadReserve(limits.upload_allowance_bytes)
 
 
 class BodyReservation:
     """The space of one request in a ``BodyBudget``. As a context manager, it releases the space at the end."""
 
     def __init__(self, budget: BodyBudget) -> None:
-        self.budget = budget
+        self._budget = budget
         self._principal = current_principal.get()
         self._size_bytes = 0
-        """The bytes that count against the budget."""
-        self._slots: UploadSlots | None = None
-        """The slots of which this request has one, for its remaining bytes."""
+        """The size up to which the request needs no further space."""
+        self._budget_bytes = 0
+        self._reserve_bytes = 0
 
     def __enter__(self) -> Self:
         return self
@@ -71,31 +80,33 @@ class BodyReservation:
     def __exit__(self, *_: object) -> None:
         self.release()
 
-    def grow_to(self, size_bytes: int) -> None:
-        """Reserve at least ``size_bytes`` in total. Raises Overloaded."""
-        budget = self.budget
+    def grow_to(self, size_bytes: int, *, final_bytes: int = 0) -> None:
+        """Reserve at least ``size_bytes`` in total, for a body that may grow to ``final_bytes``. Raises Overloaded."""
+        budget = self._budget
         amount = size_bytes - self._size_bytes
         if amount <= 0:
             return
         try:
-            budget.reserve(self._principal, amount, held=self._size_bytes)
+            budget.reserve(self._principal, amount, held=self._budget_bytes)
         except Overloaded:
-            slots = budget.small_slots if size_bytes <= SMALL_UPLOAD_BYTES else budget.large_slots
-            if not slots.acquire(self._principal, self):
+            size_bytes = max(size_bytes, final_bytes)
+            # A decoded multiplexed read can be larger than any body.
+            amount = min(size_bytes - self._size_bytes, budget.max_body_bytes - self._reserve_bytes)
+            if not budget.upload_reserve.acquire(self._principal, amount):
                 raise
-            if self._slots is not None and self._slots is not slots:
-                self._slots.release(self._principal, self)
-            self._slots = slots
+            self._reserve_bytes += amount
         else:
-            self._size_bytes = size_bytes
+            self._budget_bytes += amount
+        self._size_bytes = size_bytes
 
     def release(self) -> None:
         """Return all of the space."""
-        self.budget.release(self._principal, self._size_bytes)
+        self._budget.release(self._principal, self._budget_bytes)
+        if self._reserve_bytes:
+            self._budget.upload_reserve.release(self._principal, self._reserve_bytes)
         self._size_bytes = 0
-        if self._slots is not None:
-            self._slots.release(self._principal, self)
-            self._slots = None
+        self._budget_bytes = 0
+        self._reserve_bytes = 0
 
 
 class BodyDecompressor:
@@ -104,7 +115,8 @@ class BodyDecompressor:
     The decompressed size is unknown in advance, because the client can forge the gzip trailer. Decompression therefore
     starts in the smallest ``WorkQueue`` size class. If the content exceeds that class, it is discarded and
     decompression restarts in the next one. A decompression bomb thus holds no decoded bytes while it waits for a
-    thread, and it occupies the thread of a small class only briefly.
+    thread, and it occupies the thread of a small class only briefly. Each class decompresses one body at a time, which
+    bounds the memory of the content.
     """
 
     def __init__(self, max_bytes: int, auth: HttpAuthenticator) -> None:
@@ -112,7 +124,7 @@ class BodyDecompressor:
         self._auth = auth
         self._queue = WorkQueue()
 
-    async def decompress(self, body: bytes, principal: Principal, budget: FairCapacity) -> bytes:
+    async def decompress(self, body: bytes, principal: Principal) -> bytes:
         """Return the content of a gzip body, and charge it to the principal's append rate limit.
 
         The charge is at least the size of the body. An invalid body is charged for the content that it is known to
@@ -120,17 +132,16 @@ class BodyDecompressor:
 
         Raises:
             BadRequest: The body is not valid gzip, or its content is too large.
-            Overloaded: The budget or the rate limit is exceeded.
+            Overloaded: The rate limit is exceeded.
         """
         size = len(body)
         limits = [limit for limit in SIZE_CLASS_LIMITS if size <= limit < self._max_bytes]
         try:
-            with budget.hold(len(body)):
-                for limit in (*limits, self._max_bytes):
-                    content = await self._gunzip(body, limit, principal, budget)
-                    if content is not None:
-                        break
-                    size = limit
+            for limit in (*limits, self._max_bytes):
+                content = await self._gunzip(body, limit, principal)
+                if content is not None:
+                    break
+                size = limit
         except BadRequest:
             self._auth.charge(principal, append_bytes=size)
             raise
@@ -139,10 +150,9 @@ class BodyDecompressor:
             raise BadRequest("body", f"is larger than {self._max_bytes} bytes after decompression", TOO_LARGE)
         return content
 
-    async def _gunzip(self, body: bytes, max_bytes: int, principal: Principal, budget: FairCapacity) -> bytes | None:
+    async def _gunzip(self, body: bytes, max_bytes: int, principal: Principal) -> bytes | None:
         if max_bytes <= INLINE_GUNZIP_BYTES:
             return gunzip(body, max_bytes)
         async with self._queue.permit(max_bytes):
             self._auth.check_append_bytes(principal)  # Its earlier bodies in the queue may have used up the limit.
-            with budget.hold(max_bytes, held=len(body)):
-                return await compute(gunzip, body, max_bytes)
+            return await compute(gunzip, body, max_bytes)

@@ -42,7 +42,12 @@ class RequestHolder:
 
     def __init__(self, limits: Limits, registry: LimitRegistry) -> None:
         self._timeout_s = limits.proposal_timeout_s
-        self._held_bytes = FairCapacity(Limit.HELD_REQUEST_BYTES, limits.shares.held_request_bytes, registry)
+        self._held_bytes = FairCapacity(
+            Limit.HELD_REQUEST_BYTES,
+            limits.shares.held_request_bytes,
+            registry,
+            min_allowance=REQUEST_BYTES + MAX_BUFFERED_BODY_BYTES,
+        )
 
     async def retry(self, step: Callable[[], Awaitable[T]], headers: Headers, *, body_bytes: int = 0) -> T:
         """Run a step until no limit rejects it, for up to ``Limits.proposal_timeout_s``, and return its result.

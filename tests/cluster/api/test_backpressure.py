@@ -9,9 +9,10 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import current_principal
-from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.limits import KIB, TRANSFER_RESERVE_ALLOWANCES, Limits
 from durable_streams_cluster.streams.offsets import START
 from tests.cluster.http_server.harness import serving, wait_until
+from tests.support.principals import acting_as
 from tests.support.records import separate_records
 from tests.support.virtual_time_node import append, create, start_node
 
@@ -52,31 +53,38 @@ def can_send_to(budget: ResponseBudget, principal: str, size: int) -> bool:
     return context.run(budget.can_send, size)
 
 
-def test_principal_that_fills_the_budget_leaves_a_reserve_for_others() -> None:
+def test_principal_that_fills_the_budget_leaves_an_allowance_to_others() -> None:
     budget = ResponseBudget(replace(LIMITS, max_append_bytes=100 * KIB))
     budget.charge("heavy", 149 * KIB)
     assert not can_send_to(budget, "heavy", 12 * KIB)
-    assert can_send_to(budget, "light", 12 * KIB)
-    assert not can_send_to(budget, "light", 13 * KIB)
+    assert can_send_to(budget, "light", 110 * KIB)
+    assert not can_send_to(budget, "light", 111 * KIB)
 
-    budget.charge("light", 12 * KIB)
+    budget.charge("light", 100 * KIB)
     assert not can_send_to(budget, "light", 12 * KIB)
-    budget.charge("light", -12 * KIB)
+    budget.charge("light", -100 * KIB)
     assert can_send_to(budget, "light", 12 * KIB)
 
 
-def test_reserves_of_all_principals_are_bounded() -> None:
-    budget = ResponseBudget(replace(LIMITS, max_append_bytes=100 * KIB))
-    for principal in map(str, range(100)):
+def test_reserve_is_bounded() -> None:
+    limits = replace(LIMITS, max_append_bytes=100 * KIB)
+    budget = ResponseBudget(limits)
+    for principal in map(str, range(1000)):
         if can_send_to(budget, principal, 12 * KIB):
             budget.charge(principal, 12 * KIB)
-    assert budget.unsent_bytes == 192 * KIB
+    assert (
+        budget.unsent_bytes <= limits.max_unsent_bytes + TRANSFER_RESERVE_ALLOWANCES * limits.response_allowance_bytes
+    )
 
 
-def test_principal_far_above_the_budget_does_not_use_up_the_reserves() -> None:
+def test_eight_principals_far_above_the_budget_cannot_refuse_or_drop_the_largest_page() -> None:
     budget = ResponseBudget(replace(LIMITS, max_append_bytes=100 * KIB))
-    budget.charge("heavy", 10 * LIMITS.max_unsent_bytes)
-    assert (can_send_to(budget, "heavy", 12 * KIB), can_send_to(budget, "other", 12 * KIB)) == (False, True)
+    for principal in "abcdefgh":
+        budget.charge(principal, 10 * LIMITS.max_unsent_bytes)
+    assert not can_send_to(budget, "a", 12 * KIB)
+    assert can_send_to(budget, "other", 110 * KIB)
+    with acting_as("other"), budget.hold(110 * KIB):
+        assert not budget.should_shed(110 * KIB)
 
 
 async def test_page_respects_max_bytes_without_splitting_appends() -> None:

@@ -50,11 +50,11 @@ async def test_bodies_awaiting_decoding_count_against_inflight_limit() -> None:
     # Block the thread, so that the first body is not decoded before the others arrive.
     executor.submit(unblock.wait, 60)
     asyncio.get_running_loop().set_default_executor(executor)
-    tasks = [asyncio.ensure_future(send_request(world, request)) for _ in range(3)]
+    tasks = [asyncio.ensure_future(send_request(world, request)) for _ in range(4)]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     unblock.set()
     statuses = [exchange.status for exchange in await asyncio.gather(*tasks)]
-    assert statuses == [204, 204, 429], "one body fits, and one may exceed the budget"
+    assert statuses == [204, 204, 204, 429], "one body fits the budget, and two fit the allowance"
     assert (await send_request(world, request)).status == 204, "the reserved bytes were not released"
 
 

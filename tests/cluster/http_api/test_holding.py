@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.limits import KIB, ORDINARY_WRITE_BYTES, Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.bodies import BodyReservation
 from durable_streams_cluster.http_api.holding import should_hold
@@ -63,9 +63,14 @@ async def test_large_body_in_one_piece_waits_for_the_body_budget() -> None:
     world = await start_node()
     await world.streams.submit(create("s"))
     budget = world.app._bodies
-    with BodyReservation(budget) as within_limit, BodyReservation(budget) as over_limit:
+    with (
+        BodyReservation(budget) as within_limit,
+        BodyReservation(budget) as over_limit,
+        BodyReservation(budget) as over_limit_too,
+    ):
         within_limit.grow_to(budget.capacity)
-        over_limit.grow_to(1)
+        over_limit.grow_to(budget.max_body_bytes)
+        over_limit_too.grow_to(ORDINARY_WRITE_BYTES)
         request = asyncio.create_task(send_request(world, APPEND + PRODUCER + "\n" + "x" * 300 * KIB))
         await settle()
     assert (await request).status == 200

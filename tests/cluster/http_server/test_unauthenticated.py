@@ -43,10 +43,10 @@ async def authenticated_append(client: RawClient, size: int = 1, header: bytes =
 
 
 async def exceed_budget(world: World, budget: BodyBudget, path: bytes, headers: bytes = b"") -> None:
-    """Start a large upload that exceeds a full budget, and leave it unfinished."""
-    holder_count = len(budget.large_slots.holders)
-    (await world.connect()).send(post(path, MIB, headers) + bytes(MIB - 1))
-    await wait_until(lambda: len(budget.large_slots.holders) > holder_count)
+    """Start the largest upload while the budget is full, and leave it unfinished."""
+    used = budget.upload_reserve.used
+    (await world.connect()).send(post(path, 8 * MIB, headers) + bytes(MIB))
+    await wait_until(lambda: budget.upload_reserve.used > used)
 
 
 @contextlib.asynccontextmanager
@@ -92,7 +92,7 @@ async def test_principal_leaves_body_bytes_for_others() -> None:
         assert await authenticated_append(await world.connect(), MIB, token_of("other")) == 204
 
 
-async def test_stalled_uploads_leave_slots_for_other_principals() -> None:
+async def test_stalled_uploads_leave_an_allowance_to_other_principals() -> None:
     async with secured() as (world, node):
         (await world.connect()).send(post(b"billing/a", 8 * MIB, TOKEN) + bytes(8 * MIB - 1))
         await wait_until(lambda: node.app._bodies.used == 8 * MIB - 1)
@@ -100,7 +100,8 @@ async def test_stalled_uploads_leave_slots_for_other_principals() -> None:
         client = await world.connect()
         assert await authenticated_append(client, 2 * MIB, token_of("other")) == 204
         await exceed_budget(world, node.app._bodies, b"billing/a", token_of("accomplice"))
-        assert await authenticated_append(client, 300_000, token_of("other")) == 204
+        assert await authenticated_append(client, 8 * MIB, token_of("other")) == 204
+        assert await authenticated_append(client, 300_000, token_of("accomplice")) == 204
 
 
 @pytest.mark.parametrize("request_line", [b"GET %s", b"GET %s?offset=-1&live=sse", b"HEAD %s"])

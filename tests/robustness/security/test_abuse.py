@@ -25,7 +25,7 @@ from durable_streams_cluster.common.named_limits import Limit, LimitGroup
 from tests.cluster.server.access_harness import OK, Tenant
 from tests.cluster.server.test_access_table import STREAM, SUBSCRIPTION, Row, document, json_stream, proxied
 from tests.robustness.security.abuse.behaviors import BEHAVIORS, LARGE_BYTES, Attacker, Behavior
-from tests.robustness.security.abuse.collusion import fill_limits
+from tests.robustness.security.abuse.collusion import fill_limits, stall_transfers
 from tests.robustness.security.abuse.endpoints import JSON, CapturingTenant, Request, all_rows
 from tests.robustness.security.abuse.probe import Sample
 from tests.robustness.security.abuse.testbed import (
@@ -118,7 +118,10 @@ class AbuseRun:
         try:
             await fill_limits(attacker, server)
             await second_tenant.run_once()
-            await second_tenant.append_large()
+            await second_tenant.transfer_large()
+            await stall_transfers(attacker, server)
+            await second_tenant.transfer_large()
+            await second_tenant.run_once()
         finally:
             await attacker.disconnect()
         self._check_second_tenant(case, second_tenant)

@@ -21,7 +21,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.fairness import FairCapacity
-from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.limits import KIB, ORDINARY_WRITE_BYTES, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, size_class
 from durable_streams_cluster.features.yjs import merge_worker
@@ -56,8 +56,10 @@ class UpdateWriter:
         self._streams = streams
         self._merger = merger
         self._clock = clock
+        class_bytes = limits.max_inflight_bytes // 2
         self._inflight_bytes = [
-            FairCapacity(Limit.YJS_UPDATE_BYTES, limits.max_inflight_bytes // 2, registry) for _ in SIZE_CLASSES
+            FairCapacity(Limit.YJS_UPDATE_BYTES, class_bytes, registry, min_allowance=ORDINARY_WRITE_BYTES)
+            for _ in SIZE_CLASSES
         ]
         """Total size of the updates that are being validated or stored, by size class.
 

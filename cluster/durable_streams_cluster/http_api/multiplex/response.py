@@ -47,6 +47,8 @@ STARTS_PER_ITERATION = 16
 """Number of reads that all responses together start in one iteration of the event loop."""
 CHECKS_PER_ITERATION = 32
 """Number of streams that one request authorizes in one iteration of the event loop."""
+PRESSURE_RETRY_INTERVAL_S = 1.0
+"""The interval at which a response repeats one of the reads that the response budget has refused."""
 RESTART_DELAY_S = 0.1
 """The pause before a read that has ended without an error starts again."""
 STREAMS_PER_CHARGE = 100
@@ -81,9 +83,9 @@ class MultiplexedReads:
         self._authorize_read = authorize_read
         self.auth = auth
         self.starts = WorkQueue(STARTS_PER_ITERATION)
-        self.known_streams = prefix_watch.create_known_streams_limit(limits, registry)
+        self.known_streams = prefix_watch.KnownStreamsLimit(limits, registry)
         self.registry = registry
-        self._budget = budget
+        self.budget = budget
         self._limits = limits
         self.clock = clock
         self._reads = FairCapacity(Limit.MULTIPLEXED_READS, MAX_READS_PER_NODE, registry)
@@ -115,7 +117,7 @@ class MultiplexedReads:
         if self._is_draining:
             raise ShuttingDown("this node is shutting down; resume on another node")
         reads = self._anonymous_reads if principal.is_anonymous and self.auth.is_enabled else self._reads
-        outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self._budget)
+        outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self.budget)
         response = _Response(self, http_request, principal, outbox, reads)
         lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self.clock.wall_ms()) / 1000)
         request_bytes = prefix_watch.estimate_known_bytes(stream.url for stream in request.streams)
@@ -175,6 +177,8 @@ class _Response:
         """The reads that a limit keeps from starting, in order. Like ``_open_reads``, they are keyed by label."""
         self._may_retry_prefixes = asyncio.Event()
         """Wakes the prefixes that the principal's limit on live reads has refused."""
+        self._pressure_queue = asyncio.Lock()
+        """Queues the reads that the response budget has refused. Each attempt loads a large page."""
         self._has_ended = False
 
     async def run(
@@ -255,6 +259,10 @@ class _Response:
             if error.limit is Limit.LIVE_READS:
                 break
             await asyncio.sleep(int(dict(error.headers).get(b"retry-after", 1)))
+            if error.limit is Limit.RESPONSE_BYTES:
+                async with self._pressure_queue:
+                    if self._shared.budget.is_under_pressure:
+                        await asyncio.sleep(PRESSURE_RETRY_INTERVAL_S)
         return error
 
     # --- Streams.

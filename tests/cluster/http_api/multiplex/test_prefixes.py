@@ -1,13 +1,15 @@
 """The prefixes of a multiplexed read: discovery across shards, resumption, authorization and limits."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api import prefix_watch
-from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.interface import PrefixShard, StreamService
 from durable_streams_cluster.auth.policy import parse
+from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.multiplex import response
 from durable_streams_cluster.service import listing_changes
 from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, ReplaceMetadata
@@ -244,6 +246,47 @@ async def test_discovery_waits_while_the_memory_for_known_streams_is_used_up(mon
     await world.streams.submit(Delete(paths[0]))
     await asyncio.sleep(3)
     assert (read.names(f"p {paths[0]}")[-1], read.text(f"p {paths[1]}")) == ("deleted", "x")
+    await read.close()
+
+
+async def test_refused_prefix_is_listed_again_only_when_there_is_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    list_shard = prefix_watch.PrefixWatch._list
+    listings = []
+
+    async def count_listing(watch: prefix_watch.PrefixWatch, shard: PrefixShard, emit: prefix_watch.Emit) -> None:
+        listings.append(shard)
+        await list_shard(watch, shard, emit)
+
+    monkeypatch.setattr(prefix_watch.PrefixWatch, "_list", count_listing)
+    world = await start_node()
+    await put(world.streams, "runs/1")
+    known_streams = world.app._multiplexed.known_streams
+    with known_streams.hold(known_streams.capacity):
+        read = MultiplexedRead(world.app, prefixes=[RUNS])
+        await asyncio.sleep(20)
+        await put(world.streams, "runs/2")
+        await asyncio.sleep(20)
+        assert (read.errors("p"), read.names("p"), len(listings)) == ([(429, True)], ["error"], 1)
+    await asyncio.sleep(1)
+    assert (read.text("p runs/1"), read.text("p runs/2")) == ("x", "x")
+    assert (read.names("p"), len(listings)) == (["error", "listed"], 2)
+    await read.close()
+
+
+async def test_reads_refused_by_the_response_budget_retry_one_at_a_time() -> None:
+    world = await start_node()
+    paths = [f"runs/{number}" for number in range(20)]
+    for path in paths:
+        await put(world.streams, path, b"x" * 100_000)
+    read_page = world.streams.page_budget.load
+    with world.app.budget.hold(Limits().max_unsent_bytes):
+        read = MultiplexedRead(world.app, prefixes=[RUNS])
+        await asyncio.sleep(1)
+        with patch.object(world.streams.page_budget, "load", wraps=read_page) as load:
+            await asyncio.sleep(10)
+        assert 0 < load.call_count <= 11
+    await asyncio.sleep(3)
+    assert {len(read.text(f"p {path}")) for path in paths} == {100_000}
     await read.close()
 
 

@@ -228,12 +228,12 @@ async def test_forbidden_entries_reserve_nothing() -> None:
 
 
 async def test_one_request_cannot_take_all_memory_for_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    override_shares(monkeypatch, followed_stream_bytes=10 * estimate_known_bytes(["chats/1"]))
+    override_shares(monkeypatch, followed_stream_bytes=128 * estimate_known_bytes(["chats/1"]))
     server = await start_authenticated_app()
-    entries = [{"url": "chats/1", "id": str(number)} for number in range(10)]
+    entries = [{"url": "chats/1", "id": str(number)} for number in range(113)]
     reads = [
         MultiplexedRead(server.app, *entries, token=token("read:chats/", sub="eve")),
-        MultiplexedRead(server.app, *entries[:8], token=token("read:chats/", sub="eve")),
+        MultiplexedRead(server.app, *entries[:110], token=token("read:chats/", sub="eve")),
         MultiplexedRead(server.app, "chats/1", token=token("read:chats/", sub="bob")),
     ]
     await asyncio.sleep(1)

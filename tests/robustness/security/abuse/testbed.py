@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gzip
 import re
 import subprocess
 import sys
@@ -16,9 +17,10 @@ from aiohttp import web
 
 from durable_streams_cluster.common.limits import KIB, MIB
 from tests.cluster.server.access_harness import BINARY, GATEWAY_TOKEN, OK, TIMEOUT_S, Endpoint, Tenant, auth_file
-from tests.cluster.server.test_access_table import STREAM, SUBSCRIPTION, pending
+from tests.cluster.server.test_access_table import AWARENESS, DOCUMENT, STREAM, SUBSCRIPTION, awareness, pending
 from tests.robustness.security.abuse import probe
 from tests.robustness.security.abuse.behaviors import LARGE_BYTES
+from tests.robustness.security.abuse.endpoints import JSON
 from tests.robustness.security.abuse.probe import Sample
 from tests.support.server_process import LOOPBACK, ROOT, Server, free_ports, peak_resident_mb, running, wait_until
 
@@ -30,6 +32,7 @@ MAX_SETTLE_S = 2.0
 MONITOR_INTERVAL_S = 0.25
 LARGE_APPEND_BYTES = 300_000
 UPSTREAM_DELAY_S = 3.0
+STATE_STREAM = "/v1/stream/{t}/state"
 
 
 class ProbedServer(Server):
@@ -176,6 +179,9 @@ class SecondTenant:
     async def set_up(self) -> None:
         assert await self._tenant.http(f"PUT {STREAM}", content=b"data") == OK
         assert await pending(self._tenant) == OK
+        assert await awareness(self._tenant) == OK
+        row = {"type": "t", "key": "k", "value": 1, "headers": {"operation": "insert"}}
+        assert await self._tenant.http(f"PUT {STATE_STREAM}", {"content-type": JSON}, json=[row]) == OK
 
     async def tear_down(self) -> None:
         assert await self._tenant.http(f"DELETE {SUBSCRIPTION}") == OK
@@ -193,14 +199,28 @@ class SecondTenant:
         await self._read_in_every_way()
         await self._measure("job", self._run_job())
 
-    async def append_large(self) -> None:
-        """Create a stream, make large appends to it, and delete it. ``run`` omits these, which would skew the heap."""
+    async def transfer_large(self) -> None:
+        """Make large appends and read each of them. ``run`` omits these, which would skew the heap."""
         tenant = self._tenant
-        url = "/v1/stream/{t}/large"
+        path = f"{tenant.name}/large"
+        url = f"/v1/stream/{path}"
         await self._measure("create", tenant.http(f"PUT {url}"))
-        for _ in range(3):
-            await self._measure("large append", tenant.http(f"POST {url}", content=bytes(LARGE_APPEND_BYTES)))
-        await self._measure("large read", tenant.http(f"GET {url}?offset=-1"))
+        for size in (LARGE_APPEND_BYTES, LARGE_BYTES):
+            body = bytes(size)
+            await self._measure(f"append of {size} bytes", tenant.http(f"POST {url}", content=body))
+            compressed = tenant.http(f"POST {url}", {"content-encoding": "gzip"}, content=gzip.compress(body))
+            await self._measure(f"compressed append of {size} bytes", compressed)
+            append = tenant.rpc("Streams.Append", path=path, content_type=BINARY, body=body)
+            await self._measure(f"gRPC append of {size} bytes", append)
+        identity = {"accept-encoding": "identity"}
+        await self._measure("large read", tenant.http(f"GET {url}?offset=-1", identity))
+        await self._measure("large compressed read", tenant.http(f"GET {url}?offset=-1"))
+        await self._measure("large long-poll", tenant.http(f"GET {url}?tail=1&live=long-poll", identity))
+        await self._measure("large SSE read", tenant.http(f"GET {url}?tail=1&live=sse"))
+        await self._measure("large multiplexed read", tenant.multiplex({"streams": [{"url": f"{path}?tail=1"}]}))
+        await self._measure("large gRPC read", tenant.rpc("Streams.Read", path=path, tail=1))
+        follow = {"read_id": 1, "start": {"path": path, "tail": 1}}
+        await self._measure("large gRPC live read", tenant.rpc("Streams.Follow", requests=[follow]))
         await self._measure("delete", tenant.http(f"DELETE {url}"))
 
     async def _read_in_every_way(self) -> None:
@@ -212,6 +232,16 @@ class SecondTenant:
         await self._measure("listing", tenant.http(f"GET /v1/stream/?prefix={prefix}"))
         await self._measure("multiplexed read", tenant.multiplex({"streams": [{"url": f"{tenant.stream}?tail=1"}]}))
         await self._measure("prefix read", tenant.multiplex({"prefixes": [{"url": prefix, "include": "streams"}]}))
+        await self._measure("HEAD", tenant.http(f"HEAD {STREAM}"))
+        await self._measure("state view", tenant.http(f"GET {STATE_STREAM}?view=state"))
+        await self._measure("appends view", tenant.http(f"GET {STATE_STREAM}?view=appends"))
+        await self._measure("Yjs snapshot lookup", tenant.http(f"GET {DOCUMENT}?offset=snapshot"))
+        await self._measure("Yjs read", tenant.http(f"GET {DOCUMENT}?offset=-1"))
+        await self._measure("Yjs long-poll", tenant.http(f"GET {DOCUMENT}?offset=-1&live=long-poll"))
+        await self._measure("Yjs awareness read", tenant.http(f"GET {AWARENESS}&offset=-1&live=sse"))
+        document = {"url": f"../yjs/{tenant.name}/docs/d"}
+        await self._measure("multiplexed Yjs read", tenant.multiplex({"streams": [document]}))
+        await self._measure("gRPC listing", tenant.rpc("Streams.List", prefix=prefix))
         await self._measure("gRPC read", tenant.rpc("Streams.Read", path=tenant.stream, tail=1))
         follow = {"read_id": 1, "start": {"path": tenant.stream, "tail": 1}}
         await self._measure("gRPC live read", tenant.rpc("Streams.Follow", requests=[follow]))
