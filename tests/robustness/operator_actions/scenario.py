@@ -155,6 +155,8 @@ class Scenario:
 
     def write(self) -> None:
         """Append to a new or an existing stream, and wait until the data is in the bucket. Then append local data."""
+        if self._damage is not None and self._is_bucket_damaged() and not list_files(self._damage.path.parent):
+            self.repair()  # A node that finds none of its objects uploads nothing.
         if self._streams and self._rng.random() < 0.3:
             name = self._rng.choice(sorted(self._streams))
         else:
@@ -424,7 +426,7 @@ class Scenario:
 
     def _choose_stream_to_delete(self) -> str:
         """Return the oldest stream, which has the most copies. Make sure that another one remains to be checked."""
-        while len(self._streams) == 1:
+        while len(self._streams) < 2:
             self.write()
         return next(iter(self._streams))
 
