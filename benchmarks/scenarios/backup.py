@@ -90,7 +90,7 @@ async def measure(server: Server, repository: Path, rate: float, limit: str | No
         results["baseline_node_mib"] = server.resident_mb()
         results |= {f"baseline_{name}": value for name, value in load_stats(load).items()}
         target = ("--target", f"127.0.0.1:{server.ports['grpc']}", *(("--rate", limit) if limit else ()))
-        for name, arguments in (("create", (str(repository), "--init", *target)), ("verify", (str(repository),))):
+        for name, arguments in (("create", (str(repository), *target)), ("verify", (str(repository),))):
             stats = await run_backup_command(server, load, name, *arguments)
             results |= {f"{name}_{key}": value for key, value in stats.items()}
             print(

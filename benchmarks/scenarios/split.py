@@ -185,7 +185,7 @@ def measure_split(old: Sequence[Server], new: Sequence[Server], repository: Path
             packing.wait_for_compactions(host)
         sample = read_sample(old[0], chats)
         acknowledged_s = stack.enter_context(running_writer(old[0].stream("live")))
-        run_admin("backup", "create", repository, "--init", target)
+        run_admin("backup", "create", repository, target)
 
         run_admin("backup", "create", repository, "--final", target)
         ended_s["final backup"] = time.monotonic()

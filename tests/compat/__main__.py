@@ -36,7 +36,7 @@ def generate(folder: Path) -> dict[str, object]:
         asyncio.run(content.write_compacted_data(node))
         upstream_url, recording = asyncio.run(content.record_response(node))
         content.sync_postgres(node)
-        node.admin("backup", "create", str(folder / "final"), "--init", "--final")
+        node.admin("backup", "create", str(folder / "final"), "--final")
     shutil.rmtree(folder / "data")
     restore(folder / "final", folder, "--split-into", "2")
     with running(node := FixtureNode(folder, ORIGINAL_BASE_PORT, shards="2")), node.http() as http:
@@ -48,7 +48,7 @@ def generate(folder: Path) -> dict[str, object]:
         paths = [*asyncio.run(content.write_after_split(node)), *content.DELETED_PATHS]
         node.admin("read-only", "on")  # Keeps the short leases from expiring.
         assert not http.get("/v1/stream/lease/producer").content, "a lease expired too early; run the generator again"
-        node.admin("backup", "create", str(folder / "backup"), "--init")
+        node.admin("backup", "create", str(folder / "backup"))
         requests = [f"{method} /v1/stream/{path}" for path in paths for method in ("HEAD", "GET")]
         requests += [f"GET {recording}&offset=-1", "GET /v1/stream/__ds/jwks.json"]
         requests += [f"GET /v1/stream/{path}?limit=3" for path in ("packed", "cold", "produced")]

@@ -173,7 +173,7 @@ def test_restores_destroyed_cluster_from_backup(bucket: str, tmp_path: Path) -> 
             offset = response.offset
         for _ in range(2):
             before = [writer.acknowledged for writer in writers]
-            create = ["admin", "backup", "create", bucket, "--init", "--target", targets[1], "--keep", "1"]
+            create = ["admin", "backup", "create", bucket, "--target", targets[1], "--keep", "1"]
             assert main.main(create) == 0
         for writer in writers:
             writer.stop()

@@ -78,7 +78,7 @@ def write_and_delete(nodes: dict[str, Server], repository: Path) -> None:
             write_stream(client, nodes.values(), fate)
         for node in nodes.values():
             stream_of(client, "expired").append(b"renews the TTL")
-            assert admin(node, "backup", "create", str(repository), "--init") == 0
+            assert admin(node, "backup", "create", str(repository)) == 0
         assert_markers(nodes.values(), MARKERS)
         assert set(find_markers(repository, MARKERS)) == MARKERS
         wait_until(lambda: len(list(client.list())) == 3, "the stream did not expire")

@@ -142,7 +142,6 @@ def _configure_backup(parser: CommandParser) -> None:
         return child
 
     create = add_action("create", "create a backup", backup.CREATE)
-    create.add_argument("--init", action="store_true", help="create the repository if it does not exist")
     create.add_argument(
         "--keep",
         metavar="N",

@@ -7,13 +7,13 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
 from durable_streams_client.admin.backup import markers, operations, pruning
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Repository
+from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import bucket_failure, is_sealed, list_write_modes
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
@@ -29,8 +29,7 @@ EXIT_LEFTOVERS = 5
 DESCRIPTION = "Back up a whole deployment to a directory or an S3-compatible bucket."
 CREATE = """\
 Back up a running deployment through any node or gateway. The backup contains every write acknowledged before it
-started. The first backup to a repository needs --init. Omit it afterwards, so that a mistyped or unmounted repository
-is an error.
+started. The first backup creates the repository, and reports that.
 Files that an earlier backup of the same node contains are verified in the repository, and copied again only if they are
 damaged. With several shards, the backup covers all of them, and the command or the gateway connects to a member of
 each.
@@ -52,7 +51,6 @@ REPOSITORY is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluste
 the cluster's bucket, set BACKUP_AWS_ENDPOINT_URL, BACKUP_AWS_ACCESS_KEY_ID and so on, which apply only to it.
 
 examples:
-  durable-streams admin backup create /mnt/backups --init
   durable-streams admin backup create /mnt/backups --keep 7
   durable-streams admin backup create s3://backups/streams --rate 200MiB
   durable-streams admin backup list /mnt/backups
@@ -81,10 +79,8 @@ async def execute(action: str, options: argparse.Namespace) -> str:
     if not is_urgent and os.getpriority(os.PRIO_PROCESS, 0) < NICENESS:
         os.setpriority(os.PRIO_PROCESS, 0, NICENESS)
     try:
-        init = action == "create" and options.init
-        repository = await asyncio.to_thread(
-            operations.open_existing_repository, options.repository, os.environ, init=init
-        )
+        open_location = _open_or_create if action == "create" else operations.open_existing_repository
+        repository = await asyncio.to_thread(open_location, options.repository, os.environ)
         match action:
             case "create":
                 return await _create(repository, options)
@@ -99,6 +95,13 @@ async def execute(action: str, options: argparse.Namespace) -> str:
                 return await _verify(repository, options.backup, options.rate or DEFAULT_RATE)
     except RepositoryError as error:
         raise AdminError(str(error)) from error
+
+
+def _open_or_create(location: str, environ: Mapping[str, str]) -> Repository:
+    repository = open_repository(location, environ)
+    if operations.ensure_repository(repository, location):
+        _report(f"created a new repository in {location}. If it should have earlier backups, check REPOSITORY")
+    return repository
 
 
 async def _create(repository: Repository, options: argparse.Namespace) -> str:

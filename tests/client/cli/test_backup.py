@@ -66,9 +66,9 @@ def test_keep_exits_with_5_until_the_backups_of_another_deployment_are_deleted(
 
 
 @pytest.mark.usefixtures("admin")
-@pytest.mark.parametrize("action", ["create", "list", "verify", "delete"])
+@pytest.mark.parametrize("action", ["list", "verify", "delete"])
 def test_rejects_location_without_repository(tmp_path: Path, action: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run("create", tmp_path / "backups", "--init") == 0
+    assert run("create", tmp_path / "backups") == 0
     (tmp_path / "unmounted").mkdir()
     paths = sorted(tmp_path.rglob("*"))
     for location in (tmp_path, tmp_path / "typo", tmp_path / "unmounted"):
@@ -78,19 +78,27 @@ def test_rejects_location_without_repository(tmp_path: Path, action: str, capsys
 
 
 @pytest.mark.usefixtures("admin")
+def test_create_reports_only_a_new_repository(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("create", tmp_path) == 0
+    assert "created a new repository" in capsys.readouterr().err
+    assert run("create", tmp_path) == 0
+    assert "created a new repository" not in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("admin")
 def test_repository_outlives_its_backups(tmp_path: Path) -> None:
-    assert run("create", tmp_path, "--init") == 0
+    assert run("create", tmp_path) == 0
     assert run("delete", tmp_path, *list_backup_ids(FileRepository(tmp_path))) == 0
     assert run("list", tmp_path) == 0
     assert run("create", tmp_path) == 0
 
 
 @pytest.mark.usefixtures("admin")
-def test_init_refuses_location_with_files_of_another_tool(tmp_path: Path) -> None:
+def test_create_refuses_location_with_files_of_another_tool(tmp_path: Path) -> None:
     foreign = tmp_path / "files" / ("0" * 64)
     foreign.parent.mkdir()
     foreign.touch()
-    assert run("create", tmp_path, "--init") == 1
+    assert run("create", tmp_path) == 1
     assert foreign.exists()
 
 
@@ -105,21 +113,21 @@ def test_delete_rejects_unknown_backup_or_repository(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", ["writable", "read-only", "sealed"])
 def test_refused_final_backup_leaves_the_write_mode_unchanged(tmp_path: Path, admin: FakeAdmin, mode: str) -> None:
     admin.mode = mode
-    assert run("create", tmp_path, "--init", "--final") == 1
+    assert run("create", tmp_path, "--final") == 1
     assert admin.mode == mode
 
 
 @pytest.mark.parametrize(("mode", "count"), [("writable", 1), ("read-only", 1), ("sealed", 0)])
 def test_ordinary_backup_precedes_every_new_seal(tmp_path: Path, admin: FakeAdmin, mode: str, count: int) -> None:
     admin.mode = mode
-    run("create", tmp_path, "--init", "--final")
+    run("create", tmp_path, "--final")
     assert len(list_backups(FileRepository(tmp_path)).backups) == count
 
 
 def test_interrupted_final_backup_undoes_its_seal(tmp_path: Path, admin: FakeAdmin) -> None:
     admin.failure = asyncio.CancelledError()
     with pytest.raises(asyncio.CancelledError):
-        run("create", tmp_path, "--init", "--final")
+        run("create", tmp_path, "--final")
     assert admin.mode == "writable"
 
 
@@ -131,7 +139,7 @@ def test_failed_final_backup_keeps_the_seal_if_another_backup_may_be_final(
         await asyncio.to_thread(back_up, FakeCheckpoint(), FileRepository(tmp_path))
 
     monkeypatch.setattr(admin, "set_write_mode", seal_and_back_up)
-    assert run("create", tmp_path, "--init", "--final") == 1
+    assert run("create", tmp_path, "--final") == 1
     assert admin.mode == "sealed"
 
 

@@ -93,7 +93,7 @@ def admin(*arguments: object, **environ: str) -> int:
 
 
 def back_up(node: Server, repository: Path) -> int:
-    return admin("backup", "create", repository, "--init", "--target", f"{LOOPBACK}:{node.ports['grpc']}")
+    return admin("backup", "create", repository, "--target", f"{LOOPBACK}:{node.ports['grpc']}")
 
 
 def gauge(node: Server, name: str) -> float:
@@ -370,7 +370,7 @@ def test_restores_and_repairs_from_another_store(
             response = httpx.put(node.stream("first"), content=STREAMS["first"], headers={"content-type": "a/b"})
             response.raise_for_status()
             wait_until(lambda: gauge(node, "objects") == 1, "the stream was not offloaded")
-            assert admin("backup", "create", repository, "--init", *target) == 0
+            assert admin("backup", "create", repository, *target) == 0
             (key,) = (key for key, content in [*history.objects.items()] if len(content) > 100_000)
             assert admin("backup", "create", repository, "--final", *target) == 0  # A seal must not block the repair.
             content = history.objects.pop(key)

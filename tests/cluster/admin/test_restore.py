@@ -47,7 +47,7 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> FileRepository:
             stream.append(text.encode())
             if text != APPENDS[-1]:
                 with mock.patch("os.setpriority"):  # The command would permanently lower this process's priority.
-                    assert main.main(["admin", "backup", "create", str(folder / "kept"), "--init", *target]) == 0
+                    assert main.main(["admin", "backup", "create", str(folder / "kept"), *target]) == 0
         writer.close_stream("done")
         (folder / "kept" / "lost").write_text(stream.head().offset)
         (folder / "kept" / "cluster").write_text(fetch_readiness(node))

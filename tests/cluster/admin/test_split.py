@@ -59,7 +59,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Backups:
         for path in PATHS:
             httpx.put(node.stream(path), content=Random(path).randbytes(300_000)).raise_for_status()
         wait_until(lambda: gauge(node, "objects") > 0, "nothing was offloaded")
-        assert admin("backup", "create", repository, "--init", "--final", *target) == 0
+        assert admin("backup", "create", repository, "--final", *target) == 0
         assert admin("read-only", "off", "--unseal", *target) == 0
         for _ in range(2):
             assert admin("backup", "create", repository, "--final", *target) == 0
@@ -118,13 +118,13 @@ def test_rejects_final_backup_that_a_later_backup_supersedes(backups: Backups, t
 def test_rejects_final_backup_after_unsealing_or_succession(tmp_path: Path) -> None:
     repository = str(tmp_path / "backups")
     with running_deployment(tmp_path, 1) as operator:
-        operator.admin("backup", "create", repository, "--init", "--final", "--keep", "1")
+        operator.admin("backup", "create", repository, "--final", "--keep", "1")
         (final,) = operations.list_backups(FileRepository(Path(repository))).backups
         command = "restore", repository, "--backup", final.id, "--split-into", "2"
         operator.admin(*command, str(operator.hosts[0].folder / "data-2"))
         operator.admin("read-only", "off", "--unseal")
         assert "its deployment was unsealed" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
-        operator.admin("backup", "create", str(tmp_path / "other-repository"), "--init", "--final")
+        operator.admin("backup", "create", str(tmp_path / "other-repository"), "--final")
         assert "its deployment was unsealed" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
         operator.stop()
         operator.start("data-2", 2)

@@ -182,7 +182,7 @@ async def test_final_backup_seals_until_unsealed(
 ) -> None:
     repository = tmp_path / "repository"
     async with running_gateway(tmp_path, shard_count) as (gateway, _):
-        assert await run_admin(gateway, "backup", "create", str(repository), "--init", "--final") == 0
+        assert await run_admin(gateway, "backup", "create", str(repository), "--final") == 0
         preliminary, final = list_backups(FileRepository(repository)).backups
         assert (preliminary.is_final, final.is_final) == (False, True)
         assert f"--backup {final.id} --split-into N" in capsys.readouterr().out
@@ -210,7 +210,7 @@ async def test_final_backup_can_be_repeated_after_failure(
         return await create_backup(*arguments, **options)
 
     monkeypatch.setattr(operations, "create_backup", fail_second_backup)
-    command = ("backup", "create", str(tmp_path / "repository"), "--init", "--final", "-o", "json")
+    command = ("backup", "create", str(tmp_path / "repository"), "--final", "-o", "json")
     async with running_gateway(tmp_path, 2) as (gateway, _):
         assert await run_admin(gateway, *command) == 1
         assert "the disk is full. The deployment is writable again. To continue" in capsys.readouterr().err
@@ -232,7 +232,7 @@ async def test_final_backup_fails_if_unsealed_meanwhile(
 
     monkeypatch.setattr(Admin, "set_write_mode", set_and_unseal)
     async with running_gateway(tmp_path, 1) as (gateway, _):
-        assert await run_admin(gateway, "backup", "create", str(tmp_path / "repository"), "--init", "--final") == 1
+        assert await run_admin(gateway, "backup", "create", str(tmp_path / "repository"), "--final") == 1
     assert "is not final" in capsys.readouterr().err
 
 

@@ -56,7 +56,6 @@ def back_up(repository: Path, target: str) -> subprocess.CompletedProcess[str]:
         "backup",
         "create",
         str(repository),
-        "--init",
     ]
     return subprocess.run(
         [*command, "--target", target], capture_output=True, text=True, check=False, env=clean_environment()

@@ -111,9 +111,7 @@ class Operator:
 
     def split(self, data_dir: str, shard_count: int, *backup_options: str) -> str:
         """Replace the deployment with a read-only successor. Return the deployment ID in the final backup."""
-        output = self.admin(
-            "backup", "create", self._repository, "--init", "--final", "--output", "json", *backup_options
-        )
+        output = self.admin("backup", "create", self._repository, "--final", "--output", "json", *backup_options)
         (backup,) = json.loads(output)["backups"]
         options = ["--backup", backup["id"], "--split-into", str(shard_count), "--node", "n1"]
         self.admin("restore", self._repository, str(self.hosts[0].folder / data_dir), *options)

@@ -110,7 +110,7 @@ spec:
           - args:
             - "if ! DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d); then\n  echo \"Continuing\
               \ without a token. To provide one, set DURABLE_STREAMS_TOKEN in backup.extraEnv.\" >&2\nfi\nexport DURABLE_STREAMS_TOKEN\n\
-              exec durable-streams admin backup create \"$BACKUP_REPOSITORY\" --init --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438\
+              exec durable-streams admin backup create \"$BACKUP_REPOSITORY\" --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438\
               \ --keep 14 --rate 50MiB\n"
             command:
             - sh

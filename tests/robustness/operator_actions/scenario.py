@@ -312,7 +312,6 @@ class Scenario:
         """Run every command that takes a repository on a location that has none."""
         typo = f"{self._repository}/typo"
         for command, *options in (
-            ("backup create", "--keep", "1"),
             ("backup list",),
             ("backup verify",),
             ("backup delete",),
@@ -394,7 +393,7 @@ class Scenario:
                 self._foreign_files += [version.copy for version in versions if version.copy is not None]
             self._foreign_files += list_files(self._repository_dir)
             store.end_retention()
-        result = self._terminal.run("backup create", self._repository, "--init", "--keep", KEEP_ALL)
+        result = self._terminal.run("backup create", self._repository, "--keep", KEEP_ALL)
         assert result.code == 0, f"rule 4: a backup that has nothing to prune has failed: {result.output}"
         self._record_backups()
 

@@ -82,32 +82,40 @@ class BackupListing(NamedTuple):
     """An error message for each manifest that cannot be parsed, by backup ID."""
 
 
-def open_existing_repository(location: str, environ: Mapping[str, str], *, init: bool = False) -> Repository:
+def open_existing_repository(location: str, environ: Mapping[str, str]) -> Repository:
     """Return the repository at a location, and reject a location that has none.
 
     Args:
         location: A directory path, or ``s3://BUCKET[/PREFIX]``.
         environ: The environment, from which the ``AWS_*`` and ``BACKUP_AWS_*`` settings are read.
-        init: Whether to create the repository if it does not exist.
 
     Raises:
         RepositoryError: The location has no repository, or cannot be used.
     """
     repository = open_repository(location, environ)
-    if _is_repository(repository):
-        return repository
-    if not init:
+    if not _is_repository(repository):
         raise RepositoryError(
             f"{location} is not a backup repository. Next step: check its spelling, and its mount or its AWS settings. "
-            "To create a new repository, pass --init to admin backup create"
+            "To create a new repository, run admin backup create"
         )
+    return repository
+
+
+def ensure_repository(repository: Repository, location: str) -> bool:
+    """Create a repository unless the location has one, and return whether it is new.
+
+    Raises:
+        RepositoryError: The location has files of another tool, or cannot be used.
+    """
+    if _is_repository(repository):
+        return False
     if repository.list_names(FILES):  # A prune would take these files for its own.
         raise RepositoryError(
             f"cannot create a repository in {location}, because {FILES}/ is not empty. Next step: choose an empty "
             "directory or prefix"
         )
     repository.put(LABEL, io.BytesIO(b""))
-    return repository
+    return True
 
 
 def _is_repository(repository: Repository) -> bool:

@@ -14,5 +14,5 @@
 
 {{- define "ds.backupCommand" -}}
 {{- include "ds.mintAdminToken" . }}
-exec durable-streams admin backup create "$BACKUP_REPOSITORY" --init --target {{ include "ds.backupTargets" . }}
+exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target {{ include "ds.backupTargets" . }}
 {{- end -}}

@@ -216,7 +216,9 @@ def test_final_backup_is_superseded_by_a_successor_whose_clock_is_behind(tmp_pat
 
 
 def test_repository_that_has_lost_its_label_can_be_opened(tmp_path: Path) -> None:
-    backup = back_up(FakeCheckpoint(), operations.open_existing_repository(str(tmp_path), {}, init=True))
+    repository = FileRepository(tmp_path)
+    assert operations.ensure_repository(repository, str(tmp_path))
+    backup = back_up(FakeCheckpoint(), repository)
     (tmp_path / operations.LABEL).unlink()
     assert operations.list_backup_ids(operations.open_existing_repository(str(tmp_path), {})) == [backup.id]
 
