@@ -86,7 +86,7 @@ class LinkGuard:
             return self._streams.submit(command)
         limits = self._limits
         body = command.body
-        if command.is_quota_exempt or command.quota is not None or command.reject_unless_noop or command.is_wake_event:
+        if command.exempt_bytes or command.quota is not None or command.reject_unless_noop or command.is_wake_event:
             raise BadRequest("command", _NODE_ONLY)
         self._validate_path(command.path)
         if command.content_type != self._valid_content_type or len(body) > limits.max_append_bytes:

@@ -54,7 +54,7 @@ def attach_quota(
         quota = Quota(limits.max_streams, limits.stored_bytes, remote.streams, remote.stored_bytes)
         return replace(command, quota=quota)
     if type(command) is Append and (
-        command.is_quota_exempt or command.is_wake_event or (command.close and command.path.startswith(RESERVED_PREFIX))
+        command.is_wake_event or (command.close and command.path.startswith(RESERVED_PREFIX))
     ):
         return command
     ref = view.find(command.path)

@@ -100,10 +100,13 @@ def apply_appends(
                 meta, group = start_generation(group, meta)
                 writes.append(PutGroup(group))
             bodies.append(body)
+            exempt_bytes = command.exempt_bytes
             if command.is_wake_event:
                 meta = wake_events.extend_run(meta, len(body))
-            else:
-                added_bytes += len(body)
+                exempt_bytes = len(body)
+            if exempt_bytes:
+                meta = usage.record_exemption(meta, len(body), exempt_bytes)
+            added_bytes += len(body) - exempt_bytes
             meta = replace(meta, touched_at=stamp.cluster_ms, tail=meta.tail + len(body), appended_wall_ms=wall_ms)
         else:
             meta = replace(meta, touched_at=stamp.cluster_ms)
@@ -183,6 +186,7 @@ def _check_append(
     limit = usage.append_limit(command.quota, ref, meta) if command.quota is not None else None
     if limit is None or meta.owner is None:
         return None
+    size -= command.exempt_bytes
     if producer is not None and state is None:
         size += producers.state_size(producer.id)
     if command.close or command.release_lease:

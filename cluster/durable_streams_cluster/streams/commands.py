@@ -153,8 +153,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     producer: Producer | None
     if_match: Offset | None = None
     """Append only if this is the stream's tail offset."""
-    is_quota_exempt: bool = False
-    """Whether the append may exceed the owner's quota. Only for a node's own bookkeeping of bounded size."""
+    exempt_bytes: int = 0
+    """How much of the body does not count against the owner's quota. Only for a node's own bookkeeping."""
     quota: AppendQuota | None = None
     """The quota to enforce, if any. The stream service sets it."""
     reject_unless_noop: bool = False
@@ -638,7 +638,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         is_destructive=lambda c: c.close or c.release_lease,
         policy_inputs=lambda c: (c,),
         needs_quota=True,
-        node_only_fields=("is_quota_exempt", "quota", "reject_unless_noop", "is_wake_event"),
+        node_only_fields=("exempt_bytes", "quota", "reject_unless_noop", "is_wake_event"),
     ),
     RenewLease: CommandProperties[RenewLease](
         payload_bytes=lambda c: len(c.final_message or b""),

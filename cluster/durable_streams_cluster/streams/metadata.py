@@ -167,8 +167,13 @@ class WakeEventRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     start: int
     end: int
+
+
+class QuotaExemption(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The charge for a stream's data up to byte position ``end``, some of which is exempt from its owner's quota."""
+
+    end: int
     charged_bytes: int
-    """The size of the stream's data that counted against its owner's quota at ``end``."""
 
 
 class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -260,6 +265,8 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The byte position before which all of the stream's own data is in the bucket (see ``offloading``)."""
     wake_events: WakeEventRun | None = None
     """The newest run of wake events, if the stream has received any."""
+    exemption: QuotaExemption | None = None
+    """The charge after the newest append that was exempt from the quota, wholly or in part."""
 
     @property
     def tail_offset(self) -> Offset:

@@ -13,9 +13,10 @@ still charged to some owner.
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import AppendQuota, Quota
-from durable_streams_cluster.streams.metadata import Lease, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import Lease, QuotaExemption, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
 
 LEASE_OVERHEAD_BYTES = 64
@@ -51,13 +52,23 @@ def stream_usage(meta: StreamMeta | None) -> OwnerUsage:
 
 
 def charged_data_bytes(meta: StreamMeta) -> int:
-    """Return the size of the stream's own data that counts against its owner's quota. Wake events never add to it."""
+    """Return the size of the stream's own data that counts against its owner's quota.
+
+    Exempt bytes never add to it. The removal of data lowers it only once the stream is smaller than the charge, because
+    the metadata does not record which bytes were exempt.
+    """
     data_bytes = meta.own_data_bytes
     if meta.forks:  # The forks pay for the trimmed records that they keep.
         data_bytes -= meta.stored_bytes_upto(min(meta.head, meta.pinned_upto)) - meta.stored_bytes_upto(0)
-    if (run := meta.wake_events) is not None:
-        return min(data_bytes, run.charged_bytes + meta.tail - run.end)
+    if (exemption := meta.exemption) is not None:
+        return min(data_bytes, exemption.charged_bytes + meta.tail - exemption.end)
     return data_bytes
+
+
+def record_exemption(meta: StreamMeta, size: int, exempt_bytes: int) -> StreamMeta:
+    """Exempt ``exempt_bytes`` of the stream's next ``size`` bytes from the quota. The caller advances the tail."""
+    charged_bytes = charged_data_bytes(meta) + size - exempt_bytes
+    return replace(meta, exemption=QuotaExemption(meta.tail + size, charged_bytes))
 
 
 def lease_bytes(leases: tuple[Lease, ...]) -> int:

@@ -7,7 +7,6 @@ does not count against the quota of the stream's owner; ``MAX_STREAM_BYTES`` bou
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import usage
 from durable_streams_cluster.streams.metadata import StreamMeta, WakeEventRun
 
 MAX_STREAM_BYTES = 4 * 1024 * 1024
@@ -23,7 +22,7 @@ def is_full(meta: StreamMeta, size: int) -> bool:
 
 def extend_run(meta: StreamMeta, size: int) -> StreamMeta:
     """Record that the next ``size`` bytes of the stream are a wake event. The caller advances the tail."""
-    run = WakeEventRun(work_tail(meta), meta.tail + size, usage.charged_data_bytes(meta))
+    run = WakeEventRun(work_tail(meta), meta.tail + size)
     return replace(meta, wake_events=run)
 
 

@@ -200,7 +200,7 @@ async def test_control_link_finishes_its_calls_and_admits_no_more_after_a_policy
 
 
 INVALID_COMMANDS: list[WriteCommand] = [
-    replace(append("s"), is_quota_exempt=True),
+    replace(append("s"), exempt_bytes=1),
     replace(append("s"), is_wake_event=True),
     replace(append("s"), quota=AppendQuota(1, None)),
     replace(append("s"), reject_unless_noop=True),

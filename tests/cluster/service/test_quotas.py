@@ -136,7 +136,11 @@ async def test_internal_streams_are_charged_except_for_bookkeeping() -> None:
     command = append("__ds/s", b"more than ten bytes")
     with pytest.raises(OverQuota, match="storage quota exceeded"):
         await streams.submit(command)
-    assert isinstance(await streams.submit(replace(command, is_quota_exempt=True)), Appended)
+    assert isinstance(await streams.submit(replace(command, exempt_bytes=len(command.body))), Appended)
+    partly_exempt = replace(command, exempt_bytes=len(command.body) - 6)
+    assert isinstance(await streams.submit(partly_exempt), Appended)
+    with pytest.raises(OverQuota, match="uses 6 of 10 bytes"):
+        await streams.submit(partly_exempt)
     assert isinstance(await streams.submit(replace(command, close=True)), Appended)
 
 

@@ -95,7 +95,7 @@ def test_guard_rejects_each_node_only_field(valid: WriteCommand) -> None:
     streams = Mock()
     make_guard(streams).submit(valid)
     for field in COMMAND_PROPERTIES[type(valid)].node_only_fields:
-        value = True if getattr(valid, field) is False else 0
+        value = 0 if getattr(valid, field) is None else 1
         with pytest.raises(BadRequest, match="only a node may set"):
             make_guard(streams).submit(replace(valid, **{field: value}))
     streams.submit.assert_called_once_with(valid)

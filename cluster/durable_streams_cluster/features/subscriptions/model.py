@@ -84,6 +84,10 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     generations: tuple[Generation, ...]
     owner: str | None = None
 
+    def is_charged_to(self, owner: str | None) -> bool:
+        """Return whether a cursor that a pattern of ``owner`` keeps for this stream counts against its quota."""
+        return self.owner in (None, owner)
+
     def offset_at(self, position: int) -> Offset:
         """Return the offset of an append boundary."""
         for generation in reversed(self.generations):

@@ -9,7 +9,7 @@ import asyncio
 import base64
 import dataclasses
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, aclosing
 from itertools import chain, islice
 from random import Random
@@ -71,6 +71,8 @@ MAX_RETRIES_PER_RECORD = 100
 """Maximum number of backoffs that one record ends."""
 QUOTA_EXEMPT_ERROR_BYTES = 256
 """Size up to which an owner that has used up its quota can still record the error of a failing message."""
+
+Links = dict[str, SubscriptionLink | None]
 MAX_ATTEMPTS = 50
 """Maximum number of compare-and-append attempts for one operation."""
 
@@ -182,14 +184,13 @@ class SubscriptionService:
         Returns:
             False if another writer got there first.
         """
-        for change in model.snapshot_records(
-            definition, SubscriptionLease(), await self._initial_links(definition.spec, owner)
-        ):
+        links, exempt_links = await self._initial_links(definition.spec, owner)
+        for change, charged in _initial_records(definition, links, exempt_links):
             if offset is None:
                 command = Create(log_path, JSON, None, None, False, encode(change), None, owner=owner)
                 outcome = await self._streams.submit(command)
             else:
-                outcome = await self._streams.submit(_append_command(log_path, change, offset, is_growth=True))
+                outcome = await self._streams.submit(_append_command(log_path, change, offset, charged))
             if not (isinstance(outcome, Appended) or (isinstance(outcome, Created) and not outcome.existed)):
                 return False
             offset = outcome.next_offset
@@ -204,20 +205,27 @@ class SubscriptionService:
 
         await self.update(name, decide, authorize=authorize)
 
-    async def _initial_links(self, spec: CanonicalSpec, owner: str | None) -> dict[str, SubscriptionLink | None]:
-        """Link every covered stream at its tail, so that only later appends count as pending work."""
+    async def _initial_links(self, spec: CanonicalSpec, owner: str | None) -> tuple[Links, Links]:
+        """Link every covered stream at its tail, so that only later appends count as pending work.
+
+        Returns:
+            The links that count against the owner's quota, and those that are exempt from it.
+        """
         await self._pacer.acquire(owner, len(spec.streams))
         remote = await self._catalog.describe_remote(spec.streams, owner)
-        links: dict[str, SubscriptionLink | None] = {
-            path: _link_at_tail(self.index.lookup(path, remote), explicit=True) for path in spec.streams
-        }
+        links: Links = {path: _link_at_tail(self.index.lookup(path, remote), explicit=True) for path in spec.streams}
+        exempt_links: Links = {}
         if spec.pattern is not None:
             async with aclosing(self._catalog.scan(spec.pattern, owner)) as matches:
                 async for path, stream in matches:
                     # A stream without data of its own needs no cursor.
-                    if path not in links and stream.tail > stream.fork_position:
+                    if path in links or stream.tail <= stream.fork_position:
+                        continue
+                    if stream.is_charged_to(owner):
                         links[path] = _link_at_tail(stream, explicit=False)
-        return links
+                    else:
+                        exempt_links[path] = _link_at_tail(stream, explicit=False)
+        return links, exempt_links
 
     async def delete(self, subscription: IndexedSubscription) -> None:
         """Delete exactly this subscription, and no later one with its name.
@@ -231,7 +239,7 @@ class SubscriptionService:
         remote = await self._catalog.describe_remote(paths, owner)
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
-            links: dict[str, SubscriptionLink | None] = {}
+            links: Links = {}
             for path in paths:
                 link = subscription.links.get(path)
                 if link is not None and link.explicit:
@@ -256,7 +264,7 @@ class SubscriptionService:
         """Remove explicit links. A stream that matches the pattern stays linked and keeps its cursor."""
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
-            links: dict[str, SubscriptionLink | None] = {}
+            links: Links = {}
             for path in paths:
                 link = subscription.links.get(path)
                 if link is not None and link.explicit:
@@ -382,9 +390,9 @@ class SubscriptionService:
         acks: Sequence[StreamAck],
         remote: Mapping[str, StreamState | None],
         statuses: Mapping[StreamAck, OffsetStatus | None],
-    ) -> dict[str, SubscriptionLink | None]:
+    ) -> Links:
         """Return the links that the acks advance. Acks for deleted streams or earlier offsets are ignored."""
-        links: dict[str, SubscriptionLink | None] = {}
+        links: Links = {}
         for ack in acks:
             path = ack.path.strip("/")
             stream = self.index.lookup(path, remote)
@@ -439,7 +447,7 @@ class SubscriptionService:
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
             now_ms = self.now_ms()
             due = (path for path, retry_at_ms in subscription.delayed.items() if retry_at_ms <= now_ms)
-            links: dict[str, SubscriptionLink | None] = {}
+            links: Links = {}
             for path in islice(due, MAX_RETRIES_PER_RECORD):
                 if (link := subscription.links.get(path)) and link.stored:
                     links[path] = replace(link, stored=replace(link.stored, retry_at_ms=0))
@@ -460,11 +468,9 @@ class SubscriptionService:
 
         await self.update(name, decide, authorize=authorize)
 
-    def links_for_completed_work(
-        self, subscription: IndexedSubscription, work: Iterable[StreamProgress]
-    ) -> dict[str, SubscriptionLink | None]:
+    def links_for_completed_work(self, subscription: IndexedSubscription, work: Iterable[StreamProgress]) -> Links:
         """Return the links that acknowledge all of ``work``. A cursor that is already further ahead is unchanged."""
-        links: dict[str, SubscriptionLink | None] = {}
+        links: Links = {}
         for progress in work:
             path = progress.path
             completed = progress.link
@@ -595,8 +601,9 @@ class SubscriptionService:
                     if was_linearizable:
                         return result
                     continue
-                is_growth = any(self._is_growth(subscription, path, link) for path, link in change.links.items())
-                command = _append_command(subscription.log_path, change, offset, write_id, is_growth=is_growth)
+                added = {path: link for path, link in change.links.items() if self._is_growth(subscription, path, link)}
+                charged = Change(links=added) if added else None
+                command = _append_command(subscription.log_path, change, offset, charged, write_id)
                 try:
                     outcome = await self._streams.submit(command)
                 except OutcomeUnknown:
@@ -611,10 +618,10 @@ class SubscriptionService:
             raise _conflict_error()
 
     def _is_growth(self, subscription: IndexedSubscription, path: str, link: SubscriptionLink | None) -> bool:
-        """Return whether the owner's quota may reject the change of a link.
+        """Return whether the change of a link counts against the owner's quota.
 
-        It never rejects the cursor of another owner's stream that matches the pattern. Otherwise, one tenant could
-        stop a backend's subscription by creating streams. That tenant's own quota bounds the number of such cursors.
+        The cursor of another owner's stream that matches the pattern never does. Otherwise, one tenant could use up a
+        backend's quota by creating streams. That tenant's own quota bounds the number of such cursors.
         """
         if link is None:
             return False
@@ -625,7 +632,7 @@ class SubscriptionService:
 
     def _is_own_stream(self, subscription: IndexedSubscription, path: str) -> bool:
         stream = self.index.lookup(path, subscription.remote_streams)
-        return stream is not None and stream.owner in (None, subscription.owner)
+        return stream is not None and stream.is_charged_to(subscription.owner)
 
     async def _is_written(self, subscription: IndexedSubscription, offset: Offset, write_id: str) -> bool:
         page = await self._streams.read(subscription.log_path, offset, linearizable=False)
@@ -659,14 +666,39 @@ class SubscriptionService:
         return subscription
 
 
-def _append_command(log_path: str, change: Change, offset: Offset, write_id: str = "", *, is_growth: bool) -> Append:
+def _initial_records(
+    definition: Definition, links: Links, exempt_links: Links
+) -> Iterator[tuple[Change, Change | None]]:
+    """Yield the records of a new subscription, each with the part of it that counts against the owner's quota."""
+    *leading, last = model.snapshot_records(definition, SubscriptionLease(), links)
+    for change in leading:
+        yield change, change
+    if not exempt_links:
+        yield last, last
+        return
+    # The first record may create the log, and is then charged in full. Only the last one may carry the definition.
+    change = replace(last, definition=None, lease=None)
+    yield change, change
+    for record in model.snapshot_records(definition, SubscriptionLease(), exempt_links):
+        charged = Change(definition=definition) if record.definition is not None else None
+        yield replace(record, reset=False), charged
+
+
+def _append_command(
+    log_path: str, change: Change, offset: Offset, charged: Change | None, write_id: str = ""
+) -> Append:
     """Return the compare-and-append of a change.
 
-    The owner's quota rejects only growth. Any other change replaces earlier state, which compaction then discards.
+    Only the part ``charged`` counts against the owner's quota. The rest consists of the cursors of other owners'
+    streams, or replaces earlier state, which compaction then discards.
     """
     if write_id:
         change = replace(change, write_id=write_id)
-    return Append(log_path, JSON, encode(change), False, None, None, offset, is_quota_exempt=not is_growth)
+    body = encode(change)
+    exempt_bytes = len(body)
+    if charged is not None:
+        exempt_bytes -= len(encode(charged))
+    return Append(log_path, JSON, body, False, None, None, offset, exempt_bytes=exempt_bytes)
 
 
 def _link_at_tail(stream: StreamState | None, *, explicit: bool) -> SubscriptionLink:

@@ -21,6 +21,7 @@ from durable_streams_cluster.features.subscriptions.dispatcher import WebhookRes
 from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
 from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import SIGNING_KEY, mint_token
@@ -79,6 +80,11 @@ class SecureNode(SubscriptionNode):
     async def heartbeat(self, grant: Any) -> int:
         body = {"wake_id": grant["wake_id"], "generation": grant["generation"]}
         return (await self.send(grant.get("token") or grant["callback_token"], "POST", "sub/ack", body))[0]
+
+    async def use_up_quota(self, owner: str | None, max_bytes: int) -> None:
+        assert owner is not None
+        body = b"1" * (max_bytes - self.world.driver.group.view.usage(owner).stored_bytes)
+        await self.streams.submit(Create("filler", JSON, None, None, False, body, None, owner=owner))
 
     async def claim_as(self, token: str) -> tuple[int, Any]:
         return await self.send(token, "POST", "sub/claim", {"worker": token})
@@ -253,9 +259,10 @@ async def test_storage_quota_rejects_growth_but_not_progress() -> None:
         assert (await node.send("ada", "PUT", body=pull_spec(streams=paths)))[0] == 413
         await node.index.catch_up("sub")
         assert not node.index.by_name, "a rejected create leaves no log behind"
-        await node.write("a/1")
+        await node.write("a/1", 1)
         assert (await node.send("ada", "PUT", body=pull_spec()))[0] == 201
         assert (await node.send("ada", "POST", "sub/streams", {"streams": paths}))[0] == 413
+        await node.use_up_quota(node.index.by_name["sub"].owner, 1000)
         for message in range(10):
             await node.write("a/1", message)
             assert (await node.ack((await node.claim_as("ada"))[1]))[0] == 200
@@ -273,11 +280,48 @@ async def test_streams_of_another_owner_cannot_use_up_the_quota_for_cursors() ->
             assert (await node.ack((await node.claim_as("ada"))[1]))[0] == 200
 
 
+@pytest.mark.parametrize("is_created_first", [True, False], ids=["acknowledged", "existing at creation"])
+async def test_cursors_of_another_owners_streams_are_not_charged(is_created_first: bool) -> None:
+    async with secure_node("stored-bytes = 2000") as node:
+        if is_created_first:
+            assert (await node.send("ada", "PUT", body=pull_spec()))[0] == 201
+        for number in range(10):
+            await node.streams.submit(Create(f"a/{number:0500}", JSON, None, None, False, b"1", None, owner="eve"))
+        if not is_created_first:
+            assert (await node.send("ada", "PUT", body=pull_spec()))[0] == 201
+        await node.write("a/own", 1)
+        assert (await node.ack((await node.claim_as("ada"))[1]))[0] == 200
+        subscription = node.index.by_name["sub"]
+        assert len(subscription.links) == 11
+        assert not subscription.pending
+        create = Create("other", JSON, None, None, False, b"1" * 1000, None, owner=subscription.owner)
+        assert isinstance(await node.streams.submit(create), Created)
+
+
+async def test_compaction_does_not_charge_the_cursors_of_another_owners_streams() -> None:
+    async with secure_node("stored-bytes = 1000") as node:
+        assert (await node.send("ada", "PUT", body=pull_spec()))[0] == 201
+        subscription = node.index.by_name["sub"]
+        view = node.world.driver.group.view
+        assert subscription.owner is not None
+        before = view.usage(subscription.owner)
+        for number in range(150):
+            await node.streams.submit(Create(f"a/{number:0500}", JSON, None, None, False, b"1", None, owner="eve"))
+            if number % 50 == 49:
+                assert (await node.ack((await node.claim_as("ada"))[1]))[0] == 200
+        await asyncio.sleep(5)
+        meta = view.meta(subscription.ref)
+        assert meta is not None
+        assert meta.compacted_prefix is not None
+        assert view.usage(subscription.owner) == before
+
+
 async def test_storage_quota_rejects_only_long_errors() -> None:
     async with secure_node("stored-bytes = 1000") as node:
         await node.write("a/1", 1)
         await node.send("ada", "PUT", body=pull_spec())
         await node.write("a/1", 2)
+        await node.use_up_quota(node.index.by_name["sub"].owner, 1000)
         _, grant = await node.claim_as("ada")
         for size, status in ((600, 413), (200, 200)):
             checkpoint = {"checksum": 1, "error": "x" * size}

@@ -256,6 +256,34 @@ async def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
         assert sorted(cluster.subscription.pending) == sorted(paths)
 
 
+@pytest.mark.parametrize("shard", [0, 2], ids=["other shard", "same shard"])
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+async def test_append_to_wake_stream_is_work_even_between_wake_events(shard: int, restarts: bool) -> None:
+    async with running_cluster() as cluster:
+        cluster.name = cluster.name_on(shard)
+        path = cluster.deployment.path_on(2, "a/wakes")
+        await cluster.write(path)
+        await cluster.subscribe()
+        message = Append(path, JSON, b"1", False, None, None)
+        event = replace(message, is_wake_event=True)
+        start = "-1"
+        for _ in range(2):
+            if restarts:
+                cluster.nodes[shard].stop()  # Only the stored metadata can then reveal the work.
+            streams = cluster.nodes[2].streams
+            await asyncio.gather(*(streams.submit(command) for command in (event, message, event, event)))
+            if restarts:
+                for each in {shard, 2}:
+                    await cluster.restart(each)
+            await asyncio.sleep(RECONNECT_S)
+            assert cluster.nodes[shard].index.by_name[cluster.name].lease.wake is not None
+            grant = await cluster.claim()
+            assert [(stream["path"], stream["acked_offset"]) for stream in grant["streams"]] == [(path, start)]
+            start = grant["streams"][0]["tail_offset"]
+            assert (await cluster.ack(grant, {path: start}))[0] == 200
+            await cluster.assert_idle()
+
+
 async def test_wake_event_wakes_no_subscription_even_after_a_restart() -> None:
     async with running_cluster() as cluster:
         await cluster.subscribe()
