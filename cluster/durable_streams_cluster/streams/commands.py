@@ -154,7 +154,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     if_match: Offset | None = None
     """Append only if this is the stream's tail offset."""
     exempt_bytes: int = 0
-    """How much of the body does not count against the owner's quota. Only for a node's own bookkeeping."""
+    """The size of the part of the body that is not charged to the owner. Only for a node's own bookkeeping."""
     quota: AppendQuota | None = None
     """The quota to enforce, if any. The stream service sets it."""
     reject_unless_noop: bool = False

@@ -45,8 +45,8 @@ MAX_OPEN_READS = 1000
 """Maximum number of streams that one response reads at a time. Further ones wait until a read ends."""
 STARTS_PER_ITERATION = 16
 """Number of reads that all responses together start in one iteration of the event loop."""
-CHECKS_PER_ITERATION = 32
-"""Number of streams that one request authorizes in one iteration of the event loop."""
+ENTRIES_PER_TURN = 32
+"""Number of streams that a request authorizes, rejects or adds before it waits for its next turn."""
 PRESSURE_RETRY_INTERVAL_S = 1.0
 """The interval at which a response repeats one of the reads that the response budget has refused."""
 RESTART_DELAY_S = 0.1
@@ -83,6 +83,7 @@ class MultiplexedReads:
         self._authorize_read = authorize_read
         self.auth = auth
         self.starts = WorkQueue(STARTS_PER_ITERATION)
+        self._turns = WorkQueue()
         self.known_streams = prefix_watch.KnownStreamsLimit(limits, registry)
         self.registry = registry
         self.budget = budget
@@ -145,10 +146,19 @@ class MultiplexedReads:
                 allowed.append(entry)
             else:
                 denied.append(entry)
-            if number % CHECKS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
+            if number % ENTRIES_PER_TURN == 0:
+                await self.wait_for_turn()
         request.streams = allowed
         return denied
+
+    async def wait_for_turn(self) -> None:
+        """Wait until a request may process its next batch of streams.
+
+        One request proceeds in each iteration of the event loop. Otherwise, a client could make every iteration long by
+        sending many requests, and each step of another client's write would wait for one.
+        """
+        async with self._turns.permit(0):
+            await asyncio.sleep(0)
 
     def authorize(self, entry: StreamEntry, outer: Request, principal: Principal) -> Response | None:
         """Return the error of a stream that the principal may not read, or else None."""
@@ -278,14 +288,16 @@ class _Response:
             error = self._shared.authorize(entry, self._http_request, self._principal)
             assert error is not None, "the scopes of a principal never change"
             await self._report(entry.id, error)
-            if number % CHECKS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
+            if number % ENTRIES_PER_TURN == 0:
+                await self._shared.wait_for_turn()
         entries.clear()
         body.release()
 
     async def _add_streams(self, entries: list[StreamEntry]) -> None:
-        for entry in entries:
+        for number, entry in enumerate(entries, 1):
             await self._add_read(StreamRead(entry, self._outbox))
+            if number % ENTRIES_PER_TURN == 0:
+                await self._shared.wait_for_turn()
 
     async def _add_read(self, read: StreamRead) -> None:
         try:

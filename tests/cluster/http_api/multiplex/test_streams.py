@@ -1,6 +1,7 @@
 """The named streams of a multiplexed read: delivery, errors, flow control and limits."""
 
 import asyncio
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -225,6 +226,33 @@ async def test_forbidden_entries_reserve_nothing() -> None:
     assert shared._reads.used == 1
     assert server.app._bodies.used == 0
     await read.close()
+
+
+@pytest.mark.parametrize(("url", "step"), [("secret/1", "authorize"), ("chats/1", "_start_read")])
+async def test_concurrent_requests_take_turns_to_process_their_streams(
+    url: str, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: each request did a batch in every iteration, so a client could stretch the iterations at will."""
+    monkeypatch.setattr(response, "ENTRIES_PER_TURN", 4)
+    server = await start_authenticated_app()
+    counts = [0]
+    owner = response.MultiplexedReads if step == "authorize" else response._Response
+    original = getattr(owner, step)
+
+    def count_call(*arguments: Any) -> Any:
+        counts[-1] += 1
+        return original(*arguments)
+
+    monkeypatch.setattr(owner, step, count_call)
+    entries = [{"url": url, "id": str(number)} for number in range(40)]
+    reads = [MultiplexedRead(server.app, *entries, token=token("read:chats/")) for _ in range(8)]
+    for _ in range(1000):
+        await asyncio.sleep(0)
+        counts.append(0)
+    assert sum(counts) >= 8 * 40
+    assert sum(count for count in counts if count > 2 * 4) <= 8 * 4, "only a request's first batch needs no turn"
+    for read in reads:
+        await read.close()
 
 
 async def test_one_request_cannot_take_all_memory_for_streams(monkeypatch: pytest.MonkeyPatch) -> None:
