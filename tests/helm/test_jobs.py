@@ -63,6 +63,9 @@ def mutual_tls_values() -> dict[str, Any]:
 
 AUTH_KINDS = {
     "signing-key": AuthKind(f'[signing]\nkeys = ["{SIGNING_KEY}"]\n'),
+    "signing-key-and-jwks": AuthKind(
+        f'[signing]\nkeys = ["{SIGNING_KEY}"]\n{ISSUER_TABLE}algorithms = ["RS256"]\njwks = "keys.json"\n'
+    ),
     "static-tokens": AuthKind("".join(map(static_token_table, SCOPES)), {name: f"token-of-{name}" for name in SCOPES}),
     "jwks": AuthKind(
         f'{ISSUER_TABLE}algorithms = ["RS256"]\njwks = "keys.json"\n',

@@ -81,6 +81,8 @@ async def execute(action: str, options: argparse.Namespace) -> str:
     try:
         open_location = _open_or_create if action == "create" else operations.open_existing_repository
         repository = await asyncio.to_thread(open_location, options.repository, os.environ)
+        if action in ("list", "verify"):
+            await asyncio.to_thread(_report_hidden_backups, repository)
         match action:
             case "create":
                 return await _create(repository, options)
@@ -101,7 +103,14 @@ def _open_or_create(location: str, environ: Mapping[str, str]) -> Repository:
     repository = open_repository(location, environ)
     if operations.ensure_repository(repository, location):
         _report(f"created a new repository in {location}. If it should have earlier backups, check REPOSITORY")
+    elif not operations.list_backup_ids(repository):  # A failed attempt may have created it at a mistyped location.
+        _report(f"{location} has no earlier backups. If it should have, check REPOSITORY")
     return repository
+
+
+def _report_hidden_backups(repository: Repository) -> None:
+    if hidden_ids := operations.find_hidden_ids(repository):
+        _report(f"warning: {operations.describe_hidden(hidden_ids)}")
 
 
 async def _create(repository: Repository, options: argparse.Namespace) -> str:

@@ -299,9 +299,17 @@ def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:
     backups, corrupt = operations.list_backups(repository)
     for problem in corrupt.values():
         _warn(logs.escape(problem))
+    hidden_ids = operations.find_hidden_ids(repository)
+    if not backups and hidden_ids:
+        raise RepositoryError(operations.describe_hidden(hidden_ids))
     if not backups:
         raise RepositoryError("no backups found. Next step: check the repository with admin backup list")
     newest = backups[-1]
+    if newer_ids := [hidden_id for hidden_id in hidden_ids if parse_sequence(hidden_id) >= parse_sequence(newest.id)]:
+        raise RepositoryError(
+            f"{operations.describe_hidden(newer_ids)}. To restore an older backup and lose the writes since "
+            f"{newest.taken_at}, pass --backup {newest.id}"
+        )
     if any(parse_sequence(corrupt_id) >= parse_sequence(newest.id) for corrupt_id in corrupt):
         raise RepositoryError(
             "the manifest of the newest backup is corrupt. Next step: to restore an older backup and lose the writes "

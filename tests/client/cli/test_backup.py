@@ -85,6 +85,33 @@ def test_create_reports_only_a_new_repository(tmp_path: Path, capsys: pytest.Cap
     assert "created a new repository" not in capsys.readouterr().err
 
 
+def test_retry_of_failed_first_backup_reports_empty_repository(
+    admin: FakeAdmin, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.mode = "sealed"
+    assert run("create", tmp_path) == 1
+    capsys.readouterr()
+    admin.mode = "writable"
+    assert run("create", tmp_path) == 0
+    assert "has no earlier backups" in capsys.readouterr().err
+    assert run("create", tmp_path) == 0
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.usefixtures("admin")
+@pytest.mark.parametrize("action", ["list", "verify"])
+def test_names_backups_that_another_tool_has_deleted(
+    tmp_path: Path, action: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hidden = back_up(FakeCheckpoint(), FileRepository(tmp_path))
+    (tmp_path / "backups" / f"{hidden.id}.json").unlink()
+    monkeypatch.setattr(FileRepository, "list_recoverable", lambda *_: [f"{hidden.id}.json"])
+    run(action, tmp_path)
+    errors = capsys.readouterr().err
+    assert hidden.id in errors
+    assert "remove the delete markers" in errors
+
+
 @pytest.mark.usefixtures("admin")
 def test_repository_outlives_its_backups(tmp_path: Path) -> None:
     assert run("create", tmp_path) == 0
@@ -94,8 +121,9 @@ def test_repository_outlives_its_backups(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("admin")
-def test_create_refuses_location_with_files_of_another_tool(tmp_path: Path) -> None:
-    foreign = tmp_path / "files" / ("0" * 64)
+@pytest.mark.parametrize("name", ["files/" + "0" * 64, "backups/settings.json"])
+def test_create_refuses_location_with_files_of_another_tool(tmp_path: Path, name: str) -> None:
+    foreign = tmp_path / name
     foreign.parent.mkdir()
     foreign.touch()
     assert run("create", tmp_path) == 1

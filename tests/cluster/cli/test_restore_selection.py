@@ -46,3 +46,34 @@ def test_requires_a_choice_only_if_the_corrupt_manifest_is_the_newest(tmp_path: 
         _select_backup(FileRepository(tmp_path), None)
     (newest,) = back_up_clusters(tmp_path, "c")
     assert _select_backup(FileRepository(tmp_path), None) == newest
+
+
+class VersionedRepository(FileRepository):
+    """A repository that can recover deleted manifests."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._hidden: list[str] = []
+
+    def hide(self, backup_id: str) -> None:
+        self.delete(f"backups/{backup_id}.json")
+        self._hidden.append(f"{backup_id}.json")
+
+    def list_recoverable(self, folder: str) -> list[str]:
+        return self._hidden if folder == "backups" else []
+
+
+def test_does_not_fall_back_to_older_backup_if_newest_is_recoverable(tmp_path: Path) -> None:
+    repository = VersionedRepository(tmp_path)
+    oldest, older, newest = (back_up(FakeCheckpoint(), repository, delay_s) for delay_s in range(3))
+    repository.hide(oldest.id)
+    assert _select_backup(repository, None).id == newest.id
+
+    repository.hide(newest.id)
+    with pytest.raises(RepositoryError, match=f"{newest.id}.*remove the delete markers.*--backup {older.id}"):
+        _select_backup(repository, None)
+    assert _select_backup(repository, older.id).id == older.id
+
+    repository.hide(older.id)
+    with pytest.raises(RepositoryError, match="remove the delete markers"):
+        _select_backup(repository, None)

@@ -142,6 +142,12 @@ def test_rejects_unknown_or_incomplete_backup_variable(variable: str) -> None:
         open_repository(URL, {variable: "value"})
 
 
+@pytest.mark.parametrize("name", ["ENDPOINT_URL", "REGION", "ACCESS_KEY_ID", "SECRET_ACCESS_KEY"])
+def test_empty_backup_variable_does_not_select_the_history_store(name: str) -> None:
+    with pytest.raises(RepositoryError, match=f"BACKUP_AWS_{name} is empty"):
+        open_repository(URL, {f"BACKUP_AWS_{name}": ""})
+
+
 def test_missing_bucket_is_not_a_missing_object(open_client: OpenClient, store: FakeS3) -> None:
     client = open_client()
     store.failure = 404, "<Code>NoSuchBucket</Code>"

@@ -109,10 +109,10 @@ def ensure_repository(repository: Repository, location: str) -> bool:
     """
     if _is_repository(repository):
         return False
-    if repository.list_names(FILES):  # A prune would take these files for its own.
+    if repository.list_names(FILES) or list_backup_ids(repository):  # A prune would take these files for its own.
         raise RepositoryError(
-            f"cannot create a repository in {location}, because {FILES}/ is not empty. Next step: choose an empty "
-            "directory or prefix"
+            f"cannot create a repository in {location}, because {FILES}/ or {BACKUPS}/ has other files. Next step: "
+            "choose an empty directory or prefix"
         )
     repository.put(LABEL, io.BytesIO(b""))
     return True
@@ -122,7 +122,7 @@ def _is_repository(repository: Repository) -> bool:
     """Return whether a location has the label or a manifest. The loss of the label must not prevent a restore."""
     with contextlib.suppress(FileNotFoundError), repository.open(LABEL):
         return True
-    return any(map(MANIFEST_NAME.fullmatch, repository.list_names(BACKUPS))) or bool(_find_hidden_ids(repository))
+    return any(map(MANIFEST_NAME.fullmatch, repository.list_names(BACKUPS))) or bool(find_hidden_ids(repository))
 
 
 def list_backup_ids(repository: Repository) -> list[str]:
@@ -138,12 +138,20 @@ def list_recoverable_ids(repository: Repository) -> list[str]:
     return [name.removesuffix(".json") for name in names if MANIFEST_NAME.fullmatch(name)]
 
 
-def _find_hidden_ids(repository: Repository) -> list[str]:
+def find_hidden_ids(repository: Repository) -> list[str]:
     """List the recoverable backups if the bucket allows it. Only pruning requires that permission."""
     try:
         return list_recoverable_ids(repository)
     except RepositoryError:
         return []
+
+
+def describe_hidden(backup_ids: Sequence[str]) -> str:
+    """Return a message that says how to recover the backups that :func:`find_hidden_ids` has found."""
+    return (
+        f"another tool has deleted backups that the versioned bucket can still recover: {', '.join(backup_ids)}. "
+        "Next step: remove the delete markers of the repository's objects"
+    )
 
 
 def list_backups(repository: Repository) -> BackupListing:
@@ -224,7 +232,7 @@ async def create_backup(
         # Choose the sequence number before the checkpoints, so that no backup with a lower one started after them.
         listing = await asyncio.to_thread(list_backups, repository)
         backup_ids = [*listing.corrupt, *(backup.id for backup in listing.backups)]
-        backup_ids += await asyncio.to_thread(_find_hidden_ids, repository)  # If recovered, they must count as older.
+        backup_ids += await asyncio.to_thread(find_hidden_ids, repository)  # If recovered, they must count as older.
         sequence = max(map(parse_sequence, backup_ids), default=0) + 1
         backup_id = f"{started_at:{markers.TIME_FORMAT}}-{sequence}-{secrets.token_hex(4)}"
         stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))

@@ -1,6 +1,7 @@
 """Backup repositories: a local directory or an S3-compatible bucket. Each write is atomic."""
 
 import os
+import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -27,6 +28,9 @@ _OVERRIDABLE = (
     "AWS_SSE_KMS_KEY_ID",
 )
 """The variables that the same name with the prefix ``BACKUP_`` overrides for a repository."""
+_NEVER_EMPTY = ("AWS_ENDPOINT_URL", "AWS_REGION", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+"""An empty override of these would select the history's store. For the others, it turns the setting off."""
+_MISTYPED_S3_URL = re.compile(r"s3(:|;|//)", re.IGNORECASE)
 
 
 class Repository(Protocol):
@@ -136,7 +140,7 @@ def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
     if location.startswith("s3://"):
         url = urlsplit(location)
         return S3Repository(url.netloc, url.path.strip("/"), environ)
-    if "://" in location:
+    if "://" in location or _MISTYPED_S3_URL.match(location):
         raise RepositoryError(f"{location} is neither a directory nor s3://BUCKET/PREFIX")
     return FileRepository(Path(location))
 
@@ -150,16 +154,18 @@ def _read_overrides(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the ``BACKUP_AWS_*`` variables, which apply only to a repository, by their names without ``BACKUP_``.
 
     Raises:
-        RepositoryError: A variable is unknown, or the credentials are incomplete.
+        RepositoryError: A variable is unknown or empty, or the credentials are incomplete.
     """
     overrides = {
         name.removeprefix("BACKUP_"): value for name, value in environ.items() if name.startswith("BACKUP_AWS_")
     }
-    for name in overrides:
+    for name, value in overrides.items():
         if name not in _OVERRIDABLE:
             raise RepositoryError(
                 f"BACKUP_{name} is not supported. Next step: use BACKUP_ with one of {', '.join(_OVERRIDABLE)}"
             )
+        if not value and name in _NEVER_EMPTY:
+            raise RepositoryError(f"BACKUP_{name} is empty. Next step: give it a value, or unset it to use {name}")
     key_id = overrides.get("AWS_ACCESS_KEY_ID")
     secret_key = overrides.get("AWS_SECRET_ACCESS_KEY")
     if (key_id or secret_key or overrides.get("AWS_SESSION_TOKEN")) and not (key_id and secret_key):

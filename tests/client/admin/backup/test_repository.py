@@ -72,6 +72,17 @@ def test_failed_put_leaves_no_file(tmp_path: Path) -> None:
     assert [*(tmp_path / "files").iterdir()] == []
 
 
+@pytest.mark.parametrize("location", ["s3:/bucket/prefix", "s3:bucket", "s3//bucket", "S3:/bucket", "s3;//bucket"])
+def test_mistyped_url_is_not_a_directory(location: str) -> None:
+    with pytest.raises(RepositoryError, match="neither a directory nor s3://"):
+        open_repository(location, {})
+
+
+@pytest.mark.parametrize("location", ["s3", "s3/backups", "s3-backups", "./s3:backups"])
+def test_directory_name_can_start_with_s3(location: str) -> None:
+    assert isinstance(open_repository(location, {}), FileRepository)
+
+
 def test_rejects_unusable_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(RepositoryError, match="neither a directory nor s3://"):
         open_repository("gs://bucket", {})
