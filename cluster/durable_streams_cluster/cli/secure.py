@@ -119,6 +119,7 @@ then:    durable-streams secure {directory} --renew
 _REMOVE_OLD_CAS_REPORT = """\
 written: {directory}/ ca.crt
 next:    once every node and gateway has the new node.crt, copy ca.crt to them and to every client
+then:    move the new ca.key to a safe place, where it replaces the old one
 """
 
 
@@ -225,7 +226,15 @@ def _read_cas(directory: Path) -> list[bytes]:
 
 
 def _load_ca(directory: Path) -> CertKeyPair:
-    ca = CertKeyPair(_read_cas(directory)[0], (directory / "ca.key").read_bytes())
+    certificate = _read_cas(directory)[0]
+    try:
+        key = (directory / "ca.key").read_bytes()
+    except FileNotFoundError:
+        raise ConfigError(
+            "cannot renew the certificate: ca.key is missing. Next step: put it back into the directory. If it is "
+            "lost, create a new CA with --add-ca"
+        ) from None
+    ca = CertKeyPair(certificate, key)
     if not has_matching_key(ca):
         raise ConfigError(
             "cannot renew the certificate: ca.key does not belong to the first CA in ca.crt. Next step: put the key "

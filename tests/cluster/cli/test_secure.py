@@ -78,6 +78,20 @@ def test_ca_replacement_rejects_steps_that_would_lock_out_the_nodes(
     assert is_issued_by((folder / "node.crt").read_bytes(), new_ca)
 
 
+def test_renewal_without_ca_key_says_how_to_continue(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    secure = ["secure", str(tmp_path / "secure")]
+    assert main.main(secure) == 0
+    (tmp_path / "secure" / "ca.key").unlink()
+    assert main.main([*secure, "--renew"]) == 2
+    assert "ca.key is missing. Next step: put it back" in capsys.readouterr().err
+
+
+def test_ca_replacement_ends_with_storing_the_new_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for step in ([], ["--add-ca"], ["--renew"], ["--remove-old-cas"]):
+        assert main.main(["secure", str(tmp_path / "secure"), *step]) == 0
+    assert "move the new ca.key to a safe place" in capsys.readouterr().out.splitlines()[-1]
+
+
 def test_generated_policy_limits_every_principal_and_tenant(tmp_path: Path) -> None:
     assert main.main(["secure", str(tmp_path / "secure")]) == 0
     policy = parse((tmp_path / "secure" / "auth.toml").read_text())
