@@ -162,7 +162,7 @@ nightly-ai-frontends: node $(VENV)/.nightly ## The AI SDK and TanStack AI in Nod
 nightly-ai-typescript: node $(VENV)/.nightly ## The same sequences of user actions against the TypeScript chat backends
 	$(NIGHTLY)
 
-nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing
+nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing; time limits of task queues
 	@$(REQUIRE) chromium=chromium redis-server=redis-server
 	$(NIGHTLY)
 

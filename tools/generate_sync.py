@@ -211,6 +211,8 @@ def render_body(cls: type, method: Function) -> tuple[str, str]:
         return returns.replace("Async", "", 1), f"yield from self.loop.iterate({call})"
     if isinstance(function, property):
         call = f"self.inner.{method.name}"
+    elif method.name == "__aenter__":
+        call = "self.loop.enter(self.inner)"
     elif method.name in ("aclose", "__aexit__") and returns == "None":
         call = f"self.loop.run_cleanup({call})"
     elif inspect.iscoroutinefunction(function):

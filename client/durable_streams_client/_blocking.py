@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
-from durable_streams_client._loop_thread import LoopThread, next_or_none
+from durable_streams_client._loop_thread import Handoff, LoopThread
 from durable_streams_client._threads import ThreadFuture
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams import attempt, consumer, producer, stream
@@ -47,8 +47,12 @@ class Client(ForkSafeWrapper[client.Client]):
     """A blocking, thread-safe client for one cluster, over gRPC or HTTP.
 
     One client is enough, and it may be created at module level: a forked child opens its own connections. Use an HTTP
-    URL in servers that fork or use gevent. gRPC raises ``DurableStreamError`` under gevent and eventlet, and in a
-    process that was forked after its parent had used gRPC.
+    URL in servers that fork or use gevent. gRPC raises ``DurableStreamError`` under gevent, and in a process that was
+    forked after its parent had used gRPC.
+
+    Every call can be interrupted: by Ctrl-C or another signal handler's exception, by gevent's ``Timeout`` or ``kill``,
+    and within half a second by an asynchronous exception, such as Dramatiq's time limit. The interrupt cancels the
+    call, but a write may still take effect.
 
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
@@ -90,8 +94,7 @@ class Consumer(Wrapper[consumer.Consumer]):
         # the caller is interrupted while it waits.
         self._cursor = inner._cursor
         self._fetcher = inner._fetcher
-        self._fetch: Future[Page | None] | None = None
-        """The fetch of the next page. It survives an interrupt, so that the next iteration receives its page."""
+        self._pages = Handoff(self._fetcher)
 
     def __enter__(self) -> Self:
         return self
@@ -117,25 +120,12 @@ class Consumer(Wrapper[consumer.Consumer]):
 
     def _fill_cursor(self) -> bool:
         """Fetch a page unless one awaits delivery. Return False at the end of the iteration."""
-        if not self._cursor.has_page and (page := self._next_page()) is not None:
-            self._cursor.add(page)
-        return self._cursor.has_page
-
-    def _next_page(self) -> Page | None:
-        was_interrupted = self._fetch is not None
-        if self._fetch is None:
+        if not self._cursor.has_page:
             self._fetcher.resume()
-            self._fetch = self.loop.submit(next_or_none(self._fetcher))
-        fetch = self._fetch
-        try:
-            page = self.loop.wait(fetch)
-        except BaseException:
-            if fetch.cancelled() or (fetch.done() and fetch.exception() is not None):
-                self._fetch = None
-            raise
-        self._fetch = None
-        # An interrupted fetch returns None if `close` ended it. Start a new one in that case.
-        return self._next_page() if page is None and was_interrupted else page
+            if (page := self.loop.run(self._pages.fetch())) is not None:
+                self._cursor.add(page)
+                self._pages.item = None
+        return self._cursor.has_page
 
 
 class Producer(Wrapper[producer.Producer]):

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, I
 from concurrent.futures import CancelledError, Executor, Future
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
-from durable_streams_client._processes import INHERITED_OBJECT, ProcessLocal, find_greenlet_library
+from durable_streams_client._processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
 from durable_streams_client._threads import ThreadFuture, call_in_thread, create_hub, create_native_lock, start_thread
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 
@@ -44,7 +44,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> "asyncio.Future[T]":
-        if executor is None and find_greenlet_library():
+        if executor is None and is_gevent_patched():
             # The workers of the default executor would be greenlets in this thread, which can block the loop.
             return asyncio.wrap_future(call_in_thread(func, *args), loop=self)
         return super().run_in_executor(executor, func, *args)
@@ -73,8 +73,9 @@ class LoopThread:
         self._started: ThreadFuture[asyncio.AbstractEventLoop] = ThreadFuture()
         self._loop: _EventLoop | None = None
         self._join_thread: Callable[[], None] | None = None
-        self._greenlet_library: str | None = None
-        """The monkey patching for which the thread is prepared."""
+        self._thread_lock = create_native_lock()
+        """Held by the loop's thread. After an interrupted start, the next call starts a second thread."""
+        self._is_prepared_for_gevent = False
         self._closed = False
         self._tracked: set[Future[Any]] = set()
 
@@ -95,11 +96,38 @@ class LoopThread:
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result. An interrupt of the caller cancels it."""
-        future = self.submit(coroutine)
+        future: ThreadFuture[T] = ThreadFuture()
         try:
-            return self.wait(future)
-        except BaseException:
+            self._schedule(coroutine, future)
+            return future.result()
+        except CancelledError:
+            raise ClientClosedError("this client was closed during the call") from None
+        finally:
             future.cancel()
+
+    def enter(self, manager: contextlib.AbstractAsyncContextManager[Any]) -> None:
+        """Enter an async context manager on the loop.
+
+        An interrupt can reach the caller after the loop has succeeded. No ``with`` statement would then exit the
+        manager, which would renew its lease forever. This method exits it instead.
+        """
+        tasks: list[asyncio.Task[Any]] = []
+
+        async def enter() -> None:
+            tasks.append(asyncio.create_task(manager.__aenter__()))
+            await tasks[0]
+
+        async def exit_if_entered(error: BaseException) -> None:
+            for task in tasks:
+                await asyncio.wait([task])
+                if not task.cancelled() and task.exception() is None:
+                    await manager.__aexit__(type(error), error, error.__traceback__)
+
+        try:
+            self.run(enter())
+        except BaseException as error:
+            with contextlib.suppress(DurableStreamError):
+                self.run(exit_if_entered(error))
             raise
 
     def run_cleanup(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -108,13 +136,6 @@ class LoopThread:
             self.run(coroutine)
         else:
             coroutine.close()
-
-    def wait(self, future: "Future[T]") -> T:
-        """Return the result of a submitted coroutine. An interrupt of the caller leaves it running."""
-        try:
-            return future.result()
-        except CancelledError:
-            raise ClientClosedError("this client was closed during the call") from None
 
     async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and await its result. The caller may be on any event loop, including this one."""
@@ -144,17 +165,23 @@ class LoopThread:
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
         future: ThreadFuture[T] = ThreadFuture()
+        self._schedule(coroutine, future)
+        return future
+
+    def _schedule(self, coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
+        may_be_running = False
         try:
             self._check_caller()
             loop = self._start()
             self._prepare_for_late_patch(loop)
             with self._lock:
                 self._check_open()
+                may_be_running = True
                 loop.call_soon_threadsafe(_start_task, coroutine, future)
-        except Exception:
-            coroutine.close()
+        except BaseException:
+            if not may_be_running:
+                coroutine.close()
             raise
-        return future
 
     def _check_caller(self) -> None:
         if self._pid != os.getpid():
@@ -177,25 +204,26 @@ class LoopThread:
         with self._lock:
             self._check_open()
             if self._join_thread is None:
-                self._greenlet_library = find_greenlet_library()
+                self._is_prepared_for_gevent = is_gevent_patched()
                 self._join_thread = start_thread(self._run_loop)
                 atexit.register(self.close)
         return self._started.result()
 
     def _prepare_for_late_patch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Handle monkey patching that happened after the thread had started. That is safe only if the loop is idle."""
-        library = find_greenlet_library()
-        if library == self._greenlet_library:
+        if self._is_prepared_for_gevent or not is_gevent_patched():
             return
         if asyncio.all_tasks(loop):
             raise DurableStreamError(
-                f"{library} patched this process while the client was working in the background, which can deadlock. "
+                "gevent patched this process while the client was working in the background, which can deadlock. "
                 "Next step: apply the monkey patch before the client's first call, and use an HTTP URL"
             )
         create_hub()
-        self._greenlet_library = library
+        self._is_prepared_for_gevent = True
 
     def _run_loop(self) -> None:
+        if not self._thread_lock.acquire(blocking=False):
+            return
         # Under gevent, the loop's sockets belong to the thread that creates them.
         try:
             self._loop = _EventLoop()
@@ -205,8 +233,14 @@ class LoopThread:
         self._started.set_result(self._loop)
         with contextlib.closing(self._loop):
             self._loop.run_forever()
+            # This thread cleans up, because the caller of `close` may be interrupted.
+            self._loop.run_until_complete(_cancel_all_tasks())
             self._loop.abort_connections()
             self._loop.run_until_complete(asyncio.sleep(0))
+        for future in tuple(self._tracked):
+            future.set_exception(
+                ClientClosedError("this client was closed; the request may or may not have taken effect")
+            )
 
     def close(self) -> None:
         """Cancel all tasks, stop the thread and fail the tracked futures."""
@@ -220,16 +254,29 @@ class LoopThread:
             return
         atexit.unregister(self.close)
         loop = self._started.result()
-        cancelled: ThreadFuture[None] = ThreadFuture()
-        loop.call_soon_threadsafe(_start_task, _cancel_all_tasks(), cancelled)
-        with contextlib.suppress(CancelledError):
-            cancelled.result()
         loop.call_soon_threadsafe(loop.stop)
         join_thread()
-        for future in tuple(self._tracked):
-            future.set_exception(
-                ClientClosedError("this client was closed; the request may or may not have taken effect")
-            )
+
+
+class Handoff(Generic[T]):
+    """The transfer of an async iterator's items to a blocking caller. An interrupt loses no item.
+
+    Attributes:
+        item: The item that ``fetch`` returns until the caller resets it to None.
+    """
+
+    def __init__(self, iterator: AsyncIterator[T]) -> None:
+        self._iterator = iterator
+        self._lock = asyncio.Lock()
+        """Makes a fetch wait until a cancelled one has ended."""
+        self.item: T | None = None
+
+    async def fetch(self) -> T | None:
+        """Return the next item, or None at the end of the iteration."""
+        async with self._lock:
+            if self.item is None:
+                self.item = await anext(self._iterator, None)
+            return self.item
 
 
 def _start_task(coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:

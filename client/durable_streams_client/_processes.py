@@ -1,9 +1,9 @@
-"""Detection of forks, and of the libraries that replace threads with greenlets."""
+"""Detection of forks, and of gevent, which replaces threads with greenlets."""
 
 import os
 import sys
 from collections.abc import Callable
-from typing import Generic, Literal, TypeVar
+from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -33,13 +33,8 @@ class ProcessLocal(Generic[T]):
         return self._values_by_pid[pid]
 
 
-def find_greenlet_library() -> Literal["gevent", "eventlet"] | None:
-    """Return the library that has monkey-patched ``threading``, if any."""
+def is_gevent_patched() -> bool:
+    """Return whether gevent has monkey-patched ``threading``."""
     # Another thread may be importing the module, so that it lacks the function.
     is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
-    if is_patched is not None and is_patched("threading"):
-        return "gevent"
-    is_patched = getattr(sys.modules.get("eventlet.patcher"), "is_monkey_patched", None)
-    if is_patched is not None and is_patched("thread"):
-        return "eventlet"
-    return None
+    return is_patched is not None and bool(is_patched("threading"))

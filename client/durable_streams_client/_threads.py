@@ -1,28 +1,30 @@
-"""Operating-system threads, and futures for their results, that also work under gevent and eventlet.
+"""Operating-system threads, and futures for their results, that also work under gevent.
 
-These libraries turn threads into greenlets, but an event loop needs a real thread. asyncio records the running loop per
+gevent turns threads into greenlets, but an event loop needs a real thread. asyncio records the running loop per
 thread, so a loop in a greenlet would prevent a second one, and make Django reject database queries in all greenlets. A
 greenlet would also survive a fork, and send the parent's requests a second time.
+
+Every wait of the blocking API is a wait for a ``ThreadFuture``, so that every call can be interrupted.
 """
 
 import _thread
-import contextlib
 import math
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from importlib import import_module
 from typing import Any, TypeVar
 
-from durable_streams_client._processes import INHERITED_OBJECT, find_greenlet_library
+from durable_streams_client._processes import INHERITED_OBJECT, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError
 
 T = TypeVar("T")
 
-MIN_POLL_INTERVAL_S = 0.001
-MAX_POLL_INTERVAL_S = 0.02
+INTERRUPT_CHECK_INTERVAL_S = 0.5
+"""How often a waiting thread runs Python code. Only then does it receive an asynchronous exception."""
 
 
 def create_native_lock() -> threading.RLock:
@@ -30,56 +32,91 @@ def create_native_lock() -> threading.RLock:
     return _thread.RLock()
 
 
+class _Condition(_thread.RLock):  # type: ignore[misc]
+    """The lock and the waiters of a ``ThreadFuture``.
+
+    ``threading.Condition`` acquires its lock in Python code. An interrupt there would leave the lock held, and the
+    event loop would block forever when it completes the future.
+    """
+
+    def __init__(self) -> None:
+        self.wakers: set[Callable[[], object]] = set()
+
+    def notify_all(self) -> None:
+        while self.wakers:
+            self.wakers.pop()()
+
+
 class ThreadFuture(Future[T]):
-    """A future that another operating-system thread completes. A greenlet that waits for it lets the others run."""
+    """A future that another operating-system thread completes. A greenlet that waits for it lets the others run.
+
+    A wait ends with the exception of a signal handler, of ``PyThreadState_SetAsyncExc``, or of gevent's ``Timeout`` or
+    ``kill``. Task queues enforce their time limits in these ways.
+    """
+
+    _condition: _Condition  # type: ignore[assignment]
 
     def __init__(self) -> None:
         super().__init__()
-        self._condition = threading.Condition(create_native_lock())
+        self._condition = _Condition()
         self._pid = os.getpid()
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result, like ``Future.result``."""
-        self._wait_in_greenlet(timeout)
-        return super().result(timeout)
+        self._wait(timeout)
+        return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait for the exception, like ``Future.exception``."""
-        self._wait_in_greenlet(timeout)
-        return super().exception(timeout)
+        self._wait(timeout)
+        return super().exception()
 
-    def _wait_in_greenlet(self, timeout_s: float | None) -> None:
-        """Wait until the future is done if threads are greenlets. Otherwise, leave the wait to the base class."""
+    def _wait(self, timeout_s: float | None) -> None:
         if self._pid != os.getpid():
             raise ClientClosedError(INHERITED_OBJECT)
-        library = find_greenlet_library()
-        if library is None or self.done():
+        if self.done():
             return
-        if library == "gevent":
-            _wait_with_gevent(self, timeout_s)
+        if is_gevent_patched():
+            self._wait_in_greenlet(timeout_s)
         else:
-            _wait_with_eventlet(self, timeout_s)
+            self._wait_in_thread(timeout_s)
         if not self.done():
             raise TimeoutError
 
+    def _wait_in_thread(self, timeout_s: float | None) -> None:
+        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        wakeup = _thread.allocate_lock()
+        wakeup.acquire()
+        try:
+            self._add_waker(wakeup.release)
+            while not self.done() and (remaining_s := deadline_s - time.monotonic()) > 0:
+                wakeup.acquire(timeout=min(remaining_s, INTERRUPT_CHECK_INTERVAL_S))
+        finally:
+            self._remove_waker(wakeup.release)
 
-def _wait_with_gevent(future: Future[Any], timeout_s: float | None) -> None:
-    loop = import_module("gevent").get_hub().loop
-    done = import_module("gevent.event").Event()
-    with loop.async_() as watcher:
-        watcher.start(done.set)  # Without an active watcher, gevent would report a deadlock.
-        future.add_done_callback(lambda _: loop.run_callback_threadsafe(done.set))
-        done.wait(timeout_s)
+    def _wait_in_greenlet(self, timeout_s: float | None) -> None:
+        loop = import_module("gevent").get_hub().loop
+        wakeup = import_module("gevent.event").Event()
 
+        def wake() -> None:
+            loop.run_callback_threadsafe(wakeup.set)
 
-def _wait_with_eventlet(future: Future[Any], timeout_s: float | None) -> None:
-    """Poll the future, because eventlet has no call that wakes a greenlet from another thread."""
-    remaining_s = math.inf if timeout_s is None else timeout_s
-    interval_s = MIN_POLL_INTERVAL_S
-    while remaining_s > 0 and not future.done():
-        import_module("eventlet").sleep(min(interval_s, remaining_s))
-        remaining_s -= interval_s
-        interval_s = min(2 * interval_s, MAX_POLL_INTERVAL_S)
+        with loop.async_() as watcher:
+            watcher.start(wakeup.set)  # Without an active watcher, gevent would report a deadlock.
+            try:
+                self._add_waker(wake)
+                if not self.done():
+                    wakeup.wait(timeout_s)
+            finally:
+                self._remove_waker(wake)
+
+    def _add_waker(self, wake: Callable[[], object]) -> None:
+        with self._condition:
+            self._condition.wakers.add(wake)
+
+    def _remove_waker(self, wake: Callable[[], object]) -> None:
+        with self._condition:
+            self._condition.wakers.discard(wake)
 
 
 def start_thread(function: Callable[[], None]) -> Callable[[], None]:
@@ -87,50 +124,40 @@ def start_thread(function: Callable[[], None]) -> Callable[[], None]:
 
     The thread is a daemon, so that a program that forgets to close its client still exits.
     """
-    library = find_greenlet_library()
-    if library is None:
-        thread = threading.Thread(target=function, name="durable-streams", daemon=True)
-        thread.start()
-        return thread.join
+    has_hub = is_gevent_patched()
     ended: ThreadFuture[None] = ThreadFuture()
 
     def run() -> None:
         try:
             function()
-            _stop_hub(library)
+            if has_hub:
+                # The hub would leak its file descriptors. Sockets that are still open need its loop, which the
+                # garbage collector frees after them.
+                import_module("gevent").get_hub().destroy(destroy_loop=False)
         finally:
             ended.set_result(None)
 
-    create_hub()
-    if library == "gevent":
-        start_new_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
-    else:
-        start_new_thread = sys.modules["eventlet.patcher"].original("_thread").start_new_thread
-    start_new_thread(run, ())
-    return ended.result
+    if has_hub:
+        create_hub()
+        sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
+        return ended.result
+    thread = threading.Thread(target=run, name="durable-streams", daemon=True)
+    thread.start()
+
+    def join() -> None:
+        ended.result()  # Unlike `Thread.join`, this can be interrupted.
+        thread.join()
+
+    return join
 
 
 def create_hub() -> None:
-    """Create this thread's gevent hub, if gevent is in use. Call this before another thread does any I/O.
+    """Create this thread's gevent hub. Call this before another thread does any I/O.
 
     The first hub imports modules, and a patched import lock needs a hub to wait. Two threads that create the first hubs
     at the same time can therefore deadlock.
     """
-    if find_greenlet_library() == "gevent":
-        import_module("gevent").get_hub()
-
-
-def _stop_hub(library: str) -> None:
-    """Stop the hub that the library has created for this thread's sockets. It would leak its file descriptors."""
-    if library == "gevent":
-        # Sockets that are still open need the hub's loop. The garbage collector frees it after them.
-        import_module("gevent").get_hub().destroy(destroy_loop=False)
-    else:
-        hub = import_module("eventlet.hubs").get_hub()
-        if hub.running:  # Otherwise this call would start it.
-            hub.abort(wait=True)
-        with contextlib.suppress(AttributeError):  # Only the epoll hub has this.
-            hub.poll.close()
+    import_module("gevent").get_hub()
 
 
 def call_in_thread(function: Callable[..., T], *args: Any) -> Future[T]:

@@ -69,8 +69,12 @@ class Client(_blocking.Client):
     """A blocking, thread-safe client for one cluster, over gRPC or HTTP.
 
     One client is enough, and it may be created at module level: a forked child opens its own connections. Use an HTTP
-    URL in servers that fork or use gevent. gRPC raises ``DurableStreamError`` under gevent and eventlet, and in a
-    process that was forked after its parent had used gRPC.
+    URL in servers that fork or use gevent. gRPC raises ``DurableStreamError`` under gevent, and in a process that was
+    forked after its parent had used gRPC.
+
+    Every call can be interrupted: by Ctrl-C or another signal handler's exception, by gevent's ``Timeout`` or ``kill``,
+    and within half a second by an asynchronous exception, such as Dramatiq's time limit. The interrupt cancels the
+    call, but a write may still take effect.
 
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
@@ -1074,7 +1078,7 @@ class Producer(_blocking.Producer):
         self.loop.run_cleanup(self.inner.aclose())
 
     def __enter__(self) -> Self:
-        self.loop.run(self.inner.__aenter__())
+        self.loop.enter(self.inner)
         return self
 
     def __exit__(
@@ -1143,7 +1147,7 @@ class Attempt(_blocking.Attempt):
         return self._iterate(source)
 
     def __enter__(self) -> Self:
-        self.loop.run(self.inner.__aenter__())
+        self.loop.enter(self.inner)
         return self
 
     def __exit__(
@@ -1426,7 +1430,7 @@ class Worker(_blocking.Worker):
         self.loop.run_cleanup(self.inner.aclose())
 
     def __enter__(self) -> Self:
-        self.loop.run(self.inner.__aenter__())
+        self.loop.enter(self.inner)
         return self
 
     def __exit__(

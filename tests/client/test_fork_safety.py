@@ -1,6 +1,6 @@
 """The behavior of clients in a forked child, which these tests imitate by changing the process ID.
 
-``tests/e2e/process_models`` uses real forks, gevent and eventlet.
+``tests/e2e/process_models`` uses real forks and gevent.
 """
 
 import os

@@ -4,16 +4,13 @@ import asyncio
 import subprocess
 import sys
 import threading
-from concurrent.futures import Future
 from datetime import UTC, datetime
-from typing import Any
 from uuid import uuid4
 
 import pytest
 
 from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
-from durable_streams_client._loop_thread import next_or_none
 from durable_streams_client.sync import Client
 from tests.support.server_process import LOOPBACK, Server
 
@@ -71,28 +68,13 @@ def test_interrupt_loses_no_page(server: Server) -> None:
         stream = client.stream(path, content_type="text/plain")
         stream.create()
         consumer = stream.consume()
-        wait = consumer.loop.wait
-        interrupts = True
-
-        def interrupted(future: "Future[Any]") -> Any:
-            result = wait(future)
-            if interrupts:
-                raise KeyboardInterrupt
-            return result
-
-        consumer.loop.wait = interrupted  # type: ignore[method-assign]
-        stream_offset = consumer.offset
-        interrupts = False
         stream.append(b"first")
-        interrupts = True
-        with pytest.raises(KeyboardInterrupt):
-            next(iter(consumer))
-        interrupts = False
+        stream_offset = consumer.offset
+        consumer.loop.run(consumer._pages.fetch())  # The interrupt arrives before the caller has taken the page.
         assert consumer.offset == stream_offset, "the offset must not advance past an undelivered page"
         page = next(iter(consumer))
         assert page.data == b"first"
         assert consumer.offset == page.next_offset
-        consumer._fetch = consumer.loop.submit(next_or_none(consumer._fetcher))  # As left by an interrupt.
         consumer.close()
         stream.append(b"second")
         assert next(iter(consumer)).data == b"second"

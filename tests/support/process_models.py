@@ -1,4 +1,4 @@
-"""Launchers that run an application under each common process model of gunicorn and Celery.
+"""Launchers that run an application under each common process model of gunicorn and of the task queues.
 
 The application is a module in ``folder``, which is the working directory and also receives the logs. The packages are
 in the ``nightly`` dependency group.
@@ -41,7 +41,7 @@ def running_gunicorn(
     (port,) = free_ports(1)
     arguments = ["gunicorn", f"--bind={LOOPBACK}:{port}", "--workers=2", "--no-control-socket"]
     arguments += [*GUNICORN_MODELS[model], app]
-    with _running(arguments, folder, environment, f"gunicorn-{port}") as process:
+    with running_module(arguments, folder, environment, f"gunicorn-{port}") as process:
         wait_until(lambda: process.stderr.count("Worker is ready") >= 2, lambda: process.stderr)
         yield f"http://{LOOPBACK}:{port}"
 
@@ -53,9 +53,22 @@ def running_celery(
     """Run a Celery worker with a concurrency of two. Several workers in one folder need different names."""
     arguments = ["celery", f"--app={app}", "worker", f"--pool={pool}", "--concurrency=2", f"--hostname={name}"]
     arguments += ["--loglevel=info", "--without-mingle", "--without-gossip", "--without-heartbeat"]
-    with _running(arguments, folder, environment, name) as process:
+    with running_module(arguments, folder, environment, name) as process:
         wait_until(lambda: " ready." in process.stderr, lambda: f"Celery did not start:\n{process.stderr}")
         yield process
+
+
+@contextlib.contextmanager
+def running_redis(folder: Path) -> Iterator[int]:
+    """Run a Redis server, and yield its port."""
+    (port,) = free_ports(1)
+    command = ["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", ""]
+    redis = Process(command, clean_environment(), folder, folder / "redis.log")
+    try:
+        redis.wait_line(".*Ready to accept connections")
+        yield port
+    finally:
+        redis.kill()
 
 
 def create_broker(folder: Path) -> dict[str, str]:
@@ -66,7 +79,10 @@ def create_broker(folder: Path) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def _running(arguments: Sequence[str], folder: Path, environment: Mapping[str, str], name: str) -> Iterator[Process]:
+def running_module(
+    arguments: Sequence[str], folder: Path, environment: Mapping[str, str], name: str
+) -> Iterator[Process]:
+    """Run ``python -m`` with the arguments."""
     command = [sys.executable, "-m", *arguments]
     process = Process(command, {**clean_environment(), **environment}, folder, folder / f"{name}.log")
     try:

@@ -119,7 +119,7 @@ class StreamDB(_blocking.StreamDB):
         return Rows(self.loop, self.inner.__getitem__(collection))
 
     def __enter__(self) -> Self:
-        self.loop.run(self.inner.__aenter__())
+        self.loop.enter(self.inner)
         return self
 
     def __exit__(self, *_: object) -> None:

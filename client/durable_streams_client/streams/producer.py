@@ -443,10 +443,14 @@ class Producer:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if exc is None:
-            await self.aclose()
-        else:
+        if exc is not None:
             self.abort()
+            return
+        try:
+            await self.aclose()
+        except asyncio.CancelledError:
+            self.abort()
+            raise
 
     async def _finish(self, records: Sequence[Any], *, close_stream: bool) -> AppendResult:
         """Send the last batch, which closes the stream or releases the lease, unless that has already begun."""

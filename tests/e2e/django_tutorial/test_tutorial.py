@@ -17,8 +17,8 @@ from durable_streams_client import AuthenticationError, PermissionDeniedError, s
 from durable_streams_client.testing import running_node
 from tests.e2e.devtools import Browser, Tab, running_browser
 from tests.e2e.django_tutorial.project import PASSWORD, STEPS, ModelCalls, Project, User
-from tests.support.process_models import CELERY_POOLS, GUNICORN_MODELS, running_celery, running_gunicorn
-from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports, wait_until
+from tests.support.process_models import CELERY_POOLS, GUNICORN_MODELS, running_celery, running_gunicorn, running_redis
+from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, wait_until
 
 pytestmark = pytest.mark.nightly(part="django")
 
@@ -52,13 +52,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
     shutil.copy(ROOT / "pyproject.toml", clone)  # The reader's project inherits the clone's pytest settings.
     folder = clone / "web"
     folder.mkdir()
-    (port,) = free_ports(1)
-    command = ["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", ""]
-    with contextlib.ExitStack() as cleanup:
-        redis = Process(command, clean_environment(), folder, folder / "redis.log")
-        cleanup.callback(redis.kill)
-        redis.wait_line(".*Ready to accept connections")
-        yield Project(folder, cleanup.enter_context(running_node(auth=True)), port)
+    with running_redis(folder) as port, running_node(auth=True) as node:
+        yield Project(folder, node, port)
 
 
 @pytest.fixture(scope="module")

@@ -1,1 +1,1 @@
-"""The SDK under forking servers, gevent and eventlet."""
+"""The SDK under forking servers, task queues and gevent."""

@@ -162,25 +162,45 @@ def grpc_used_in_parent(state: str) -> None:
         parent.stream(STREAM).append(2)
 
 
-def monkey_patch(library: str) -> None:
-    if library == "gevent":
-        from gevent import monkey
+def monkey_patch() -> None:
+    from gevent import monkey
 
-        monkey.patch_all()
-    else:
-        import eventlet
-
-        eventlet.monkey_patch()
+    monkey.patch_all()
 
 
-def greenlets(library: str, moment: str) -> None:
+def interrupt_greenlet(method: str) -> None:
+    monkey_patch()
+    import gevent
+
+    job = shared_stream().fork(f"{STREAM}/job")
+    started = threading.Event()
+
+    def work() -> None:
+        with job.attempt(lease_s=1) as attempt:
+            started.set()
+            with gevent.Timeout(0.1 if method == "timeout" else None):
+                attempt.run(asyncio.sleep(3600))
+
+    def run() -> None:
+        with contextlib.suppress(gevent.Timeout):
+            work()
+
+    greenlet = gevent.spawn(run)
+    started.wait()
+    if method == "kill":
+        greenlet.kill()
+    greenlet.get()
+    assert any(state.status == "interrupted" for state in job.follow_job())
+
+
+def greenlets(moment: str) -> None:
     if moment == "after-use":
         shared_stream().head()
     elif moment == "after-construction":
         shared_stream()
-    monkey_patch(library)
+    monkey_patch()
     stream = shared_stream()
-    stream.head()  # Nothing else has started the library's hub yet.
+    stream.head()  # Nothing else has started gevent's hub yet.
 
     def write(number: int) -> None:
         with stream.producer() as producer:
@@ -221,7 +241,7 @@ def patch_while_idle() -> None:
 
     stream = shared_stream()
     stream.append(0)
-    monkey_patch("gevent")
+    monkey_patch()
     assert get_hub_if_exists() is None
     future = stream.loop.submit(stream.inner.append(1))
     assert get_hub_if_exists() is not None, "the caller and the loop's thread race to create the first hub"
@@ -232,7 +252,7 @@ def patch_while_busy() -> None:
     stream = shared_stream()
     stream.loop.submit(asyncio.sleep(3600))
     stream.append(0)
-    monkey_patch("gevent")
+    monkey_patch()
     with raises("before the client's first call"):
         stream.append(-1)
 

@@ -1,4 +1,4 @@
-"""A module-level client under gunicorn, Celery, multiprocessing, gevent and eventlet."""
+"""A module-level client under gunicorn, Celery, multiprocessing and gevent."""
 
 import contextlib
 import re
@@ -83,11 +83,11 @@ def test_celery(pool: str, stream: sync.Stream, environment: dict[str, str], tmp
         ("grpc_unused_in_parent", 3),
         ("grpc_used_in_parent open", 3),
         ("grpc_used_in_parent closed", 3),
-        ("greenlets gevent before-import", 31),
-        ("greenlets gevent after-construction", 31),
-        ("greenlets gevent after-use", 31),
-        ("greenlets eventlet before-import", 31),
-        ("greenlets eventlet after-use", 31),
+        ("greenlets before-import", 31),
+        ("greenlets after-construction", 31),
+        ("greenlets after-use", 31),
+        ("interrupt_greenlet timeout", 0),
+        ("interrupt_greenlet kill", 0),
         ("patch_while_idle", 2),
         ("patch_while_busy", 1),
     ],

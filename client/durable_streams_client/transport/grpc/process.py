@@ -5,7 +5,7 @@ import os
 
 import grpc
 
-from durable_streams_client._processes import find_greenlet_library
+from durable_streams_client._processes import is_gevent_patched
 
 FORK_SUPPORT_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 
@@ -40,8 +40,8 @@ def _disable_fork_handlers() -> None:
 
 def find_grpc_obstacle() -> str | None:
     """Return the reason why gRPC cannot work in this process, or None if it can."""
-    if library := find_greenlet_library():
-        return f"gRPC cannot work in a process that {library} has monkey-patched"
+    if is_gevent_patched():
+        return "gRPC cannot work in a process that gevent has monkey-patched"
     if _owner_pid not in (None, os.getpid()):
         return f"gRPC cannot work in this process, because it was forked after process {_owner_pid} had used gRPC"
     return None
