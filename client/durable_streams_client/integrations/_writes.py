@@ -52,6 +52,11 @@ class CreationGuard:
         self._remedy = remedy
         self._seen_at_s: float | None = None
 
+    @property
+    def idle_s(self) -> float:
+        """The number of seconds since the stream was last seen to exist, or 0 if it has not been seen."""
+        return 0 if self._seen_at_s is None else loop_time() - self._seen_at_s
+
     def mark_seen(self) -> None:
         """Record that the stream exists."""
         self._seen_at_s = loop_time()
@@ -62,7 +67,7 @@ class CreationGuard:
 
     def reset_if_expired(self) -> None:
         """Allow a new stream if the session has been idle for its whole TTL. Call this only when new work starts."""
-        if self._ttl_s is not None and self._seen_at_s is not None and loop_time() - self._seen_at_s >= self._ttl_s:
+        if self._ttl_s is not None and self.idle_s >= self._ttl_s:
             self.reset()
 
     async def create(self, stream: Stream) -> None:

@@ -14,16 +14,18 @@ if find_spec("mcp") is None:
 import asyncio
 import contextlib
 import itertools
+import json
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, partial
+from http import HTTPStatus
 from uuid import uuid4
 from weakref import WeakValueDictionary
 
 from mcp.server.streamable_http import MCP_SESSION_ID_HEADER, EventCallback, EventMessage, EventStore
-from mcp.types import JSONRPCMessage, jsonrpc_message_adapter
+from mcp.types import JSONRPCError, JSONRPCMessage, JSONRPCResponse, jsonrpc_message_adapter
 from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -31,6 +33,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import RetentionGoneError, SeqConflictError, StreamNotFoundError
+from durable_streams_client.integrations._keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.integrations._paths import normalize_prefix
 from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
 from durable_streams_client.streams.stream import Stream
@@ -57,12 +60,30 @@ class _Session:
         """Held while an event is stored, and while a replay checks whether it has caught up."""
         self.handovers: dict[str, asyncio.Event] = {}
         """The connections that are switching from replayed to live events, by the ID of their priming event."""
+        self.calls: dict[str, KeepAlive] = {}
+        """The JSON-RPC requests that have no response yet, by ID. They run even while the client is disconnected."""
+        self.router: asyncio.Task[object] | None = None
+        """The MCP SDK's task that stores the session's events. It ends with the session."""
 
     @cached_property
     def path(self) -> str:
         """The path of the stream. It is chosen on first use, after the application has authenticated the request."""
         prefix = self._prefix(self._opening_request) if callable(self._prefix) else self._prefix
         return normalize_prefix(prefix) + self.key
+
+    def watch_router(self) -> None:
+        """Arrange for all calls to end with the current task, because a session that ends does not answer them."""
+        if self.router is None and (task := asyncio.current_task()) is not None:
+            self.router = task
+            task.add_done_callback(self._end_all_calls)
+
+    def end_call(self, call_id: str) -> None:
+        if keep_alive := self.calls.pop(call_id, None):
+            keep_alive.stop()
+
+    def _end_all_calls(self, _router: object) -> None:
+        for call_id in list(self.calls):
+            self.end_call(call_id)
 
     def format_event_id(self, seq: int, stream_id: str) -> str:
         return f"{self.key}-{seq}-{stream_id.encode().hex()}"
@@ -88,6 +109,8 @@ class _Request:
     has_replayed: bool = False
     priming_id: str | None = None
     """The ID of the priming event, during the handover."""
+    call_id: str | None = None
+    """The ID of the JSON-RPC request that this HTTP request has started."""
 
     def begin_handover(self, priming_id: str) -> None:
         self.has_replayed = False
@@ -125,8 +148,8 @@ class DurableStreamsEventStore(EventStore):
             client: The client, which the caller closes. It needs ``create``, ``append`` and ``read`` under the prefix.
             prefix: The path under which the sessions' streams are created, or a function that returns it. The function
                 is called once per session, with the authenticated request that opened the session.
-            ttl_s: Delete a session's events this many seconds after the last one was stored or replayed. None keeps
-                them.
+            ttl_s: Delete a session's events this many seconds after the last one was stored or replayed. They do not
+                expire while a request of the session is running. None keeps them.
 
         Raises:
             ValueError: ``ttl_s`` is not a positive integer.
@@ -168,12 +191,16 @@ class DurableStreamsEventStore(EventStore):
         Raises:
             RuntimeError: The request did not pass through ``middleware``.
             ValueError: ``stream_id`` is too long.
-            StreamNotFoundError: The session's stream was deleted, or expired during a request. The MCP SDK logs this
+            StreamNotFoundError: The session's stream was deleted, or expired between requests. The MCP SDK logs this
                 error, and still sends the event to a connected client.
             DurableStreamError: The event was rejected, or was not committed within the client's timeout.
         """
         request = _get_request()
         session = request.session
+        if message is not None:
+            session.watch_router()
+        if isinstance(message, JSONRPCResponse | JSONRPCError):
+            session.end_call(stream_id)
         if (size := len(stream_id.encode())) > MAX_REQUEST_ID_BYTES:
             raise ValueError(
                 f"cannot store event: the request ID has {size} bytes, the limit is {MAX_REQUEST_ID_BYTES}"
@@ -212,6 +239,12 @@ class DurableStreamsEventStore(EventStore):
         if (position := session.parse_event_id(last_event_id)) is None:
             return None
         last_seq, stream_id = position
+        with KeepAlive(self._get_stream(session), self._ttl_s):  # The client may be slow to receive the events.
+            await self._replay(session, stream_id, last_seq, send_callback)
+        request.has_replayed = True
+        return stream_id
+
+    async def _replay(self, session: _Session, stream_id: str, last_seq: int, send_callback: EventCallback) -> None:
         stream = self._get_stream(session)
         offset = await _find_offset(stream, last_seq)
         while True:
@@ -233,8 +266,6 @@ class DurableStreamsEventStore(EventStore):
                 message = jsonrpc_message_adapter.validate_python(record["message"], by_name=False)
                 await send_callback(EventMessage(message, session.format_event_id(last_seq, stream_id)))
             offset = page.next_offset
-        request.has_replayed = True
-        return stream_id
 
     async def _serve(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -248,8 +279,14 @@ class DurableStreamsEventStore(EventStore):
         elif scope["method"] == "POST":
             session.guard.reset_if_expired()
         request = _Request(session)
+        if scope["method"] == "POST" and session.router is not None:
+            receive = self._watch_for_call(request, receive)
+        is_accepted = False
 
         async def observe(message: Message) -> None:
+            nonlocal is_accepted
+            if message["type"] == "http.response.start":
+                is_accepted = message["status"] == HTTPStatus.OK
             if session_id is None and message["type"] == "http.response.start":
                 if new_id := Headers(raw=list(message.get("headers", ()))).get(MCP_SESSION_ID_HEADER):
                     self._sessions[new_id] = request.session
@@ -262,7 +299,34 @@ class DurableStreamsEventStore(EventStore):
             await app(scope, receive, observe)
         finally:
             request.end_handover()
+            if request.call_id is not None and not is_accepted:
+                session.end_call(request.call_id)
             _current_request.reset(token)
+
+    def _watch_for_call(self, request: _Request, receive: Receive) -> Receive:
+        """Wrap ``receive``, so that a JSON-RPC request in the body keeps the session's stream from expiring."""
+        chunks: list[bytes] = []
+
+        async def receive_and_watch() -> Message:
+            message = await receive()
+            if message["type"] == "http.request":
+                chunks.append(message.get("body", b""))
+                if not message.get("more_body"):
+                    self._begin_call(request, _parse_call_id(b"".join(chunks)))
+                    chunks.clear()
+            return message
+
+        return receive_and_watch
+
+    def _begin_call(self, request: _Request, call_id: str | None) -> None:
+        session = request.session
+        if self._ttl_s is None or call_id is None or call_id in session.calls:
+            return
+        if session.router is None or session.router.done():
+            return
+        request.call_id = call_id
+        session.calls[call_id] = KeepAlive(self._get_stream(session), self._ttl_s)
+        session.calls[call_id].start(self._ttl_s / RENEWALS_PER_TTL - session.guard.idle_s)
 
     def _get_stream(self, session: _Session) -> Stream:
         return self._client.stream(session.path, content_type="application/json")
@@ -279,6 +343,17 @@ class DurableStreamsEventStore(EventStore):
                 await session.guard.create(stream)
                 await append()
         session.guard.mark_seen()
+
+
+def _parse_call_id(body: bytes) -> str | None:
+    """Return the ID of a JSON-RPC request, or None for any other body. The MCP SDK rejects an invalid one."""
+    try:
+        message = json.loads(body)
+    except (ValueError, RecursionError):
+        return None
+    if isinstance(message, dict) and "method" in message and "id" in message:
+        return str(message["id"])
+    return None
 
 
 def _get_request() -> _Request:

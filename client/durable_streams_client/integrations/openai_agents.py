@@ -13,8 +13,10 @@ if find_spec("agents") is None:
     raise ImportError("the session requires openai-agents: pip install 'durable-streams-cluster[openai-agents]'")
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
+import inspect
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from types import FrameType
 from typing import Any
 from uuid import uuid4
 
@@ -24,6 +26,7 @@ from agents.memory import Session, SessionSettings, await_session_mutation, reso
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import OffsetMismatchError, OverloadedError, RetentionGoneError, StreamNotFoundError
+from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations._paths import normalize_prefix, to_segment
 from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
 from durable_streams_client.types import Offset
@@ -62,8 +65,8 @@ class DurableStreamsSession(Session):
             client: The client, which the caller closes. It needs ``create``, ``append``, ``read`` and ``delete`` under
                 the prefix.
             prefix: The path under which the session's stream is created.
-            ttl_s: Delete the conversation this many seconds after its last use. None keeps it. The value applies only
-                when the stream is created.
+            ttl_s: Delete the conversation this many seconds after its last run or other use. None keeps it. The value
+                applies only when the stream is created.
             session_settings: The Agents SDK's settings, which hold the default ``limit`` of ``get_items``.
 
         Raises:
@@ -74,6 +77,9 @@ class DurableStreamsSession(Session):
         self.session_settings = session_settings
         self.stream = client.stream(normalize_prefix(prefix) + to_segment(session_id), content_type="application/json")
         """The stream that holds the conversation."""
+        self._ttl_s = ttl_s
+        self._run_tasks: set[asyncio.Task[Any]] = set()
+        """The tasks in which a run is keeping the conversation from expiring."""
         self._timeout_s = client.session.timeout(None)
         remedy = "to start a new conversation, call clear_session() or create another session object"
         self._guard = CreationGuard(ttl_s, self._timeout_s, remedy)
@@ -94,6 +100,7 @@ class DurableStreamsSession(Session):
             UnavailableError: The cluster was unreachable or had no leader until the client's timeout expired.
         """
         self._guard.reset_if_expired()  # Every run starts with this call.
+        self._keep_alive_during_run()
         is_default_limit = limit is None
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is not None and limit <= 0:
@@ -115,6 +122,7 @@ class DurableStreamsSession(Session):
             UnavailableError, OverloadedError: Nothing was stored within the client's timeout.
             OutcomeUnknownError: The cluster failed during the write and did not recover within that timeout.
         """
+        self._keep_alive_during_run()
         if items:
             await await_session_mutation(self._add(items))
 
@@ -139,6 +147,43 @@ class DurableStreamsSession(Session):
                 remove items that were added after the first.
         """
         await await_session_mutation(self._clear())
+
+    @contextmanager
+    def keep_alive(self) -> Iterator[None]:
+        """Keep the conversation from expiring for the duration of a ``with`` block in asynchronous code.
+
+        A run does this by itself, from its first call of the session. Use this method around a run that resumes from a
+        ``RunState``, because the Agents SDK runs the approved tools before it calls the session.
+        """
+        keep_alive = KeepAlive(self.stream, self._ttl_s)
+        keep_alive.start(delay_s=0)
+        try:
+            yield
+        finally:
+            keep_alive.stop()
+
+    def _keep_alive_during_run(self) -> None:
+        """Renew the TTL until the calling run ends. Do nothing if the caller is not a run.
+
+        The Agents SDK does not tell a session when a run ends, so the run is found on the call stack. ``Runner.run``
+        has an exit stack for its resources, and ``Runner.run_streamed`` has a task of its own.
+        """
+        task = asyncio.current_task()
+        if task is None or task in self._run_tasks or (frame := _find_run_frame()) is None:
+            return
+        keep_alive = KeepAlive(self.stream, self._ttl_s)
+
+        def stop(_: object = None) -> None:
+            keep_alive.stop()
+            task.remove_done_callback(stop)
+            self._run_tasks.discard(task)
+
+        keep_alive.start()
+        self._run_tasks.add(task)
+        task.add_done_callback(stop)
+        for value in frame.f_locals.values():
+            if isinstance(value, AsyncExitStack):
+                value.callback(stop)
 
     async def _clear(self) -> None:
         async with self._lock:
@@ -227,6 +272,14 @@ class DurableStreamsSession(Session):
             if limit is not None and len(newest_first) >= limit:
                 break
         return newest_first[:limit][::-1]
+
+
+def _find_run_frame() -> FrameType | None:
+    """Return the innermost frame of the Agents SDK's runner on the call stack."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "agents.run":
+        frame = frame.f_back
+    return frame
 
 
 def _trim_to_whole_calls(items: list[Any]) -> list[TResponseInputItem]:

@@ -7,12 +7,25 @@ from typing import Any
 
 from durable_streams_client import Client, OutcomeUnknownError
 from durable_streams_cluster import EmbeddedNode
+from tests.support.virtual_time_node import start_node
 
 
 @asynccontextmanager
 async def embedded_client(**settings: Any) -> AsyncIterator[Client]:
     async with EmbeddedNode(None, **settings) as node, node.client() as client:
         yield client
+
+
+@asynccontextmanager
+async def virtual_time_client() -> AsyncIterator[Client]:
+    """Yield a client of a node whose TTLs follow the clock of the event loop."""
+    async with Client((await start_node()).app) as client:
+        yield client
+
+
+async def list_paths(client: Client) -> list[str]:
+    """Return the paths of all streams, without renewing their TTLs."""
+    return [stream.path async for stream in client.list()]
 
 
 def intercept_next(client: Client, method: str, interceptor: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:

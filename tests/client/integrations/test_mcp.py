@@ -22,8 +22,10 @@ from tests.client.integrations.embedded import (
     count_read_bytes,
     embedded_client,
     intercept_next,
+    list_paths,
     lose_request,
     lose_response,
+    virtual_time_client,
 )
 from tests.support.virtual_time_node import settle
 
@@ -57,6 +59,11 @@ class Connection:
         self._output.task_done()
         message = json.loads(fields["data"] or "{}")
         return fields.get("id", ""), message["params"]["message"] if "params" in message else message.get("result")
+
+    async def discard_response(self) -> None:
+        await self._output.get()
+        self._output.task_done()
+        await self.task
 
     async def cut(self) -> None:
         self._input.put_nowait({"type": "http.disconnect"})
@@ -299,3 +306,45 @@ async def test_stores_each_session_under_the_prefix_of_its_user() -> None:
         await first.notify("missed")
         assert await receive_until(first.resume(), "missed") == ["missed"]
         assert [stream.path.split("/")[0] async for stream in client.list()] == ["user-1", "user-2"]
+
+
+@pytest.mark.loop("virtual", timeout_s=600)
+@pytest.mark.parametrize("version", ["2025-06-18", "2025-11-25"])
+@pytest.mark.parametrize("ending", ["response", "end of session"])
+async def test_stream_expires_only_after_silent_call_has_ended(version: str, ending: str) -> None:
+    async with virtual_time_client() as client, serve(client, ttl_s=3) as start_call:
+        call = await start_call(version)
+        await call.notify("missed")
+        await asyncio.sleep(12)
+        connection = call.resume()
+        assert await receive_until(connection, "missed") == ["missed"]
+        await connection.cut()
+        if ending == "response":  # The MCP SDK answers a cancelled request with an error.
+            params = {"requestId": 1}
+            await call.connect("POST", {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": params}).task
+        else:
+            await call.connect("DELETE").task
+        await asyncio.sleep(8)
+        assert await list_paths(client) == []
+
+
+@pytest.mark.loop("virtual", timeout_s=600)
+@pytest.mark.parametrize("is_rejected", [False, True])
+async def test_accepted_call_renews_stream_that_is_about_to_expire(is_rejected: bool) -> None:
+    async with virtual_time_client() as client, serve(client, ttl_s=6) as start_call:
+        call = await start_call("2025-06-18")
+        await call.connect(
+            "POST", {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 1}}
+        ).task
+        await asyncio.sleep(5.9)
+        body = {
+            "jsonrpc": "invalid" if is_rejected else "2.0",
+            "id": 2,
+            "method": "tools/call",
+            "params": {"name": "wait"},
+        }
+        connection = call.connect("POST", body)
+        if is_rejected:
+            await connection.discard_response()
+        await asyncio.sleep(15)
+        assert len(await list_paths(client)) == (0 if is_rejected else 1)

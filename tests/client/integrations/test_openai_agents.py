@@ -4,6 +4,7 @@ The Agents SDK takes seconds to import, so it is imported when a test runs and n
 """
 
 import asyncio
+import contextlib
 import importlib
 import sys
 from typing import Any
@@ -17,8 +18,10 @@ from tests.client.integrations.embedded import (
     count_read_bytes,
     embedded_client,
     intercept_next,
+    list_paths,
     lose_request,
     lose_response,
+    virtual_time_client,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.loop("asyncio", timeout_s=60)]
@@ -226,3 +229,46 @@ async def test_default_limit_never_separates_tool_output_from_its_call() -> None
             session = open_session(client, session_settings=SessionSettings(limit=limit))
             assert await session.get_items() == history[-count:]
             assert await session.get_items(limit) == history[-limit:]
+
+
+def build_slow_agent(*, needs_approval: bool = False) -> Any:
+    """Return an agent whose tool runs for four times the TTL of the tests."""
+    from agents import Agent, function_tool
+    from agents.testing import ScriptedModel, assistant_message, function_call
+
+    @function_tool(needs_approval=needs_approval)
+    async def work() -> str:
+        await asyncio.sleep(12)
+        return "finished"
+
+    model = ScriptedModel([[function_call("work", {}, call_id="call")], [assistant_message("done")]])
+    return Agent(name="worker", tools=[work], model=model)
+
+
+@pytest.mark.loop("virtual", timeout_s=600)
+@pytest.mark.parametrize("mode", ["run", "streamed", "cancelled", "resumed", "other TTL"])
+async def test_conversation_expires_only_after_run_has_ended(mode: str) -> None:
+    from agents import RunConfig, Runner
+
+    async with virtual_time_client() as client:
+        await open_session(client, ttl_s=3).add_items(items("earlier"))
+        session = open_session(client, ttl_s=None if mode == "other TTL" else 3)
+        options = {"session": session, "run_config": RunConfig(tracing_disabled=True)}
+        agent = build_slow_agent(needs_approval=mode == "resumed")
+        if mode == "streamed":
+            async for _ in Runner.run_streamed(agent, "question", **options).stream_events():
+                pass
+        elif mode == "cancelled":
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(10):
+                    await Runner.run(agent, "question", **options)
+        else:
+            result = await Runner.run(agent, "question", **options)
+        if mode == "resumed":
+            state = result.to_state()
+            state.approve(result.interruptions[0])
+            with session.keep_alive():
+                await Runner.run(agent, state, **options)
+        assert (await session.get_items())[:2] == items("earlier", "question")
+        await asyncio.sleep(8)
+        assert await list_paths(client) == []

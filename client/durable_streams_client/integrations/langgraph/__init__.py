@@ -2,8 +2,10 @@
 
 Modules:
     saver: LangGraph's interface, blocking and asynchronous, and the serialization of values.
+    runs: The boundaries of a graph's run.
     threads: The checkpoints and pending writes of a thread, as entries of an ordered map.
-    stream_map: The ordered map, stored in a stream.
+    stream_map: The ordered map, stored in a log.
+    record_log: The log of records in a stream, and its cache.
 """
 
 try:

@@ -1,5 +1,6 @@
 """The checkpointer: LangGraph's interface, and the serialization of its values."""
 
+import random
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -17,12 +18,15 @@ from langgraph.checkpoint.base import (
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
+from langgraph.checkpoint.base.id import uuid6
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from durable_streams_client import sync
 from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations._writes import check_ttl
+from durable_streams_client.integrations.langgraph.runs import call_when_run_ends, is_from_run
 from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
 
 T = TypeVar("T")
@@ -37,12 +41,16 @@ class _Run:
     witness: Anchor | None = None
     """The last checkpoint that the run has loaded or saved."""
 
+    def is_at(self, checkpoint_id: str | None) -> bool:
+        """Return whether this is the last checkpoint that the run has loaded or saved."""
+        return self.witness is not None and self.witness.checkpoint_id == checkpoint_id
+
 
 _current_run: ContextVar[_Run | None] = ContextVar("durable_streams_langgraph_run", default=None)
 """LangGraph looks up the thread when a run starts, and then copies that context to the run's nodes and writes."""
 
 
-class DurableStreamsSaver(BaseCheckpointSaver[int]):
+class DurableStreamsSaver(BaseCheckpointSaver[Any]):
     """A LangGraph checkpointer that stores each thread in one stream.
 
     ::
@@ -53,8 +61,16 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
     One instance serves ``invoke`` and ``ainvoke``, from any thread and event loop. The asynchronous methods do not
     block the caller's loop, because all requests run on the client's background loop.
 
-    If a thread is deleted or expires during a run, the run fails with ``StreamNotFoundError``. A new run can reuse the
-    thread ID.
+    A thread does not expire during a run. If it is deleted, the run fails with ``StreamNotFoundError``. A new run can
+    reuse the thread ID.
+
+    To copy a thread from another checkpointer, pass its checkpoints to ``put`` and their pending writes to
+    ``put_writes``, in any order, with one call per task. If a step's tasks write to a ``DeltaChannel``, keep the order
+    of the tasks in ``pending_writes``, because the channel replays them in that order. Tasks of an unfinished step that
+    complete after the copy are replayed last.
+
+    Concurrent writes to a thread share appends. An instance caches up to 16 MiB of immutable records, and every call
+    asks the cluster for the thread's current state, so it sees the changes of other processes.
     """
 
     def __init__(
@@ -70,7 +86,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         Args:
             client: A blocking client, even if the graph runs with ``ainvoke``. The caller closes it.
             prefix: The path under which the threads' streams are created.
-            ttl_s: Delete a whole thread this many seconds after it was last read or written. It applies to new threads.
+            ttl_s: Delete a whole thread this many seconds after its last run, read or write. It applies to new threads.
             serde: The serializer. Defaults to LangGraph's.
 
         Raises:
@@ -92,13 +108,13 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that ``config`` names, or else the latest one of its namespace."""
-        found = self._loop.run(self._get_tuple(config))
+        found = self._loop.run(self._get_tuple(config, self._prepare_keep_alive(config)))
         self._start_run(config, found)
         return found
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Run ``get_tuple`` without blocking."""
-        found = await self._run(self._get_tuple(config))
+        found = await self._run(self._get_tuple(config, self._prepare_keep_alive(config)))
         self._start_run(config, found)
         return found
 
@@ -160,10 +176,12 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete a thread atomically, and free its disk space."""
+        self._forget_run(str(thread_id))
         self._loop.run(self._threads.delete(str(thread_id)))
 
     async def adelete_thread(self, thread_id: str) -> None:
         """Run ``delete_thread`` without blocking."""
+        self._forget_run(str(thread_id))
         await self._run(self._threads.delete(str(thread_id)))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
@@ -205,6 +223,17 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         """Run ``get_delta_channel_history`` without blocking."""
         return await self._run(self._get_delta_history(config, channels))
 
+    def get_next_version(self, current: str | float | None, channel: None) -> str | float:
+        """Return the next channel version, in the string format of LangGraph's own checkpointers.
+
+        A thread that was copied with numeric versions keeps them, because LangGraph compares old and new versions.
+        """
+        if isinstance(current, int | float):
+            return current + 1
+        counter = int(current.partition(".")[0]) if current else 0
+        # The suffix keeps the versions of two forks apart if the thread is copied to another checkpointer.
+        return f"{counter + 1:032}.{random.randrange(10**16):016}"  # noqa: S311
+
     async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return await self._loop.run_async(coroutine)
 
@@ -217,6 +246,20 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
             self._get_run(thread_id).witness = witness
             _current_run.set(_Run(self._threads, thread_id, witness))
 
+    def _forget_run(self, thread_id: str) -> None:
+        """Let the caller copy a thread again after deleting it. Other contexts keep their runs."""
+        if self._get_run(thread_id) is _current_run.get():
+            _current_run.set(None)
+
+    def _prepare_keep_alive(self, config: RunnableConfig) -> KeepAlive | None:
+        """Return a renewal that stops when the calling run ends, or None if the lookup needs none."""
+        thread_id, namespace = _locate(config)
+        has_outer_run = bool(namespace) and self._get_run(thread_id) is _current_run.get()
+        if has_outer_run or not is_from_run(config):
+            return None
+        keep_alive = self._threads.keep_alive(thread_id)
+        return keep_alive if call_when_run_ends(keep_alive.stop) else None
+
     def _get_run(self, thread_id: str) -> _Run:
         """Return the caller's run on this thread, or a new one if its context has none."""
         run = _current_run.get()
@@ -224,7 +267,9 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
             return run
         return _Run(self._threads, thread_id)
 
-    async def _get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+    async def _get_tuple(self, config: RunnableConfig, keep_alive: KeepAlive | None) -> CheckpointTuple | None:
+        if keep_alive is not None:
+            keep_alive.start()
         found = await self._find(config)
         return await self._load(*found) if found else None
 
@@ -251,13 +296,15 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         for thread_id in thread_ids:
             if (thread := await self._threads.open(thread_id)) is None:
                 continue
-            async for stored, writes in thread.scan(scope.get("checkpoint_ns"), scope.get("checkpoint_id"), before_id):
-                metadata = self.serde.loads_typed(stored.metadata)
-                if all(metadata.get(key) == value for key, value in (required or {}).items()):
-                    yield await self._load(thread, stored, writes)
-                    count += 1
-                    if count == limit:
-                        return
+            items = thread.scan(scope.get("checkpoint_ns"), scope.get("checkpoint_id"), before_id)
+            with self._threads.keep_alive(thread_id):
+                async for stored, writes in items:
+                    metadata = self.serde.loads_typed(stored.metadata)
+                    if all(metadata.get(key) == value for key, value in (required or {}).items()):
+                        yield await self._load(thread, stored, writes)
+                        count += 1
+                        if count == limit:
+                            return
 
     async def _load(self, thread: Thread, stored: StoredCheckpoint, writes: Sequence[Write]) -> CheckpointTuple:
         loads = self.serde.loads_typed
@@ -297,39 +344,42 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
             anchor = Anchor(parent_id, namespace, is_stored=True)
         elif anchor is None and metadata.get("source") == "loop":
             anchor = run.witness  # A thread's first run saves on exit. Its subgraphs may have created the thread.
+        # update_state is not a run, but it continues or forks the checkpoint that it has just loaded.
+        is_fork = run.witness is not None and metadata.get("source") == "fork"
+        is_copy = not (is_from_run(config) or run.is_at(parent_id) or is_fork)
 
-        async def put() -> RunnableConfig:
-            async with self._threads.write(thread_id, anchor, run.witness) as thread:
-                parent = await thread.get(namespace, parent_id) if parent_id else None
-                if parent_id and parent is None and delta_channels and metadata.get("source") == "loop":
+        async def store(thread: Thread) -> None:
+            parent = await thread.get(namespace, parent_id) if parent_id else None
+            if parent_id and parent is None:
+                if not is_copy and delta_channels and metadata.get("source") == "loop":
                     raise StreamNotFoundError(
                         f"cannot save thread {thread_id!r}: the delta channels {delta_channels} depend on checkpoint "
                         f"{parent_id}, which was removed from the history during the run"
                     )
-                references = {}
-                if parent is not None:
-                    for name in parent.values:
-                        if (
-                            name in versions
-                            and name not in new_versions
-                            and versions[name] == parent.versions.get(name)
-                        ):
-                            references[name] = parent.values[name]
-                for name, value in values.items():
-                    if name not in references:
-                        references[name] = await thread.store_value(changed.get(name) or dumps(value))
-                await thread.put(
-                    StoredCheckpoint(
-                        namespace=namespace,
-                        id=checkpoint["id"],
-                        parent_id=parent_id,
-                        checkpoint=body,
-                        metadata=stored_metadata,
-                        versions=versions,
-                        values=references,
-                        delta_channels=delta_channels,
-                    )
+                thread.mark_held(namespace, parent_id)
+            references = {}
+            if parent is not None:
+                for name in parent.values:
+                    if name in versions and name not in new_versions and versions[name] == parent.versions.get(name):
+                        references[name] = parent.values[name]
+            for name, value in values.items():
+                if name not in references:
+                    references[name] = await thread.store_value(changed.get(name) or dumps(value))
+            thread.put(
+                StoredCheckpoint(
+                    namespace=namespace,
+                    id=checkpoint["id"],
+                    parent_id=parent_id,
+                    checkpoint=body,
+                    metadata=stored_metadata,
+                    versions=versions,
+                    values=references,
+                    delta_channels=delta_channels,
                 )
+            )
+
+        async def put() -> RunnableConfig:
+            await self._threads.write(thread_id, store, None if is_copy else anchor, run.witness)
             run.witness = Anchor(checkpoint["id"], namespace, is_stored=True)
             return _to_config(thread_id, namespace, checkpoint["id"])
 
@@ -340,6 +390,10 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
     ) -> Coroutine[Any, Any, None]:
         """Serialize writes now, and return the coroutine that stores them."""
         thread_id, namespace = _locate(config)
+        if not task_path and not is_from_run(config):
+            # A checkpointer lists writes in the order of their task paths, but omits the paths. A timestamp in their
+            # place preserves that order in a copy.
+            task_path = str(uuid6())
         serialized = [
             Write(task_path, task_id, WRITES_IDX_MAP.get(channel, position), channel, *self.serde.dumps_typed(value))
             for position, (channel, value) in enumerate(writes)
@@ -347,28 +401,31 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         checkpoint_id = config["configurable"]["checkpoint_id"]
         anchor = _find_oldest({**(config["configurable"].get("checkpoint_map") or {}), namespace: checkpoint_id})
         run = self._get_run(thread_id)
+        is_copy = not (is_from_run(config) or run.is_at(checkpoint_id))
 
-        async def put_writes() -> None:
-            async with self._threads.write(thread_id, anchor, run.witness) as thread:
-                await thread.put_writes(namespace, checkpoint_id, task_id, serialized)
+        async def store(thread: Thread) -> None:
+            thread.put_writes(namespace, checkpoint_id, task_id, serialized)
 
-        return put_writes()
+        return self._threads.write(thread_id, store, None if is_copy else anchor, run.witness)
 
     async def _delete_for_runs(self, run_ids: Sequence[str]) -> None:
         if not (wanted := {str(run_id) for run_id in run_ids}):
             return
+
+        async def delete_checkpoints(thread: Thread) -> None:
+            async for stored, writes in thread.scan():
+                if str(self.serde.loads_typed(stored.metadata).get("run_id")) in wanted:
+                    thread.delete(stored, writes)
+
         async for thread_id in self._threads.list_ids():
-            if thread := await self._threads.open(thread_id):
-                async for stored, writes in thread.scan():
-                    if str(self.serde.loads_typed(stored.metadata).get("run_id")) in wanted:
-                        await thread.delete(stored, writes)
+            await self._threads.edit(thread_id, delete_checkpoints)
 
     async def _copy_thread(self, source_id: str, target_id: str) -> None:
         # A fork would be cheaper, but the source's path could not be reused after a delete or an expiry, and its data
         # would stay on disk for as long as the copy exists.
         if source := await self._threads.open(str(source_id)):
-            async with self._threads.write(str(target_id), anchor=None) as target:
-                await target.copy_from(source)
+            with self._threads.keep_alive(str(source_id)), self._threads.keep_alive(str(target_id)):
+                await self._threads.write(str(target_id), lambda target: target.copy_from(source))
 
     async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
         if strategy not in ("keep_latest", "delete"):
@@ -376,8 +433,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         for thread_id in map(str, thread_ids):
             if strategy == "delete":
                 await self._threads.delete(thread_id)
-            elif thread := await self._threads.open(thread_id):
-                await thread.prune()
+            else:
+                await self._threads.edit(thread_id, Thread.prune)
 
     async def _get_delta_history(
         self, config: RunnableConfig, channels: Sequence[str]

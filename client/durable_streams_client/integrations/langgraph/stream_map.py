@@ -1,83 +1,88 @@
-"""An ordered map from bytes to bytes, stored in one stream.
+"""An ordered map from bytes to bytes, stored in a ``RecordLog``.
 
-The map is a copy-on-write crit-bit tree, so a lookup reads O(log n) appends however old or absent its key is. Each
-append is one MessagePack record, and its address is the offset at which it ends. There are two kinds of records:
+The map is a copy-on-write crit-bit tree, so a lookup reads O(log n) records however old or absent its key is. A *node*
+holds a key, its value and its branches. Branch ``b`` points to the newest node whose key first differs from this key at
+bit ``b``. All keys are reachable from the newest node, which is the root. There are two kinds of records:
 
-- A *node* holds a key, its value and its branches. Branch ``b`` is the address of the newest node whose key first
-  differs from this key at bit ``b``. All keys are reachable from the newest node, which is the root.
+- A *batch* holds the nodes of one or more updates.
 - A *chunk* holds a part of a large value, and repeats the root's address. It has no effect until a node refers to it,
   so an update is atomic. The first record of the stream is a chunk that holds the map's name (the thread ID).
-
-Every append is conditional on the tail. That serializes writers, and makes it safe to resend an append.
 """
 
+from collections import deque
 from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import ormsgpack
 
-from durable_streams_client.client import Client
-from durable_streams_client.errors import OffsetMismatchError, StreamNotFoundError
-from durable_streams_client.integrations._writes import ensure_stream, retry_write
+from durable_streams_client.integrations.langgraph.record_log import RecordLog
 from durable_streams_client.types import Offset
 
-CONTENT_TYPE = "application/vnd.durable-streams.map"
 CHUNK_BYTES = 512 * 1024
+MAX_BATCH_BYTES = 128 * 1024
+"""A batch ends with the node that brings it to this size."""
 MAX_NODE_VALUE_BYTES = 8 * 1024
 """A larger value is stored in chunks, because lookups of other keys read the node too."""
+_SAME_BATCH: Offset = ""
+"""The address by which a node refers to its own batch, whose offset is unknown until it has been appended."""
 
 Blob = bytes | list[Offset]
 """Data, or the addresses of the chunks that hold it."""
+_Pointer = tuple[Offset, int]
+"""The address of a batch, and the index of a node in it."""
+_Branch = tuple[int, Offset, int]
+"""A bit index, followed by a pointer."""
 
 
 class _Node(NamedTuple):
     key: bytes
     value: Blob
-    branches: list[tuple[int, Offset]]
-    """Pairs of a bit index and an address, sorted by the index."""
+    branches: list[_Branch]
+    """Sorted by the bit index."""
+
+
+@dataclass
+class _Update:
+    key: bytes
+    change: Callable[[bytes | None], bytes | None]
+    stored: dict[bytes, Blob] = field(default_factory=dict)
+    """The large values that are already in chunks, so that a conflict does not store them again."""
 
 
 class StreamMap:
-    """A handle to the map for one operation. It caches the nodes that it reads.
+    """A handle to the map for one operation.
 
-    Reads see the map as of the last ``refresh`` or write. No key may be a prefix of another key. An empty value is the
-    same as a missing key.
+    Reads see the map as of the last ``refresh`` or write. Updates take effect in ``commit``. No key may be a prefix of
+    another key. An empty value is the same as a missing key.
     """
 
-    def __init__(self, client: Client, path: str) -> None:
-        self._stream = client.stream(path, content_type=CONTENT_TYPE)
-        self._timeout_s = client.session.timeout()
-        self._tail: Offset = ""
-        self._root: Offset | None = None
-        self._nodes: dict[Offset, _Node] = {}
+    def __init__(self, log: RecordLog) -> None:
+        self._log = log
+        self._root: _Pointer | None = None
+        self._batches: dict[Offset, list[Any]] = {}
+        self._updates: deque[_Update] = deque()
 
     async def refresh(self) -> bool:
         """Read the current root, and return whether the stream exists."""
-        try:
-            page = await self._stream.read(tail=1, limit=1)
-        except StreamNotFoundError:
+        if not await self._log.refresh():
             return False
-        if page.content_type != CONTENT_TYPE:
-            raise ValueError(
-                f"stream {self._stream.path!r} has the content type {page.content_type}, not {CONTENT_TYPE}: "
-                "choose a prefix that no other streams use"
-            )
-        self._advance(page.next_offset, ormsgpack.unpackb(page.data))
+        self._advance()
         return True
 
     async def create(self, name: bytes, ttl_s: int | None) -> None:
         """Create the stream unless it exists, and read the current root."""
-        header = ormsgpack.packb({"root": None, "data": name})
-        await ensure_stream(self._stream, ttl_s, self._timeout_s, header)
-        if not await self.refresh():
-            raise StreamNotFoundError(f"stream {self._stream.path!r} was deleted directly after its creation")
+        await self._log.create(ormsgpack.packb({"root": None, "data": name}), ttl_s)
+        self._advance()
 
     async def read_name(self) -> bytes:
         """Return the name with which the map was created."""
-        return bytes(ormsgpack.unpackb((await self._stream.read(limit=1)).data)["data"])
+        return bytes(ormsgpack.unpackb(await self._log.read_first())["data"])
 
     async def scan(self, prefix: bytes, below: bytes | None = None) -> AsyncIterator[tuple[bytes, bytes]]:
         """Yield the entries whose keys start with ``prefix`` and are less than ``below``, in descending order."""
+        if self._root is None:
+            return
         low = _to_bits(prefix)
         high = _to_bits(below) if below is not None else None
 
@@ -85,48 +90,48 @@ class StreamMap:
             """Return whether a key that starts with ``bits`` can be in the range."""
             return (bits.startswith(low) or low.startswith(bits)) and (high is None or bits < high)
 
-        async def walk(address: Offset, first_bit: int) -> AsyncIterator[_Node]:
-            node = await self._read_node(address)
+        # Each item is a node to yield or a subtree to expand, with the bits that all its keys start with.
+        stack: list[tuple[str, _Node | _Pointer]] = [("", self._root)]
+        while stack:
+            start, item = stack.pop()
+            if isinstance(item, _Node):
+                if item.value:
+                    yield item.key, await self.load(item.value)
+                continue
+            node = await self._read_node(item)
             bits = _to_bits(node.key)
-            subtrees = {bits[:b] + "10"[int(bits[b])]: child for b, child in node.branches if b >= first_bit}
-            for start in sorted(filter(is_in_range, [bits, *subtrees]), reverse=True):
-                if start == bits:
-                    yield node
-                else:
-                    async for descendant in walk(subtrees[start], len(start)):
-                        yield descendant
-
-        if self._root is not None:
-            async for node in walk(self._root, 0):
-                if node.value:
-                    yield node.key, await self.load(node.value)
+            parts: dict[str, _Node | _Pointer] = {bits: node}
+            for bit, address, index in node.branches:
+                if bit >= len(start):
+                    flipped = "1" if bits[bit] == "0" else "0"
+                    parts[bits[:bit] + flipped] = (address, index)
+            stack += [(part, parts[part]) for part in sorted(filter(is_in_range, parts))]
 
     async def has_held(self, key: bytes) -> bool:
         """Return whether the key has a value, or had one earlier."""
-        value, _ = await self._find(key)
-        return value is not None
+        node, _ = await self._find(key, self._root)
+        return node is not None
 
-    async def mark_held(self, key: bytes) -> None:
-        """Make ``has_held`` true for a key, without changing its value."""
-        while True:
-            value, branches = await self._find(key)
-            if value is not None or await self._try_append(_Node(key, b"", branches)._asdict()):
-                return
+    def mark_held(self, key: bytes) -> None:
+        """Queue an update that makes ``has_held`` true for a key, without changing its value."""
+        self._updates.append(_Update(key, lambda current: current or b""))
 
-    async def update(self, key: bytes, change: Callable[[bytes], bytes]) -> None:
-        """Atomically replace a key's value with ``change(value)``, which is called again after a conflict."""
-        stored: tuple[bytes, Blob] | None = None
-        while True:
-            found, branches = await self._find(key)
-            current = found or b""
-            value = change(current)
-            if value == current:
-                return
-            if stored is None or stored[0] != value:
-                # Appending chunks can reveal a newer root, so the key is looked up again afterwards.
-                stored = value, await self.store(value, MAX_NODE_VALUE_BYTES)
-            elif await self._try_append(_Node(key, stored[1], branches)._asdict()):
-                return
+    def update(self, key: bytes, change: Callable[[bytes], bytes]) -> None:
+        """Queue the atomic replacement of a value with ``change(value)``, which is called again after a conflict."""
+
+        def change_or_skip(current: bytes | None) -> bytes | None:
+            value = change(current or b"")
+            return value if value or current else current
+
+        self._updates.append(_Update(key, change_or_skip))
+
+    async def commit(self) -> None:
+        """Apply the queued updates in order, in as few appends as possible."""
+        while self._updates:
+            update_count, nodes = await self._build_batch()
+            if not nodes or await self._try_append({"nodes": nodes}):
+                for _ in range(update_count):
+                    self._updates.popleft()
 
     async def store(self, data: bytes, max_inline_bytes: int) -> Blob:
         """Append ``data`` in chunks and return their addresses, or return ``data`` itself if it is small."""
@@ -136,68 +141,84 @@ class StreamMap:
         for start in range(0, len(data), CHUNK_BYTES):
             while not await self._try_append({"root": self._root, "data": data[start : start + CHUNK_BYTES]}):
                 pass
-            addresses.append(self._tail)
+            addresses.append(self._log.tail)
         return addresses
 
     async def load(self, blob: Blob) -> bytes:
         """Return the data of a blob."""
         if isinstance(blob, bytes):
             return blob
-        return b"".join([(await self._read_record(address))["data"] for address in blob])
+        return b"".join([ormsgpack.unpackb(await self._log.read(address))["data"] for address in blob])
 
-    async def _find(self, key: bytes) -> tuple[bytes | None, list[tuple[int, Offset]]]:
-        """Return the key's value, or None if it never had one, and the branches of a new node for that key."""
-        bits = _to_bits(key)
-        branches: list[tuple[int, Offset]] = []
-        address = self._root
+    async def _build_batch(self) -> tuple[int, list[Any]]:
+        """Return the number of queued updates that the next batch covers, and its nodes."""
+        base = self._root
+        root = base
+        nodes: list[Any] = []
+        self._batches[_SAME_BATCH] = nodes
+        size_bytes = 0
+        for update_count, update in enumerate(self._updates):
+            if size_bytes >= MAX_BATCH_BYTES:
+                return update_count, nodes
+            found, branches = await self._find(update.key, root)
+            current = await self.load(found.value) if found else None
+            value = update.change(current)
+            if value is None or value == current:
+                continue
+            if value not in update.stored:
+                update.stored[value] = await self.store(value, MAX_NODE_VALUE_BYTES)
+                if self._root != base:  # Appending the chunks has revealed another writer's nodes.
+                    return 0, []
+            root = (_SAME_BATCH, len(nodes))
+            nodes.append((update.key, update.stored[value], branches))
+            size_bytes += len(ormsgpack.packb(nodes[-1]))
+        return len(self._updates), nodes
+
+    async def _find(self, key: bytes, root: _Pointer | None) -> tuple[_Node | None, list[_Branch]]:
+        """Return the key's node, or None if it never had one, and the branches of a new node for that key."""
+        branches: list[_Branch] = []
+        pointer = root
         first_bit = 0
-        while address is not None:
-            node = await self._read_node(address)
-            pairs = enumerate(zip(bits, _to_bits(node.key), strict=False))
-            differing_bit = next((b for b, (ours, theirs) in pairs if ours != theirs), len(bits))
-            branches += [(b, child) for b, child in node.branches if first_bit <= b < differing_bit]
+        while pointer is not None:
+            node = await self._read_node(pointer)
+            differing_bit = _find_differing_bit(key, node.key)
+            branches += [branch for branch in node.branches if first_bit <= branch[0] < differing_bit]
             if node.key == key:
-                return await self.load(node.value), branches
-            branches.append((differing_bit, address))
-            address = dict(node.branches).get(differing_bit)
+                return node, branches
+            branches.append((differing_bit, *pointer))
+            pointer = next(((address, index) for bit, address, index in node.branches if bit == differing_bit), None)
             first_bit = differing_bit + 1
         return None, branches
 
     async def _try_append(self, record: dict[str, Any]) -> bool:
-        """Append a record at the known tail exactly once. If another writer was first, refresh and return False."""
-        body = ormsgpack.packb(record)
+        is_appended = await self._log.try_append(ormsgpack.packb(record))
+        self._advance()
+        return is_appended
 
-        async def attempt() -> bool:
-            try:
-                address = (await self._stream.append(body, if_match=self._tail)).next_offset
-            except OffsetMismatchError:
-                newest = await self._stream.read(tail=1, limit=1)
-                # The record at the old tail may be from an earlier attempt. Read it after `newest`: if the stream has
-                # been recreated, this read fails, and `newest`, which belongs to the new stream, is never used.
-                winner = await self._stream.read(self._tail, limit=1)
-                if winner.data != body:
-                    self._advance(newest.next_offset, ormsgpack.unpackb(newest.data))
-                    return False
-                address = winner.next_offset
-            self._advance(address, record)
-            return True
+    def _advance(self) -> None:
+        record = ormsgpack.unpackb(self._log.newest_payload)
+        if "nodes" in record:
+            self._batches[self._log.tail] = record["nodes"]
+            self._root = (self._log.tail, len(record["nodes"]) - 1)
+        elif record["root"] is None:
+            self._root = None
+        else:
+            self._root = tuple(record["root"])
 
-        return await retry_write(attempt, self._timeout_s)
+    async def _read_node(self, pointer: _Pointer) -> _Node:
+        batch, position = pointer
+        if batch not in self._batches:
+            self._batches[batch] = ormsgpack.unpackb(await self._log.read(batch))["nodes"]
+        key, value, branches = self._batches[batch][position]
+        return _Node(key, value, [(bit, address or batch, index) for bit, address, index in branches])
 
-    def _advance(self, tail: Offset, record: dict[str, Any]) -> None:
-        self._tail = tail
-        self._root = record.get("root", tail)
-        if "key" in record:
-            self._nodes[tail] = _Node(**record)
 
-    async def _read_node(self, address: Offset) -> _Node:
-        if address not in self._nodes:
-            self._nodes[address] = _Node(**await self._read_record(address))
-        return self._nodes[address]
-
-    async def _read_record(self, address: Offset) -> Any:
-        return ormsgpack.unpackb((await self._stream.read(tail=1, before=address)).data)
+def _find_differing_bit(first: bytes, second: bytes) -> int:
+    """Return the index of the first bit in which two keys differ, or their length in bits if they are equal."""
+    length = min(len(first), len(second))
+    difference = int.from_bytes(first[:length]) ^ int.from_bytes(second[:length])
+    return 8 * length - difference.bit_length()
 
 
 def _to_bits(key: bytes) -> str:
-    return "".join(f"{byte:08b}" for byte in key)
+    return f"{int.from_bytes(key):0{8 * len(key)}b}" if key else ""

@@ -12,6 +12,8 @@ newer than the lookup in which their run found no thread. A store that has no re
 An older run can have new anchors too: with ``durability="exit"``, LangGraph does not save them, and a subgraph may load
 the checkpoint of a newer run. A write therefore also names a *witness*: a checkpoint that its run has loaded or saved,
 and that the thread must have held.
+
+A write that copies a thread from another checkpointer has neither, so its checkpoints can arrive in any order.
 """
 
 import asyncio
@@ -19,18 +21,19 @@ import contextlib
 import hashlib
 import os
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
 
 import ormsgpack
 from langgraph.checkpoint.base.id import uuid6
 
 from durable_streams_client.client import Client
-from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.errors import OutcomeUnknownError, OverloadedError, StreamNotFoundError, UnavailableError
+from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations._paths import normalize_prefix, to_segment
-from durable_streams_client.integrations.langgraph.stream_map import CONTENT_TYPE, Blob, StreamMap
+from durable_streams_client.integrations.langgraph.record_log import CONTENT_TYPE, RecordCache, RecordLog
+from durable_streams_client.integrations.langgraph.stream_map import Blob, StreamMap
 
 MAX_INLINE_VALUE_BYTES = 256
 """A channel value up to this size is repeated in each checkpoint, which is cheaper than a request to load it."""
@@ -95,11 +98,13 @@ class _Observations:
 
 
 class Thread:
-    """A handle to one thread for one operation."""
+    """A handle to one thread for one operation. Its changes take effect when ``ThreadStore.write`` commits them."""
 
     def __init__(self, thread_id: str, entries: StreamMap) -> None:
         self.id = thread_id
         self._entries = entries
+        self._held_keys: set[bytes] = set()
+        """The anchors that were found. The writes of a batch usually share theirs."""
 
     async def scan(
         self, namespace: str | None = None, checkpoint_id: str | None = None, before_id: str | None = None
@@ -136,7 +141,10 @@ class Thread:
 
     async def has_held(self, anchor: Anchor) -> bool:
         """Return whether the anchor was stored in this thread, even if it has been pruned since."""
-        return await self._entries.has_held(_checkpoint_key(anchor.namespace, anchor.checkpoint_id))
+        key = _checkpoint_key(anchor.namespace, anchor.checkpoint_id)
+        if key not in self._held_keys and await self._entries.has_held(key):
+            self._held_keys.add(key)
+        return key in self._held_keys
 
     async def starts_after(self, anchor: Anchor) -> bool:
         """Return whether the anchor's namespace has checkpoints, and none of them is older than the anchor."""
@@ -153,11 +161,15 @@ class Thread:
         """Store a channel value, and return the reference to put into ``StoredCheckpoint.values``."""
         return value[0], await self._entries.store(value[1], MAX_INLINE_VALUE_BYTES)
 
-    async def put(self, stored: StoredCheckpoint) -> None:
-        """Add or replace a checkpoint."""
-        await self._update(stored.namespace, stored.id, None, lambda _: ormsgpack.packb(stored))
+    def mark_held(self, namespace: str, checkpoint_id: str) -> None:
+        """Accept a checkpoint as an anchor, although it was pruned or has not been copied."""
+        self._entries.mark_held(_checkpoint_key(namespace, checkpoint_id))
 
-    async def put_writes(self, namespace: str, checkpoint_id: str, task_id: str, writes: list[Write]) -> None:
+    def put(self, stored: StoredCheckpoint) -> None:
+        """Add or replace a checkpoint."""
+        self._update(stored.namespace, stored.id, None, lambda _: ormsgpack.packb(stored))
+
+    def put_writes(self, namespace: str, checkpoint_id: str, task_id: str, writes: list[Write]) -> None:
         """Add the writes of one task. The checkpoint need not exist yet, because LangGraph saves both concurrently."""
 
         def merge(current: bytes) -> bytes:
@@ -165,12 +177,12 @@ class Thread:
             merged |= {write.position: write for write in writes if write.position < 0 or write.position not in merged}
             return ormsgpack.packb([tuple(write) for write in merged.values()])
 
-        await self._update(namespace, checkpoint_id, task_id, merge)
+        self._update(namespace, checkpoint_id, task_id, merge)
 
-    async def delete(self, stored: StoredCheckpoint, writes: list[Write]) -> None:
+    def delete(self, stored: StoredCheckpoint, writes: list[Write]) -> None:
         """Delete a checkpoint, and then its writes, so that it never appears without them."""
         for task_id in (None, *{write.task_id for write in writes}):
-            await self._update(stored.namespace, stored.id, task_id, lambda _: b"")
+            self._update(stored.namespace, stored.id, task_id, lambda _: b"")
 
     async def prune(self) -> None:
         """Delete all but the latest checkpoint of each namespace and the ancestors that its delta channels need."""
@@ -180,7 +192,7 @@ class Thread:
                 ancestors = self.scan_ancestors(stored, stored.delta_channels)
                 kept[stored.namespace] = {ancestor.id async for ancestor, _, _ in ancestors}
             elif stored.id not in kept[stored.namespace]:
-                await self.delete(stored, writes)
+                self.delete(stored, writes)
 
     async def copy_from(self, source: "Thread") -> None:
         """Copy all checkpoints, oldest first, so that an interrupted copy is an earlier state of the source."""
@@ -193,10 +205,10 @@ class Thread:
                         copies[blob[0]] = await self.store_value(await source.load_value(stored, channel))
                     values[channel] = copies[blob[0]]
             if stored.parent_id:  # The parent may have been pruned, but it remains the anchor of new siblings.
-                await self._entries.mark_held(_checkpoint_key(stored.namespace, stored.parent_id))
+                self.mark_held(stored.namespace, stored.parent_id)
             for task_id in {write.task_id for write in writes}:
-                await self.put_writes(stored.namespace, stored.id, task_id, [w for w in writes if w.task_id == task_id])
-            await self.put(replace(stored, values=values))
+                self.put_writes(stored.namespace, stored.id, task_id, [w for w in writes if w.task_id == task_id])
+            self.put(replace(stored, values=values))
 
     async def _scan(
         self, prefix: bytes, below: bytes | None = None
@@ -209,11 +221,26 @@ class Thread:
             else:
                 writes.setdefault(checkpoint_key, []).extend(_decode_writes(value))
 
-    async def _update(
+    def _update(
         self, namespace: str, checkpoint_id: str, task_id: str | None, change: Callable[[bytes], bytes]
     ) -> None:
         suffix = _CHECKPOINT_SUFFIX if task_id is None else _hash(task_id)
-        await self._entries.update(_key_prefix(namespace, checkpoint_id) + suffix, change)
+        self._entries.update(_key_prefix(namespace, checkpoint_id) + suffix, change)
+
+
+class _QueuedWrite(NamedTuple):
+    action: Callable[[Thread], Awaitable[None]]
+    anchor: Anchor | None
+    witness: Anchor | None
+    done: "asyncio.Future[None]"
+
+    def finish(self, error: Exception | None = None) -> None:
+        if self.done.done():
+            return
+        if error is None:
+            self.done.set_result(None)
+        else:
+            self.done.set_exception(error)
 
 
 class ThreadStore:
@@ -223,8 +250,10 @@ class ThreadStore:
         self._client = client
         self._prefix = normalize_prefix(prefix)
         self._ttl_s = ttl_s
-        self._locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
-        """The locks by process and thread ID. A lock that is held during a fork is never released in the child."""
+        self._cache = RecordCache()
+        self._queues: dict[tuple[int, str], list[_QueuedWrite]] = {}
+        """The waiting writes by process and thread ID. A forked child does not inherit the tasks that commit them."""
+        self._committers: set[asyncio.Task[None]] = set()
         self._observations: OrderedDict[str, _Observations] = OrderedDict()
         """The observations by stream path, least recently used first."""
         self._forgotten_id = ""
@@ -232,7 +261,7 @@ class ThreadStore:
 
     async def open(self, thread_id: str) -> Thread | None:
         """Return the current state of a thread, or None if it does not exist."""
-        entries = StreamMap(self._client, self._to_path(thread_id))
+        entries = self._open_map(self._to_path(thread_id))
         return Thread(thread_id, entries) if await entries.refresh() else None
 
     async def look_up(self, thread_id: str, namespace: str) -> Thread | None:
@@ -254,32 +283,41 @@ class ThreadStore:
         observed.last_used_id = _now_id()
         return thread
 
-    @contextlib.asynccontextmanager
+    def keep_alive(self, thread_id: str) -> KeepAlive:
+        """Return a renewal of the thread's TTL, which has not started yet."""
+        return KeepAlive(self._client.stream(self._to_path(thread_id)), self._ttl_s)
+
     async def write(
-        self, thread_id: str, anchor: Anchor | None, witness: Anchor | None = None
-    ) -> AsyncIterator[Thread]:
-        """Open or create a thread. Writers in this process take turns, because their appends would conflict.
+        self,
+        thread_id: str,
+        action: Callable[[Thread], Awaitable[None]],
+        anchor: Anchor | None = None,
+        witness: Anchor | None = None,
+    ) -> None:
+        """Open or create a thread, and commit the changes that ``action`` makes to it.
+
+        The writes that arrive while a commit is in flight are committed together in the next one.
 
         Raises:
             StreamNotFoundError: The anchor belongs to a thread that was deleted or has expired.
         """
-        async with self._locks.setdefault((os.getpid(), thread_id), asyncio.Lock()):
-            entries = StreamMap(self._client, self._to_path(thread_id))
-            thread = Thread(thread_id, entries)
-            exists = await entries.refresh()
-            observed = self._get_observations(thread_id)
-            observed.last_used_id = _now_id()
-            if anchor is not None and not await _accepts(thread if exists else None, observed, anchor, witness):
-                # The run may have started another step already. This rejects the writes of that step too.
-                observed.missing_since_id = _now_id()
-                raise StreamNotFoundError(
-                    f"cannot save thread {thread_id!r}: its checkpoint {anchor.checkpoint_id} was deleted or has "
-                    "expired; start a new run without a checkpoint_id, and keep ttl_s above the longest step"
-                )
-            if not exists:
-                await entries.create(_encode(thread_id), self._ttl_s)
-            observed.allows_creation = False
-            yield thread
+        key = (os.getpid(), thread_id)
+        if key not in self._queues:
+            self._queues[key] = []
+            committer = asyncio.create_task(self._commit_queue(key))
+            self._committers.add(committer)
+            committer.add_done_callback(self._committers.discard)
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._queues[key].append(_QueuedWrite(action, anchor, witness, done))
+        await done
+
+    async def edit(self, thread_id: str, action: Callable[[Thread], Awaitable[None]]) -> None:
+        """Commit the changes that ``action`` makes to a thread. Do nothing if the thread does not exist."""
+        entries = self._open_map(self._to_path(thread_id))
+        if await entries.refresh():
+            with self.keep_alive(thread_id):
+                await action(Thread(thread_id, entries))
+                await entries.commit()
 
     async def delete(self, thread_id: str) -> None:
         """Delete a thread if it exists."""
@@ -291,12 +329,61 @@ class ThreadStore:
         async for listed in self._client.list(self._prefix):
             if listed.content_type == CONTENT_TYPE:
                 try:
-                    name = await StreamMap(self._client, listed.path).read_name()
+                    name = await self._open_map(listed.path).read_name()
                 except StreamNotFoundError:
                     continue
                 thread_id = name.decode(errors="surrogatepass")
                 if self._to_path(thread_id) == listed.path:  # Otherwise it belongs to a store with a longer prefix.
                     yield thread_id
+
+    async def _commit_queue(self, key: tuple[int, str]) -> None:
+        _, thread_id = key
+        try:
+            while batch := self._queues[key]:
+                self._queues[key] = []
+                failure = None
+                try:
+                    await self._commit(thread_id, batch)
+                except Exception as error:
+                    failure = error
+                for write in batch:
+                    write.finish(failure)
+        finally:
+            del self._queues[key]
+
+    async def _commit(self, thread_id: str, batch: list[_QueuedWrite]) -> None:
+        entries = self._open_map(self._to_path(thread_id))
+        thread = Thread(thread_id, entries)
+        exists = await entries.refresh()
+        for write in batch:
+            if write.done.cancelled():
+                continue
+            try:
+                await self._check(thread_id, thread if exists else None, write)
+                if not exists:
+                    await entries.create(_encode(thread_id), self._ttl_s)
+                    exists = True
+                self._get_observations(thread_id).allows_creation = False
+                await write.action(thread)
+            except (UnavailableError, OutcomeUnknownError, OverloadedError):
+                raise  # Otherwise each remaining write would wait for its own timeout.
+            except Exception as error:
+                write.finish(error)
+        await entries.commit()
+
+    async def _check(self, thread_id: str, thread: Thread | None, write: _QueuedWrite) -> None:
+        observed = self._get_observations(thread_id)
+        observed.last_used_id = _now_id()
+        if write.anchor is not None and not await _accepts(thread, observed, write.anchor, write.witness):
+            # The run may have started another step already. This rejects the writes of that step too.
+            observed.missing_since_id = _now_id()
+            raise StreamNotFoundError(
+                f"cannot save thread {thread_id!r}: its checkpoint {write.anchor.checkpoint_id} was deleted or has "
+                "expired; start a new run without a checkpoint_id"
+            )
+
+    def _open_map(self, path: str) -> StreamMap:
+        return StreamMap(RecordLog(self._client, path, self._cache))
 
     def _get_observations(self, thread_id: str) -> _Observations:
         path = self._to_path(thread_id)

@@ -15,20 +15,21 @@ class Network:
 
     Attributes:
         reads: The number of ``GET`` requests.
+        writes: The number of ``POST`` and ``PUT`` requests.
         lose: ``"request"`` or ``"response"`` loses that part of every other write.
     """
 
     def __init__(self, node: EmbeddedNode) -> None:
         self._node = node
-        self._writes = 0
+        self.writes = 0
         self.reads = 0
         self.lose = ""
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         is_write = scope["method"] in ("POST", "PUT")
         self.reads += scope["method"] == "GET"
-        self._writes += is_write
-        is_lost = self.lose and is_write and self._writes % 2
+        self.writes += is_write
+        is_lost = self.lose and is_write and self.writes % 2
         if not (is_lost and self.lose == "request"):
             await self._node.asgi(scope, receive, send)
         if is_lost:

@@ -16,17 +16,23 @@ from tests.client.integrations.langgraph.test_saver import config, put
 SECRET = "personal data"
 
 
+def in_run(target: Any) -> Any:
+    """Return a config as a running graph passes it. Without LangGraph's keys, a write is part of a copy."""
+    return {"configurable": {**target["configurable"], "__pregel_runtime": None}}
+
+
 def put_checkpoint(saver: DurableStreamsSaver, parent: Any) -> None:
-    put(saver, parent, value=SECRET)
+    put(saver, in_run(parent), value=SECRET)
 
 
 def put_writes(saver: DurableStreamsSaver, parent: Any) -> None:
-    saver.put_writes(parent, [("value", SECRET)], "task")
+    saver.put_writes(in_run(parent), [("value", SECRET)], "task")
 
 
 def put_subgraph(saver: DurableStreamsSaver, parent: Any) -> None:
     checkpoint = {**empty_checkpoint(), "channel_values": {"value": SECRET}}
-    saver.put(config(namespace="child"), checkpoint, {"parents": {"": parent["configurable"]["checkpoint_id"]}}, {})
+    metadata = {"parents": {"": parent["configurable"]["checkpoint_id"]}}
+    saver.put(in_run(config(namespace="child")), checkpoint, metadata, {})
 
 
 def put_subgraph_writes(saver: DurableStreamsSaver, parent: Any) -> None:
@@ -73,6 +79,22 @@ def test_new_run_can_write_before_its_first_checkpoint(client: sync.Client, writ
     assert list(read_streams(client)) == ["langgraph/t"]
 
 
+@pytest.mark.parametrize("write", ["child", "fork", "pending write"])
+def test_state_update_does_not_restore_thread_that_it_has_loaded(client: sync.Client, write: str) -> None:
+    saver = DurableStreamsSaver(client)
+    put(saver, put(saver, config()))
+    loaded = saver.get_tuple(config())
+    client.delete_prefix("langgraph/")
+    writes = {
+        "child": lambda: saver.put(loaded.config, empty_checkpoint(), {"source": "update"}, {}),
+        "fork": lambda: saver.put(loaded.parent_config, empty_checkpoint(), {"source": "fork"}, {}),
+        "pending write": lambda: saver.put_writes(loaded.config, [("value", SECRET)], "task"),
+    }
+    with pytest.raises(StreamNotFoundError):
+        writes[write]()
+    assert read_streams(client) == {}
+
+
 def test_forgotten_thread_is_not_recreated(client: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "MAX_OBSERVED_THREADS", 1)
     saver = DurableStreamsSaver(client)
@@ -93,7 +115,7 @@ def test_pruned_parent_is_rejected_only_for_delta_channels(client: sync.Client) 
     put(saver, parent)
     metadata = {"source": "loop", "counters_since_delta_snapshot": {"log": (1, 1)}}
     with pytest.raises(StreamNotFoundError, match="removed from the history"):
-        saver.put(parent, empty_checkpoint(), metadata, {})
+        saver.put(in_run(parent), empty_checkpoint(), metadata, {})
 
 
 class State(TypedDict):

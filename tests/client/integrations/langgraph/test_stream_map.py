@@ -6,11 +6,12 @@ import random
 import pytest
 
 from durable_streams_client import RetentionGoneError, sync
+from durable_streams_client.integrations.langgraph.record_log import RecordCache, RecordLog
 from durable_streams_client.integrations.langgraph.stream_map import MAX_NODE_VALUE_BYTES, StreamMap
 
 
 async def open_map(client: sync.Client) -> StreamMap:
-    entries = StreamMap(client.inner, "map")
+    entries = StreamMap(RecordLog(client.inner, "map", RecordCache()))
     await entries.create(b"name", None)
     return entries
 
@@ -29,7 +30,11 @@ def test_scans_match_sorted_dictionary(client: sync.Client) -> None:
             key = random_key(3)
             value = b"%d" % step * rng.choice([1, 1, MAX_NODE_VALUE_BYTES + 1])
             model[key] = value
-            await rng.choice(writers).update(key, lambda _, value=value: value)
+            writers[0].update(key, lambda _, value=value: value)
+            if rng.random() < 0.3:
+                await writers[0].commit()
+                rng.shuffle(writers)
+        await writers[0].commit()
         reader = await open_map(client)
         for _ in range(50):
             prefix = random_key(rng.randrange(4))
@@ -43,7 +48,9 @@ def test_scans_match_sorted_dictionary(client: sync.Client) -> None:
 @pytest.mark.parametrize("size", [1, MAX_NODE_VALUE_BYTES + 1])
 def test_concurrent_updates_are_all_applied(client: sync.Client, size: int) -> None:
     async def add(byte: int) -> None:
-        await (await open_map(client)).update(b"key", lambda value: value + bytes([byte]) * size)
+        entries = await open_map(client)
+        entries.update(b"key", lambda value: value + bytes([byte]) * size)
+        await entries.commit()
 
     async def scenario() -> list[int]:
         await asyncio.gather(*map(add, range(5)))
@@ -57,5 +64,6 @@ def test_update_fails_if_stream_was_recreated(client: sync.Client) -> None:
     stale = client.loop.run(open_map(client))
     client.stream("map").delete()
     client.loop.run(open_map(client))
+    stale.update(b"key", lambda _: b"value")
     with pytest.raises(RetentionGoneError):
-        client.loop.run(stale.update(b"key", lambda _: b"value"))
+        client.loop.run(stale.commit())
