@@ -79,6 +79,7 @@ from durable_streams_client.paths import tenant_prefix
 from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, FileOffsetStore, OffsetStore
 from durable_streams_client.streams.job import JobState
+from durable_streams_client.streams.job_log import LogCursor, LogPage, LogUpdate
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
@@ -93,6 +94,7 @@ from durable_streams_client.types import (
     Checkpoint,
     CreateResult,
     HeadResult,
+    JobInfo,
     ListedStream,
     Offset,
     Page,
@@ -133,11 +135,15 @@ __all__ = [
     "InvalidJsonError",
     "InvalidRowError",
     "JobEndedError",
+    "JobInfo",
     "JobState",
     "LeaseExpiredError",
     "LeaseNotHeldError",
     "LeftoversError",
     "ListedStream",
+    "LogCursor",
+    "LogPage",
+    "LogUpdate",
     "MetadataVersionMismatchError",
     "ModelError",
     "NoWorkError",

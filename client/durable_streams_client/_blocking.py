@@ -6,8 +6,9 @@ otherwise runs the asyncio method on the loop. A special method that a base clas
 """
 
 import asyncio
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from os import PathLike
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
@@ -15,6 +16,7 @@ from durable_streams_client._loop_thread import Handoff, LoopThread
 from durable_streams_client._threads import ThreadFuture
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams import attempt, consumer, producer, stream
+from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker
 from durable_streams_client.types import AppendResult, Page
 
@@ -178,6 +180,17 @@ class Attempt(Wrapper[attempt.Attempt]):
 
     def _run(self, work: Awaitable[T]) -> T:
         return self.loop.run(self.inner.run(work))
+
+    def _run_process(
+        self,
+        args: Sequence[str | PathLike[str]],
+        *,
+        cwd: str | PathLike[str] | None,
+        env: Mapping[str, str] | None,
+    ) -> None:
+        self.loop.call(self.inner._check_running)
+        with ProcessGroup(args, cwd, env) as group:  # gevent cannot start a process on the client's thread.
+            self._run(group.forward_output(self.inner.write))
 
     def _iterate(self, source: AsyncIterable[T]) -> Iterator[T]:
         return self.loop.iterate(self.inner.iterate(source))

@@ -311,7 +311,8 @@ class Client:
 
         Yields:
             The whole page, at the start and after one of its streams is created, deleted or closed, or gets new
-            metadata. An append causes no update, so sizes, offsets and append times may be out of date.
+            metadata or a new job status. Other appends cause no update, so sizes, offsets and append times may be out
+            of date.
 
         Raises:
             ValueError: ``limit`` is out of range.

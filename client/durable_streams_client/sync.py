@@ -19,6 +19,7 @@ Each client runs an event loop in a background thread, and several threads may s
 from collections.abc import AsyncIterable, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import datetime
+from os import PathLike
 from types import TracebackType
 from typing import Any, Self
 
@@ -28,6 +29,7 @@ from durable_streams_client._loop_thread import LoopThread
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.consumer import OffsetStore
 from durable_streams_client.streams.job import JobState
+from durable_streams_client.streams.job_log import LogCursor, LogPage, LogUpdate
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import DEFAULT_MAX_TOTAL_BYTES
 from durable_streams_client.subscriptions.attempts import RetryPolicy
@@ -299,7 +301,8 @@ class Client(_blocking.Client):
 
         Yields:
             The whole page, at the start and after one of its streams is created, deleted or closed, or gets new
-            metadata. An append causes no update, so sizes, offsets and append times may be out of date.
+            metadata or a new job status. Other appends cause no update, so sizes, offsets and append times may be out
+            of date.
 
         Raises:
             ValueError: ``limit`` is out of range.
@@ -610,6 +613,7 @@ class Stream(_blocking.Stream):
         tail: int | None = None,
         since: datetime | None = None,
         before: Offset | None = None,
+        tail_bytes: int | None = None,
         limit: int | None = None,
         max_bytes: int = 0,
         timeout_s: float | None = None,
@@ -627,6 +631,9 @@ class Stream(_blocking.Stream):
             since: Start at the first append that was committed at or after this time, which must have a time zone.
                 It cannot be combined with ``tail``.
             before: Count ``tail`` back from this offset, and end the page there. See also ``read_backward``.
+            tail_bytes: Let ``tail`` reach back at most this many bytes, up to 16 MiB. If the newest append is larger,
+                a JSON stream returns all of it, and any other stream its end. The page's ``offset`` is then valid only
+                as ``before``, together with ``tail_bytes``.
             limit: End the page with the append that brings it to this many messages, from 1 to 10,000.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
                 MiB. Ignored over HTTP.
@@ -644,7 +651,14 @@ class Stream(_blocking.Stream):
         """
         return self.loop.run(
             self.inner.read(
-                offset, tail=tail, since=since, before=before, limit=limit, max_bytes=max_bytes, timeout_s=timeout_s
+                offset,
+                tail=tail,
+                since=since,
+                before=before,
+                tail_bytes=tail_bytes,
+                limit=limit,
+                max_bytes=max_bytes,
+                timeout_s=timeout_s,
             )
         )
 
@@ -805,7 +819,8 @@ class Stream(_blocking.Stream):
         Args:
             lease_s: The time in seconds, from 1 to 3,600, after which a dead or paused attempt is fenced.
             retry_on: The exceptions after which the job will be retried. If any other ``Exception`` leaves the block,
-                the job fails and the stream is closed. Pass ``()`` for the last attempt.
+                the job fails and the stream is closed. Pass ``()`` for the last attempt. Then the job also fails if
+                the worker dies, or is stopped by a ``BaseException`` such as ``SystemExit`` or a time limit.
 
         Returns:
             The attempt. It sends no request until the block is entered.
@@ -819,16 +834,50 @@ class Stream(_blocking.Stream):
         """Follow a job that is written with ``attempt``, until its stream is closed.
 
         Args:
-            resume: A state that an earlier call has yielded. Defaults to the start of the stream.
+            resume: A state that an earlier call has yielded. Defaults to the start of the latest attempt.
 
         Yields:
-            The state after each change. It holds the whole output of the latest attempt, and none of earlier ones.
+            The state after each change. It holds all messages of the latest attempt, and none of earlier ones. For the
+            attempt's log, use ``follow_log``.
 
         Raises:
             StreamNotFoundError: The stream does not exist or was deleted.
             ValueError: The stream is not a JSON stream.
         """
         yield from self.loop.iterate(self.inner.follow_job(resume=resume))
+
+    def follow_log(self, *, lines: int | None = 200) -> Iterator[LogUpdate]:
+        """Read the end of the log that a job's latest attempt has written, and follow it until the stream is closed.
+
+        Args:
+            lines: The number of existing lines to start with. There are fewer if they exceed about 1 MiB. None starts
+                at the beginning of the attempt.
+
+        Yields:
+            The job's status and the existing lines, and then an update after each change.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist or was deleted.
+            ValueError: The stream is not a JSON stream, or ``lines`` is negative.
+        """
+        yield from self.loop.iterate(self.inner.follow_log(lines=lines))
+
+    def read_log(self, before: LogCursor, *, lines: int = 200) -> LogPage:
+        """Read earlier lines of the log that ``follow_log`` has started to show.
+
+        Args:
+            before: The ``earlier`` of an update or of another page.
+            lines: The number of lines to read. There are fewer if they exceed about 1 MiB.
+
+        Returns:
+            The lines before the cursor. They belong to the same attempt.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist or was deleted.
+            RetentionGoneError: The stream has been trimmed past the cursor.
+            ValueError: ``lines`` is negative.
+        """
+        return self.loop.run(self.inner.read_log(before, lines=lines))
 
 
 class Consumer(_blocking.Consumer):
@@ -1117,6 +1166,53 @@ class Attempt(_blocking.Attempt):
             DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
         """
         self.loop.run(self.inner.append(message))
+
+    def extend(self, messages: Sequence[Any]) -> None:
+        """Add several messages to the output in one call. Waits for buffer space, but not for the commit.
+
+        Args:
+            messages: JSON-serializable values.
+
+        Raises:
+            TypeError, ValueError: A message has no JSON form. None of them was added.
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        self.loop.run(self.inner.extend(messages))
+
+    def write(self, data: bytes | str) -> None:
+        """Add data to the attempt's log, for ``Stream.follow_log``. Waits for buffer space, but not for the commit.
+
+        Args:
+            data: Any bytes, which need not end with a line or a character. A ``str`` is encoded as UTF-8.
+
+        Raises:
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        self.loop.run(self.inner.write(data))
+
+    def run_process(
+        self,
+        args: Sequence[str | PathLike[str]],
+        *,
+        cwd: str | PathLike[str] | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        """Run a command, and write its standard output and standard error to the log. POSIX only.
+
+        If the attempt stops, the command's process group gets SIGTERM, and SIGKILL at most two seconds later. The
+        group is killed at once when the command exits, if the call is interrupted, and if this process dies.
+
+        Args:
+            args: The program and its arguments. Its standard input is empty.
+            cwd: The working directory. Defaults to that of this process.
+            env: The whole environment. Defaults to that of this process.
+
+        Raises:
+            subprocess.CalledProcessError: The command's exit status is not 0.
+            OSError: The command could not be started.
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        self._run_process(args, cwd=cwd, env=env)
 
     def run(self, work: Awaitable[T]) -> T:
         """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.

@@ -94,6 +94,37 @@ class AppendResult:
     """The sequence number of that batch."""
 
 
+JobStatus = Literal["pending", "running", "interrupted", "completed", "failed", "cancelled"]
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """The status of a job. See docs/reference/http.md#job-streams."""
+
+    status: JobStatus = "pending"
+    """``pending``, ``running`` or ``interrupted``, and finally ``completed``, ``failed`` or ``cancelled``.
+
+    A job is ``interrupted`` while it waits for a retry.
+    """
+    attempt: int = 0
+    """The number of the latest attempt, or 0 before the first one."""
+    reason: str | None = None
+    """The cause of the status ``interrupted``, ``failed`` or ``cancelled``. It never has an exception's text."""
+
+
+def _derive_job(marker_json: str, *, closed: bool, lease_expired: bool) -> JobInfo:
+    """Return a job's status. ``getJob`` in ``client/js/connection/job.js`` implements the same rule."""
+    job = JobInfo()
+    if marker_json:
+        marker = json.loads(marker_json)
+        job = JobInfo(marker["status"], marker["attempt"], marker["reason"])
+    if not closed or job.status in ("completed", "failed"):
+        return job
+    if lease_expired:
+        return JobInfo("failed", job.attempt, "no worker")
+    return JobInfo("cancelled", job.attempt, "stream closed")
+
+
 @dataclass(frozen=True, slots=True)
 class HeadResult:
     """The metadata of a stream. ``ttl_s`` and ``expires_at_ms`` are as in ``CreateResult``."""
@@ -114,6 +145,13 @@ class HeadResult:
     """The duration of the stream lease in seconds, while the stream has one."""
     lease_expired: bool = False
     """Whether the expiry of its stream lease closed the stream."""
+    job_marker_json: str = ""
+    """The last marker of the stream's job as JSON text, or empty if there is none. Use ``job`` for the status."""
+
+    @property
+    def job(self) -> JobInfo:
+        """The status of the job that ``Stream.attempt`` writes to this stream. Derived on each access."""
+        return _derive_job(self.job_marker_json, closed=self.closed, lease_expired=self.lease_expired)
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -148,6 +186,12 @@ class ListedStream:
     """The offset at which the inherited data ends, if the stream is a fork."""
     fork_count: int = 0
     """The number of direct forks, including deleted ones that still have forks of their own."""
+    job_marker_json: str = ""
+
+    @property
+    def job(self) -> JobInfo:
+        """The status of the job that ``Stream.attempt`` writes to this stream. Derived on each access."""
+        return _derive_job(self.job_marker_json, closed=self.closed, lease_expired=self.lease_expired)
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -452,6 +496,7 @@ class ReadBounds:
     limit: int | None = None
     window_bytes: int | None = None
     """The flow-control window of a live read, if it is not the default. gRPC only."""
+    tail_bytes: int | None = None
 
 
 UNBOUNDED = ReadBounds()

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 from collections.abc import AsyncIterator
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -48,6 +49,7 @@ def register(root: CommandParser) -> None:
     root.add_command("write", "same as append", _configure_append)
     root.add_command("read", "print the contents of a stream", _configure_read)
     root.add_command("tail", "print new appends as they arrive", _configure_tail)
+    root.add_command("logs", "print the log of a job's latest attempt", _configure_logs)
     root.add_command("head", "show the state of a stream", _configure_head)
     root.add_command("metadata", "show or replace the user metadata of a stream", _configure_metadata)
     root.add_command("renew", "renew the writer lease of a stream", _configure_renew)
@@ -208,6 +210,17 @@ def _configure_read(parser: CommandParser) -> None:
         "durable-streams read chat/1 --since 2030-01-01T14:00:00Z --limit 100",
         "durable-streams read chat/1 --live | jq .say",
     )
+
+
+def _configure_logs(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    text = "start with the last N lines, up to about 1 MiB (default: the whole log)"
+    parser.add_argument("-n", "--lines", metavar="N", type=argtypes.non_negative_int, help=text)
+    description = (
+        "Print the log of a job's latest attempt, and follow it until the job ends.\n"
+        "The log is printed unchanged. Each new status goes to standard error."
+    )
+    _define(parser, _logs, description, "durable-streams logs builds/1 -n 200", output=False)
 
 
 def _configure_tail(parser: CommandParser) -> None:
@@ -518,6 +531,16 @@ async def _follow(client: Client, options: argparse.Namespace, default_offset: s
     return common.EXIT_OK
 
 
+async def _logs(client: Client, options: argparse.Namespace) -> int:
+    previous = ""
+    async for update in client.stream(options.path).follow_log(lines=options.lines):
+        await asyncio.to_thread(_write, update.data)
+        if (status := _format_job(update)) != previous:
+            sys.stderr.write(f"{status}\n")
+            previous = status
+    return common.EXIT_OK
+
+
 async def _head(client: Client, options: argparse.Namespace) -> int:
     info = await client.stream(options.path).head()
     rows = {
@@ -529,6 +552,7 @@ async def _head(client: Client, options: argparse.Namespace) -> int:
         "expiresAtMs": info.expires_at_ms,
         "leaseSeconds": info.lease_duration_s,
         "leaseExpired": info.lease_expired or None,
+        "job": asdict(info.job) if info.job_marker_json else None,
         "metadata": info.metadata,
         "metadataVersion": info.metadata_version or None,
     }
@@ -616,6 +640,8 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
                 "metadata": stream.metadata,
                 "metadataVersion": stream.metadata_version,
             }
+            if stream.job_marker_json:
+                row["job"] = asdict(stream.job)
             print_lines(json.dumps(row))
         else:
             table.append(_format_listed(stream)[: len(columns)])
@@ -745,16 +771,22 @@ def _print_result(options: argparse.Namespace, text: str, **fields: object) -> i
 
 def _format_listed(stream: ListedStream) -> tuple[str, ...]:
     """Return a stream's cell for each of ``_LIST_COLUMNS``."""
+    state = "closed" if stream.closed else "open"
     return (
         stream.path,
         stream.content_type,
-        "closed" if stream.closed else "open",
+        stream.job.status if stream.job_marker_json else state,
         stream.next_offset,
         str(stream.size_bytes),
         _format_time(stream.created_at_ms),
         _format_time(stream.last_append_at_ms) if stream.last_append_at_ms is not None else "-",
         _format_value(stream.metadata),
     )
+
+
+def _format_job(job: types.JobInfo) -> str:
+    reason = f": {job.reason}" if job.reason else ""
+    return printable(f"attempt {job.attempt}, {job.status}{reason}")
 
 
 def _format_time(unix_ms: int) -> str:

@@ -1,7 +1,7 @@
 """One attempt of a job that a task queue may deliver several times.
 
 All attempts of a job use one producer ID, and the number of an attempt is its epoch. Each attempt holds a producer
-lease, whose expiry fences it and appends its ``interrupted`` marker in one step.
+lease, whose expiry fences it and appends its last marker in one step.
 
 An attempt starts by acquiring the lease in a higher epoch. In one step, that fences the earlier attempt and discards
 its lease, including the final message. Nothing of an earlier attempt can therefore follow the new ``running`` marker.
@@ -13,7 +13,9 @@ may be a dead worker whose request was delayed.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable
+import subprocess
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Mapping, Sequence
+from os import PathLike
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -32,19 +34,20 @@ from durable_streams_client.errors import (
     StreamFullError,
     StreamNotFoundError,
 )
-from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.handle import StreamHandle
-from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, escape_output, is_marker
+from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, consume, escape_output, is_marker
+from durable_streams_client.streams.job_log import PAGE_BYTES, build_log_messages
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
+from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     NOW,
     AppendRequest,
+    JobStatus,
     Offset,
     Page,
     ProducerBatch,
-    ReadBounds,
     WriterLease,
     is_json,
 )
@@ -53,6 +56,7 @@ T = TypeVar("T")
 
 PRODUCER_ID = "$attempt"
 WATCH_RETRY_DELAY_S = 1.0
+MAX_REASON_LENGTH = 100
 _END = object()
 """The last item in the queue of ``Attempt.iterate``."""
 
@@ -99,11 +103,56 @@ class Attempt:
             LeaseExpiredError: This attempt has lost its lease, and no later one has started.
             DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
         """
-        producer = self._check_running()
-        try:
-            await producer.append(SerializedJson(encode_json(escape_output(self.number, message))))
-        except DurableStreamError as error:
-            raise self._stop(error) from None
+        await self.extend([message])
+
+    async def extend(self, messages: Sequence[Any]) -> None:
+        """Add several messages to the output in one call. Waits for buffer space, but not for the commit.
+
+        Args:
+            messages: JSON-serializable values.
+
+        Raises:
+            TypeError, ValueError: A message has no JSON form. None of them was added.
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        await self._send([escape_output(self.number, message) for message in messages])
+
+    async def write(self, data: bytes | str) -> None:
+        """Add data to the attempt's log, for ``Stream.follow_log``. Waits for buffer space, but not for the commit.
+
+        Args:
+            data: Any bytes, which need not end with a line or a character. A ``str`` is encoded as UTF-8.
+
+        Raises:
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        await self._send(build_log_messages(self.number, data.encode() if isinstance(data, str) else data))
+
+    async def run_process(
+        self,
+        args: Sequence[str | PathLike[str]],
+        *,
+        cwd: str | PathLike[str] | None = None,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        """Run a command, and write its standard output and standard error to the log. POSIX only.
+
+        If the attempt stops, the command's process group gets SIGTERM, and SIGKILL at most two seconds later. The
+        group is killed at once when the command exits, if the call is interrupted, and if this process dies.
+
+        Args:
+            args: The program and its arguments. Its standard input is empty.
+            cwd: The working directory. Defaults to that of this process.
+            env: The whole environment. Defaults to that of this process.
+
+        Raises:
+            subprocess.CalledProcessError: The command's exit status is not 0.
+            OSError: The command could not be started.
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        self._check_running()
+        with ProcessGroup(args, cwd, env) as group:
+            await self.run(group.forward_output(self.write))
 
     async def run(self, work: Awaitable[T]) -> T:
         """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.
@@ -154,11 +203,6 @@ class Attempt:
             raise RuntimeError("this attempt has already started; call Stream.attempt() again for each attempt")
         try:
             await self._start()
-        except (QuotaExceededError, StreamFullError) as error:
-            if not isinstance(error, self._retry_on):
-                with contextlib.suppress(DurableStreamError):
-                    await self._close_stream(b"", None)
-            raise
         except DurableStreamError as error:
             raise _classify(error, self._stream.path) from None
         return self
@@ -171,10 +215,19 @@ class Attempt:
             await self._cancel_tasks()
             if exc is None:
                 await self._complete()
-            elif isinstance(exc, Exception):
+            else:
                 await self._report_exception(self._producer, exc)
         finally:
             self._stop(ClientClosedError("this attempt has ended"))
+
+    async def _send(self, messages: list[Any]) -> None:
+        producer = self._check_running()
+        records = [SerializedJson(encode_json(message)) for message in messages]
+        try:
+            for record in records:
+                await producer.append(record)
+        except DurableStreamError as error:
+            raise self._stop(error) from None
 
     async def _start(self) -> None:
         head = await self._session.transport.head(self._stream.path, self._session.timeout(None))
@@ -210,6 +263,9 @@ class Attempt:
                             number = max(epoch, number + 1)
                         case LeaseExpiredError(closed=False) | LeaseNotHeldError():
                             number += 1
+                        case QuotaExceededError() | StreamFullError() if self._status_after(error) == "failed":
+                            await self._report_without_producer(number, error)
+                            raise
                         case _:
                             raise
                     continue
@@ -226,8 +282,8 @@ class Attempt:
             number,
             is_new_id=True,  # Report a duplicate of the first batch as a result, not as an error.
             auto_claim=False,
-            config=ProducerConfig(),
-            lease=WriterLease(self._lease.duration_s, build_marker(number, "interrupted")),
+            config=ProducerConfig(batch_bytes=PAGE_BYTES),  # A viewer cannot fetch a part of a batch.
+            lease=WriterLease(self._lease.duration_s, build_marker(number, self._status_after(None), "worker lost")),
         )
 
     async def _complete(self) -> None:
@@ -235,48 +291,55 @@ class Attempt:
             await self._check_running().close_stream(build_marker(self.number, "completed"))
         except DurableStreamError as error:
             failure = self._stop(error)
-            await self._fail_job_without_producer(failure)
+            await self._report_without_producer(self.number, failure)
             raise failure from None
 
-    async def _report_exception(self, producer: Producer, exc: Exception) -> None:
+    def _status_after(self, exc: BaseException | None) -> JobStatus:
+        """Return the job's status after an exception, or after the death of the worker if ``exc`` is None.
+
+        ``SystemExit``, a time limit and the like count as a death, after which a queue delivers the job again.
+        """
+        is_retried = isinstance(exc, self._retry_on) if isinstance(exc, Exception) else bool(self._retry_on)
+        return "interrupted" if is_retried else "failed"
+
+    async def _report_exception(self, producer: Producer, exc: BaseException) -> None:
         """Write the last marker, if that is possible in time. Otherwise the expiry of the lease writes one.
 
         Raises:
             JobEndedError: The job must not be retried. A retry because of ``exc`` could fence a later attempt.
         """
+        status = self._status_after(exc)
+        finish = producer.close_stream if status == "failed" else producer.release_lease
         try:
             async with asyncio.timeout(self._lease.duration_s):
-                if isinstance(exc, self._retry_on):
-                    await producer.release_lease(build_marker(self.number, "interrupted"))
-                else:
-                    await producer.close_stream(build_marker(self.number, "failed"))
+                await finish(build_marker(self.number, status, _describe(exc)))
         except TimeoutError:
-            await self._fail_job_without_producer(exc)
+            await self._report_without_producer(self.number, exc)
         except DurableStreamError as error:
             self._stop(error)
-            await self._fail_job_without_producer(exc)
-        if isinstance(self._failure, JobEndedError) and self._failure is not exc:
+            await self._report_without_producer(self.number, exc)
+        if isinstance(exc, Exception) and isinstance(self._failure, JobEndedError) and self._failure is not exc:
             raise self._failure from exc
 
-    async def _fail_job_without_producer(self, exc: Exception) -> None:
-        """Close the stream if no retry follows ``exc``, so that readers do not wait forever.
+    async def _report_without_producer(self, number: int, exc: BaseException) -> None:
+        """Write the last marker of an attempt whose producer has failed. The server accepts it in a full stream.
 
-        This sends the first batch of the next epoch, which has no effect if a later attempt has started. A job whose
-        lease has expired stays open, because the queue may already have delivered it again.
+        This sends the first batch of the next epoch, which has no effect if a later attempt has started. If the lease
+        has expired, the server has already written a marker.
         """
-        if isinstance(exc, self._retry_on) or isinstance(self._failure, JobEndedError | LeaseExpiredError):
+        if isinstance(self._failure, JobEndedError | LeaseExpiredError):
             return
-        batch = ProducerBatch(PRODUCER_ID, self.number + 1, 0)
+        status = self._status_after(exc)
+        request = AppendRequest(
+            self._stream.path,
+            encode_json(build_marker(number, status, _describe(exc))),
+            self._stream.content_type,
+            close=status == "failed",
+            producer=ProducerBatch(PRODUCER_ID, number + 1, 0),
+            release_lease=status != "failed",
+        )
         with contextlib.suppress(DurableStreamError):
-            try:
-                await self._close_stream(encode_json(build_marker(self.number, "failed")), batch)
-            except (QuotaExceededError, StreamFullError):
-                await self._close_stream(b"", batch)  # Even the marker does not fit.
-
-    async def _close_stream(self, body: bytes, batch: ProducerBatch | None) -> None:
-        content_type = self._stream.content_type if body else None
-        request = AppendRequest(self._stream.path, body, content_type, close=True, producer=batch)
-        await self._session.transport.begin_append(request, self._lease.duration_s)
+            await self._session.transport.begin_append(request, self._lease.duration_s)
 
     async def _watch_producer(self, producer: Producer) -> None:
         self._stop(await producer.wait_stopped())
@@ -285,7 +348,7 @@ class Attempt:
         """Stop the attempt when the job ends or a later attempt starts, without waiting for the next heartbeat."""
         while self._failure is None:
             try:
-                async with _consume(self._session, self._stream, offset) as pages:
+                async with consume(self._session, self._stream, offset, self._session.timeout(None)) as pages:
                     async for page in pages:
                         self._check_not_fenced(page)
             except (StreamNotFoundError, ProducerFencedError) as error:
@@ -337,8 +400,11 @@ class Attempt:
         return self._failure
 
 
-def _consume(session: Session, stream: StreamHandle, offset: Offset) -> Consumer:
-    return Consumer(session, stream, offset, 0, ReadBounds(), None, stream.path, session.timeout(None))
+def _describe(exc: BaseException) -> str:
+    """Return the reason that viewers see. It omits the exception's text and a command line, which may hold secrets."""
+    if isinstance(exc, subprocess.CalledProcessError):
+        return f"signal {-exc.returncode}" if exc.returncode < 0 else f"exit status {exc.returncode}"
+    return type(exc).__name__[:MAX_REASON_LENGTH]
 
 
 async def _forward(source: AsyncIterable[T], items: "asyncio.Queue[T]") -> None:

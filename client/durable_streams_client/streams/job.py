@@ -1,68 +1,105 @@
-"""The format of a job's stream, and the state that readers derive from it. Performs no I/O.
+"""The format of a job's stream, and the state that readers derive from it.
 
-A job's stream is a JSON stream. An object with the key ``$attempt`` is a marker, and any other message is output.
-``followJob`` in ``client/js/connection/job.js`` implements the same rules. See docs/reference/http.md#job-streams.
+A job's stream is a JSON stream. An object with the key ``$attempt`` is a marker, a part of the log or wrapped output.
+Any other message is output. ``client/js/connection/job.js`` implements the same rules. See
+docs/reference/http.md#job-streams.
 """
 
-from dataclasses import dataclass
-from typing import Any, Literal
+import json
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass, replace
+from typing import Any
 
-from durable_streams_client.types import START, Offset, Page
+from durable_streams_client.streams.consumer import Consumer
+from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.transport.session import Session
+from durable_streams_client.types import START, HeadResult, JobInfo, JobStatus, Offset, Page, ReadBounds, is_json
 
 ATTEMPT_KEY = "$attempt"
 
-JobStatus = Literal["pending", "running", "interrupted", "completed", "failed", "cancelled"]
-
 
 @dataclass(frozen=True, slots=True)
-class JobState:
-    """The status and the output of a job at one offset of its stream. Yielded by ``Stream.follow_job``."""
+class JobState(JobInfo):
+    """The status and the messages of a job at one offset of its stream. Yielded by ``Stream.follow_job``."""
 
-    status: JobStatus = "pending"
-    """``pending``, ``running`` or ``interrupted``, and finally ``completed``, ``failed`` or ``cancelled``.
-
-    A job is ``interrupted`` while it waits for a retry.
-    """
-    attempt: int = 0
-    """The number of the latest attempt, or 0 before the first one."""
     messages: tuple[Any, ...] = ()
     """The output of the latest attempt that has started."""
     offset: Offset = START
     """The offset up to which the stream has been read."""
 
 
-def build_marker(attempt: int, status: JobStatus) -> dict[str, Any]:
+def build_marker(attempt: int, status: JobStatus, reason: str | None = None) -> dict[str, Any]:
     """Return the message that announces a new status."""
-    return {ATTEMPT_KEY: attempt, "status": status}
+    marker = {ATTEMPT_KEY: attempt, "status": status}
+    return marker if reason is None else {**marker, "reason": reason}
+
+
+def parse_marker(marker: dict[str, Any]) -> JobInfo:
+    """Return the status that a marker announces."""
+    return JobInfo(marker["status"], marker[ATTEMPT_KEY], marker.get("reason"))
 
 
 def is_marker(message: Any) -> bool:
     """Return whether a stored message announces a new status."""
-    return _has_attempt_key(message) and "status" in message
+    return has_attempt_key(message) and "status" in message
 
 
 def escape_output(attempt: int, message: Any) -> Any:
     """Wrap output that readers could mistake for a marker."""
-    return {ATTEMPT_KEY: attempt, "output": message} if _has_attempt_key(message) else message
+    return {ATTEMPT_KEY: attempt, "output": message} if has_attempt_key(message) else message
 
 
-def apply_page(state: JobState, page: Page) -> JobState:
-    """Return the state after the next page of the stream."""
-    status = state.status
-    attempt = state.attempt
+def has_attempt_key(message: Any) -> bool:
+    """Return whether a message is anything other than plain output."""
+    return isinstance(message, dict) and ATTEMPT_KEY in message
+
+
+def consume(session: Session, stream: StreamHandle, offset: Offset, retry_timeout_s: float | None = None) -> Consumer:
+    """Return a consumer of a job's stream."""
+    return Consumer(session, stream, offset, 0, ReadBounds(), None, stream.path, retry_timeout_s)
+
+
+async def head_job(session: Session, path: str) -> HeadResult:
+    """Fetch the metadata of a job's stream. Raise ValueError if it is not a JSON stream."""
+    head = await session.transport.head(path, session.timeout(None))
+    if not is_json(head.content_type):
+        raise ValueError(f"cannot follow the job {path!r}: it is a {head.content_type} stream, not a JSON stream")
+    return head
+
+
+def find_attempt_start(head: HeadResult) -> Offset:
+    """Return the offset at which the latest attempt starts."""
+    return json.loads(head.job_marker_json)["startOffset"] if head.job_marker_json else START
+
+
+async def fetch_final_status(session: Session, path: str, last: JobInfo) -> JobInfo:
+    """Return the status of a job whose stream is closed, and whose last marker has announced ``last``."""
+    return last if last.status in ("completed", "failed") else (await head_job(session, path)).job
+
+
+async def follow_job(session: Session, stream: StreamHandle, state: JobState | None) -> AsyncGenerator[JobState, None]:
+    """Yield the states of a job. See ``Stream.follow_job``."""
+    if state is None:
+        state = JobState(offset=find_attempt_start(await head_job(session, stream.path)))
+    async with consume(session, stream, state.offset) as pages:
+        async for page in pages:
+            state = _apply_page(state, page)
+            yield state
+    final = await fetch_final_status(session, stream.path, state)
+    if final.status != state.status:
+        yield replace(state, status=final.status, attempt=final.attempt, reason=final.reason)
+
+
+def _apply_page(state: JobState, page: Page) -> JobState:
+    job: JobInfo = state
     messages = list(state.messages)
     for message in page.json():
         if is_marker(message):
-            status = message["status"]
-            attempt = message[ATTEMPT_KEY]
-            if status == "running":
+            job = parse_marker(message)
+            if job.status == "running":
                 messages.clear()
-        elif _has_attempt_key(message):
-            messages.append(message.get("output"))
-        else:
+        elif not has_attempt_key(message):
             messages.append(message)
-    return JobState(status, attempt, tuple(messages), page.next_offset)
-
-
-def _has_attempt_key(message: Any) -> bool:
-    return isinstance(message, dict) and ATTEMPT_KEY in message
+        elif "output" in message:
+            messages.append(message["output"])
+    return JobState(job.status, job.attempt, job.reason, tuple(messages), page.next_offset)

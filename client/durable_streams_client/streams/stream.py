@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -11,7 +12,8 @@ from durable_streams_client._internal.encoding import encode, encode_final_messa
 from durable_streams_client.errors import ResultTooLargeError
 from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
-from durable_streams_client.streams.job import JobState, apply_page
+from durable_streams_client.streams.job import JobState, follow_job
+from durable_streams_client.streams.job_log import LogCursor, LogPage, LogUpdate, follow_log, read_log
 from durable_streams_client.streams.lease import StreamLease, renew_lease
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
@@ -320,6 +322,7 @@ class Stream:
         tail: int | None = None,
         since: datetime | None = None,
         before: Offset | None = None,
+        tail_bytes: int | None = None,
         limit: int | None = None,
         max_bytes: int = 0,
         timeout_s: float | None = None,
@@ -337,6 +340,9 @@ class Stream:
             since: Start at the first append that was committed at or after this time, which must have a time zone.
                 It cannot be combined with ``tail``.
             before: Count ``tail`` back from this offset, and end the page there. See also ``read_backward``.
+            tail_bytes: Let ``tail`` reach back at most this many bytes, up to 16 MiB. If the newest append is larger,
+                a JSON stream returns all of it, and any other stream its end. The page's ``offset`` is then valid only
+                as ``before``, together with ``tail_bytes``.
             limit: End the page with the append that brings it to this many messages, from 1 to 10,000.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
                 MiB. Ignored over HTTP.
@@ -355,7 +361,7 @@ class Stream:
         _check_offset(offset)
         if not isinstance(before, str | None):
             raise TypeError(f"before must be a str, such as a page's offset, not {before!r}")
-        bounds = ReadBounds(tail, _to_unix_ms(since), before, limit)
+        bounds = ReadBounds(tail, _to_unix_ms(since), before, limit, tail_bytes=tail_bytes)
         page = await self._session.transport.read(
             self.path, offset, max_bytes, self._session.timeout(timeout_s), bounds
         )
@@ -533,7 +539,8 @@ class Stream:
         Args:
             lease_s: The time in seconds, from 1 to 3,600, after which a dead or paused attempt is fenced.
             retry_on: The exceptions after which the job will be retried. If any other ``Exception`` leaves the block,
-                the job fails and the stream is closed. Pass ``()`` for the last attempt.
+                the job fails and the stream is closed. Pass ``()`` for the last attempt. Then the job also fails if
+                the worker dies, or is stopped by a ``BaseException`` such as ``SystemExit`` or a time limit.
 
         Returns:
             The attempt. It sends no request until the block is entered.
@@ -547,22 +554,54 @@ class Stream:
         """Follow a job that is written with ``attempt``, until its stream is closed.
 
         Args:
-            resume: A state that an earlier call has yielded. Defaults to the start of the stream.
+            resume: A state that an earlier call has yielded. Defaults to the start of the latest attempt.
 
         Yields:
-            The state after each change. It holds the whole output of the latest attempt, and none of earlier ones.
+            The state after each change. It holds all messages of the latest attempt, and none of earlier ones. For the
+            attempt's log, use ``follow_log``.
 
         Raises:
             StreamNotFoundError: The stream does not exist or was deleted.
             ValueError: The stream is not a JSON stream.
         """
-        state = resume or JobState()
-        async with self.consume(state.offset) as pages:
-            async for page in pages:
-                state = apply_page(state, page)
+        async with aclosing(follow_job(self._session, self, resume)) as states:
+            async for state in states:
                 yield state
-        if state.status not in ("completed", "failed"):
-            yield replace(state, status="cancelled")
+
+    async def follow_log(self, *, lines: int | None = 200) -> AsyncIterator[LogUpdate]:
+        """Read the end of the log that a job's latest attempt has written, and follow it until the stream is closed.
+
+        Args:
+            lines: The number of existing lines to start with. There are fewer if they exceed about 1 MiB. None starts
+                at the beginning of the attempt.
+
+        Yields:
+            The job's status and the existing lines, and then an update after each change.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist or was deleted.
+            ValueError: The stream is not a JSON stream, or ``lines`` is negative.
+        """
+        async with aclosing(follow_log(self._session, self, lines)) as updates:
+            async for update in updates:
+                yield update
+
+    async def read_log(self, before: LogCursor, *, lines: int = 200) -> LogPage:
+        """Read earlier lines of the log that ``follow_log`` has started to show.
+
+        Args:
+            before: The ``earlier`` of an update or of another page.
+            lines: The number of lines to read. There are fewer if they exceed about 1 MiB.
+
+        Returns:
+            The lines before the cursor. They belong to the same attempt.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist or was deleted.
+            RetentionGoneError: The stream has been trimmed past the cursor.
+            ValueError: ``lines`` is negative.
+        """
+        return await read_log(self._session, self.path, before, lines)
 
     async def get_content_type(self, timeout_s: float | None = None) -> str:
         """Return the stream's content type, fetching it if the handle does not have it yet.

@@ -1,7 +1,8 @@
 // The connection: its options, and the assembly of its parts.
 
 import { parseLiveRead, respond, StreamRead, toInit } from "./fetch.js";
-import { toJobStates } from "./job.js";
+import { followJob, JobReader } from "./job.js";
+import { followLog, readLog } from "./job-log.js";
 import { ChangeTracker, followNewest, list } from "./listing.js";
 import { Multiplexer } from "./multiplexer.js";
 import { PrefixRead } from "./prefix.js";
@@ -10,6 +11,7 @@ import { EventRead } from "./stream.js";
 import { TRANSPORT, Transport } from "./transport.js";
 
 /** @import { FollowJobOptions, JobState } from "./job.js" */
+/** @import { LogCursor, LogOptions, LogPage, LogUpdate } from "./job-log.js" */
 /** @import { FollowNewestOptions, ListOptions, ListedStream, Listing } from "./listing.js" */
 /** @import { FollowOptions, PrefixEvent } from "./prefix.js" */
 /** @import { FollowStreamOptions, StreamEvent } from "./stream.js" */
@@ -42,11 +44,16 @@ import { TRANSPORT, Transport } from "./transport.js";
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
  * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
  *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
+ * @property {(path: string, options?: LogOptions) => AsyncGenerator<LogUpdate, void, void>} followLog Yields the status
+ *   of a job with the last lines of its latest attempt's log, and then each change. Ends like `followStream`.
+ * @property {(path: string, before: LogCursor, options?: LogOptions) => Promise<LogPage>} readLog Returns the lines
+ *   before the `earlier` of an update or of another page. They belong to the same attempt.
  * @property {(prefix: string, options?: ListOptions) => Promise<Listing>} list Returns one page of the streams whose
  *   path starts with `prefix`. Throws a `ReadError` if the server responds with an error.
  * @property {(prefix: string, options?: FollowNewestOptions) => AsyncGenerator<ListedStream[], void, void>} followNewest
  *   Yields the first page of the descending listing, and again after one of its streams is created, deleted or closed,
- *   or gets new metadata. An append causes no update. Throws a `ReadError` if the server refuses the prefix.
+ *   or gets new metadata or a job marker. Other appends cause no update.
+ *   Throws a `ReadError` if the server refuses the prefix.
  * @property {ConnectionState} state The current state.
  */
 
@@ -101,7 +108,11 @@ export function connect(options) {
     followStream: (path, { offset, reportUpToDate, signal } = {}) =>
       iterate(new EventRead(getMultiplexer, path, offset, reportUpToDate), signal),
     followJob: (path, { resume, signal } = {}) =>
-      toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
+      followJob(new JobReader(transport, getMultiplexer, path, signal), resume),
+    followLog: (path, { lines, signal } = {}) =>
+      followLog(new JobReader(transport, getMultiplexer, path, signal), lines),
+    readLog: (path, before, { lines, signal } = {}) =>
+      readLog(new JobReader(transport, getMultiplexer, path, signal), before, lines),
     list: (prefix, listOptions) => list(transport, prefix, listOptions),
     followNewest: (prefix, { limit = 50, signal } = {}) =>
       followNewest(transport, new ChangeTracker(getMultiplexer, prefix), limit, signal),

@@ -4,6 +4,7 @@ import { backoffMs } from "./backoff.js";
 import { ReadError } from "./errors.js";
 import { PrefixRead } from "./prefix.js";
 
+/** @import { JobMarker } from "./job.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
 /** @import { PrefixEvent } from "./prefix.js" */
 /** @import { Transport } from "./transport.js" */
@@ -32,7 +33,7 @@ const REFRESH_INTERVAL_MS = 250;
  * @typedef {{path: string, contentType: string, firstOffset: string, nextOffset: string, closed: boolean,
  *   sizeBytes: number, metadata: Record<string, unknown>, metadataVersion: string, createdAt: string,
  *   lastAppendAt?: string, leaseExpired?: boolean, ttlSeconds?: number, expiresAt?: string, forkedFrom?: string,
- *   forkOffset?: string, forkCount?: number, shard?: number}} ListedStream
+ *   forkOffset?: string, forkCount?: number, shard?: number, jobMarker?: JobMarker}} ListedStream
  */
 
 /**

@@ -4,6 +4,7 @@ import { ReadError } from "./errors.js";
 import { Entry, Read, toEntryUrl } from "./read.js";
 import { PageDecoder } from "./stream.js";
 
+/** @import { JobMarker } from "./job.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
 /** @import { StreamEvent } from "./stream.js" */
 
@@ -19,7 +20,7 @@ import { PageDecoder } from "./stream.js";
  * An event under a prefix. Besides the `data` and `closed` events of each stream, there are these:
  *
  * - `created`: The stream exists.
- * - `changed`: Only with `include: "changes"`. The stream was created or closed, or got new metadata.
+ * - `changed`: Only with `include: "changes"`. The stream was created or closed, or got new metadata or a job marker.
  * - `deleted`: The stream was deleted or has expired.
  * - `error`: The stream cannot be read any further. The others continue.
  * - `listed`: All existing streams have been reported. The event is repeated after each reconnection. With
@@ -27,7 +28,7 @@ import { PageDecoder } from "./stream.js";
  * @typedef {StreamEvent
  *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
  *   | {type: "changed", path: string, contentType: string, metadata: Record<string, unknown>, closed: boolean,
- *       leaseExpired: boolean}
+ *       leaseExpired: boolean, jobMarker?: JobMarker}
  *   | {type: "deleted", path: string}
  *   | {type: "error", path: string, error: ReadError}
  *   | {type: "listed"}} PrefixEvent
@@ -157,8 +158,9 @@ export class PrefixRead extends Read {
   }
 
   /** @type {(path: string, fields: any) => void} */
-  #handleChanged(path, { contentType, metadata, closed, leaseExpired }) {
-    this.push({ type: "changed", path, contentType, metadata, closed, leaseExpired }, JSON.stringify(metadata).length);
+  #handleChanged(path, { contentType, metadata, closed, leaseExpired, jobMarker }) {
+    const state = { contentType, metadata, closed, leaseExpired, ...(jobMarker && { jobMarker }) };
+    this.push({ type: "changed", path, ...state }, JSON.stringify(metadata).length);
   }
 
   /** @param {string} path */

@@ -1,10 +1,17 @@
 export { connect } from "./connection/connect.js";
 export { ReadError } from "./connection/errors.js";
+export { getJob } from "./connection/job.js";
 export type Connection = import("./connection/connect.js").Connection;
 export type ConnectionState = import("./connection/connect.js").ConnectionState;
 export type Options = import("./connection/connect.js").Options;
 export type FollowJobOptions = import("./connection/job.js").FollowJobOptions;
+export type JobInfo = import("./connection/job.js").JobInfo;
+export type JobMarker = import("./connection/job.js").JobMarker;
 export type JobState = import("./connection/job.js").JobState;
+export type LogCursor = import("./connection/job-log.js").LogCursor;
+export type LogOptions = import("./connection/job-log.js").LogOptions;
+export type LogPage = import("./connection/job-log.js").LogPage;
+export type LogUpdate = import("./connection/job-log.js").LogUpdate;
 export type FollowNewestOptions = import("./connection/listing.js").FollowNewestOptions;
 export type ListedStream = import("./connection/listing.js").ListedStream;
 export type Listing = import("./connection/listing.js").Listing;
@@ -17,7 +24,13 @@ export type StreamEvent = import("./connection/stream.js").StreamEvent;
 /** @typedef {import("./connection/connect.js").ConnectionState} ConnectionState */
 /** @typedef {import("./connection/connect.js").Options} Options */
 /** @typedef {import("./connection/job.js").FollowJobOptions} FollowJobOptions */
+/** @typedef {import("./connection/job.js").JobInfo} JobInfo */
+/** @typedef {import("./connection/job.js").JobMarker} JobMarker */
 /** @typedef {import("./connection/job.js").JobState} JobState */
+/** @typedef {import("./connection/job-log.js").LogCursor} LogCursor */
+/** @typedef {import("./connection/job-log.js").LogOptions} LogOptions */
+/** @typedef {import("./connection/job-log.js").LogPage} LogPage */
+/** @typedef {import("./connection/job-log.js").LogUpdate} LogUpdate */
 /** @typedef {import("./connection/listing.js").FollowNewestOptions} FollowNewestOptions */
 /** @typedef {import("./connection/listing.js").ListedStream} ListedStream */
 /** @typedef {import("./connection/listing.js").Listing} Listing */

@@ -39,13 +39,15 @@ class OffsetSentinel(Enum):
 class Tail(msgspec.Struct, frozen=True):
     """A start position ``count`` messages before the end of the stream, or before the offset ``before``.
 
-    In a stream that is not in JSON mode, each append counts as one message. An append is never split, so the read may
-    start earlier.
+    In a stream that is not in JSON mode, each append counts as one message. Only ``max_bytes`` splits an append, so
+    the read may start earlier.
     """
 
     count: int
     before: Offset | None = None
     """If set, the page ends exactly here. If the messages exceed the page size, the page holds the newest of them."""
+    max_bytes: int | None = None
+    """The most data to reach back over. A larger newest append is cut, unless the stream is in JSON mode."""
 
 
 class Since(msgspec.Struct, frozen=True):
@@ -208,6 +210,8 @@ class StreamInfo(msgspec.Struct, frozen=True):
     """Whether the stream was closed by the expiry of its stream lease."""
     config: StreamConfig | None = None
     """The configuration that a repeated create must match. It is None only in a listing."""
+    job_marker: str | None = None
+    """The last marker of the stream's job as compact ASCII JSON, if there is one (see ``streams.jobs``)."""
 
     @property
     def is_json(self) -> bool:
@@ -251,7 +255,7 @@ class Listing(msgspec.Struct, frozen=True):
 
 
 class ListingChanges(msgspec.Struct, frozen=True):
-    """The paths that one shard has created, deleted, closed or given new user metadata, up to an index of its log."""
+    """The paths that one shard has created, deleted, closed or given new metadata or a marker, up to a log index."""
 
     index: int
     paths: list[str] | None

@@ -42,7 +42,10 @@ class StreamCreated(msgspec.Struct, frozen=True):
 
 
 class StreamChanged(msgspec.Struct, frozen=True):
-    """A stream was created or closed, or got new user metadata. Only a watch that remembers nothing reports this."""
+    """A stream was created or closed, or got new user metadata or a job marker.
+
+    Only a watch that remembers nothing reports this.
+    """
 
     info: StreamInfo
 

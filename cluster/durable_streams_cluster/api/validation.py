@@ -40,6 +40,8 @@ EXPIRES_AT_LIMIT_MS = 253_402_300_800_000
 
 MAX_READ_COUNT = 10_000
 """The maximum value of the read parameters ``tail`` and ``limit``."""
+MAX_TAIL_BYTES = 16 * 1024 * 1024
+"""The most data that a ``Tail`` without ``before`` reaches back over, however few messages that is."""
 
 DEFAULT_LIST_LIMIT = 100
 MAX_LIST_LIMIT = 1000
@@ -207,7 +209,13 @@ def parse_read_offset(text: str) -> Offset | OffsetSentinel:
 
 
 def resolve_read_start(
-    offset: Offset | OffsetSentinel, *, tail: int | None, before: Offset | None, since_ms: int | None, is_live: bool
+    offset: Offset | OffsetSentinel,
+    *,
+    tail: int | None,
+    before: Offset | None,
+    since_ms: int | None,
+    is_live: bool,
+    tail_bytes: int | None = None,
 ) -> ReadStart:
     """Combine the parameters that say where a read starts. Pass ``OffsetSentinel.START`` for an absent offset.
 
@@ -223,11 +231,23 @@ def resolve_read_start(
             raise BadRequest("before", "requires tail, the number of messages to read before that offset")
         if is_live:
             raise BadRequest("before", "cannot be combined with a live mode")
+    if tail_bytes is not None:
+        validate_tail_bytes(tail_bytes)
+        if tail is None:
+            raise BadRequest("tail_bytes", "requires tail, the most messages to read")
+        if is_live:
+            raise BadRequest("tail_bytes", "cannot be combined with a live mode; follow from the page's next offset")
     if offset is not OffsetSentinel.START:
         return offset
     if tail is not None:
-        return Tail(tail, before)
+        return Tail(tail, before, tail_bytes)
     return offset if since_ms is None else Since(since_ms)
+
+
+def validate_tail_bytes(tail_bytes: int) -> None:
+    """Raise ``BadRequest`` unless ``tail_bytes`` is in range."""
+    if not 1 <= tail_bytes <= MAX_TAIL_BYTES:
+        raise BadRequest("tail_bytes", f"must be an integer from 1 to {MAX_TAIL_BYTES}")
 
 
 def describe_gone_offset(at: ReadStart | None, field: str = "offset") -> tuple[str, str]:

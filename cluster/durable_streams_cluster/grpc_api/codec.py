@@ -223,9 +223,13 @@ def decode_read_start(request: pb.ReadRequest | pb.FollowStart) -> ReadStart:
     before = None
     if isinstance(request, pb.ReadRequest) and request.HasField("before"):
         before = _decode_offset(request.before, "before")
+    tail_bytes = None
+    if isinstance(request, pb.ReadRequest) and request.HasField("tail_bytes"):
+        tail_bytes = request.tail_bytes
     return validation.resolve_read_start(
         validation.parse_read_offset(request.offset or "-1"),
         tail=request.tail if request.HasField("tail") else None,
+        tail_bytes=tail_bytes,
         before=before,
         since_ms=request.since_ms if request.HasField("since_ms") else None,
         is_live=isinstance(request, pb.FollowStart),
@@ -401,6 +405,7 @@ def _encode_info_fields(info: StreamInfo) -> dict[str, Any]:
         "metadata": info.user_metadata,
         "metadata_version": info.metadata_version,
         "lease_expired": info.lease_expired,
+        "job_marker": info.job_marker,
     }
 
 

@@ -184,6 +184,8 @@ class LinkGuard:
             _check_offset(at, "offset")
         elif isinstance(at, Tail):
             validate_integer(at.count, "tail", MAX_READ_COUNT)
+            if at.max_bytes is not None:
+                validation.validate_tail_bytes(at.max_bytes)
             if at.before is not None:
                 _check_offset(at.before, "before")
         validate_integer(max_bytes or 0, "max_bytes")

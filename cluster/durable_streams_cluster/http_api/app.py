@@ -642,6 +642,8 @@ class HttpApp:
                 headers.append(responses.lease_duration(info.lease_duration_ms))
             if info.lease_expired:
                 headers.append(responses.LEASE_EXPIRED)
+            if info.job_marker is not None:
+                headers.append((b"stream-job-marker", info.job_marker.encode()))
         return Response(200, headers)
 
     async def read(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:

@@ -290,35 +290,6 @@ async function toInit(request) {
   return { method, headers, signal, cache, redirect, keepalive, body, credentials };
 }
 
-// client/js/connection/job.js
-async function* toJobStates(events, state = { status: "pending", attempt: 0, messages: [], offset: "-1" }) {
-  for await (const event of events) {
-    if (event.type === "closed") {
-      if (state.status !== "completed" && state.status !== "failed") yield { ...state, status: "cancelled" };
-      return;
-    }
-    if (event.type !== "data") continue;
-    if (!Array.isArray(event.data)) throw new TypeError(`cannot follow the job ${event.path}: it is not a JSON stream`);
-    state = { ...state, messages: [...state.messages], offset: event.offset };
-    for (
-      const message of
-      /** @type {any[]} */
-      event.data
-    ) {
-      if (message?.$attempt === void 0) {
-        state.messages.push(message);
-      } else if (message.status === void 0) {
-        state.messages.push(message.output);
-      } else {
-        state.status = message.status;
-        state.attempt = message.$attempt;
-        if (message.status === "running") state.messages = [];
-      }
-    }
-    yield state;
-  }
-}
-
 // client/js/connection/backoff.js
 var MIN_BACKOFF_MS = 100;
 var MAX_BACKOFF_MS = 5e3;
@@ -388,6 +359,210 @@ var EventRead = class extends Read {
     if (fields.streamClosed) this.end();
   }
 };
+
+// client/js/connection/job.js
+var PENDING = { status: "pending", attempt: 0, reason: null };
+function getJob({ closed, leaseExpired, jobMarker }) {
+  const { status, attempt, reason } = jobMarker ?? PENDING;
+  if (!closed || status === "completed" || status === "failed") return { status, attempt, reason };
+  if (leaseExpired) return { status: "failed", attempt, reason: "no worker" };
+  return { status: "cancelled", attempt, reason: "stream closed" };
+}
+function parseMarker(message) {
+  if (message?.$attempt === void 0 || message.status === void 0) return void 0;
+  return { status: message.status, attempt: message.$attempt, reason: message.reason ?? null };
+}
+var JobReader = class {
+  #transport;
+  #getMultiplexer;
+  #path;
+  /**
+   * @param {Transport} transport
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} path
+   * @param {AbortSignal} [signal]
+   */
+  constructor(transport, getMultiplexer, path, signal) {
+    this.#transport = transport;
+    this.#getMultiplexer = getMultiplexer;
+    this.#path = path;
+    this.signal = signal;
+  }
+  /** Return the job's status, the offset at which its latest attempt starts, and the state of its stream. */
+  async head() {
+    const { headers } = await this.request("HEAD");
+    if (!/^application\/json\s*(;|$)/i.test(headers.get("content-type") ?? "")) {
+      throw new TypeError(`cannot follow the job ${this.#path}: it is not a JSON stream`);
+    }
+    const jobMarker = JSON.parse(headers.get("stream-job-marker") ?? "null") ?? void 0;
+    const closed = headers.get("stream-closed") === "true";
+    const job = getJob({ closed, leaseExpired: headers.get("stream-lease-expired") === "true", jobMarker });
+    return { job, closed, startOffset: jobMarker?.startOffset ?? "-1", tail: headers.get("stream-next-offset") ?? "" };
+  }
+  /**
+   * Return the status of a job whose stream is closed.
+   * @param {JobInfo} last The status that its last marker has announced.
+   */
+  async fetchFinalStatus(last) {
+    return last.status === "completed" || last.status === "failed" ? last : (await this.head()).job;
+  }
+  /**
+   * Yield the pages after an offset, until the stream is closed. Throw if the signal aborts.
+   * @param {string} offset
+   * @returns {AsyncGenerator<{messages: any[], offset: string}, void, void>}
+   */
+  async *follow(offset) {
+    for await (const event of iterate(new EventRead(this.#getMultiplexer, this.#path, offset), this.signal)) {
+      if (event.type === "data") yield { messages: (
+        /** @type {any[]} */
+        event.data
+      ), offset: event.offset };
+    }
+    this.signal?.throwIfAborted();
+  }
+  /**
+   * Send a read, and repeat it after a transient failure.
+   * @param {"GET" | "HEAD"} method
+   * @returns {Promise<{headers: Headers, body: string}>}
+   */
+  async request(method, query = "") {
+    const { signal } = this;
+    for (let failures = 1; ; failures++) {
+      signal?.throwIfAborted();
+      try {
+        const response = await this.#transport.sendWithFailover(encodePath(this.#path) + query, { method, signal });
+        if (response.ok) return { headers: response.headers, body: await response.text() };
+        throw await this.#readError(response);
+      } catch (error) {
+        if (signal?.aborted || error instanceof ReadError && !this.#transport.isTransient(error)) throw error;
+        this.#transport.onRetry(
+          /** @type {Error} */
+          error
+        );
+      }
+      await new Promise((resolve) => setTimeout(resolve, backoffMs(failures)));
+    }
+  }
+  /** @param {Response} response */
+  async #readError(response) {
+    const { status } = response;
+    const problem = await response.json().catch(() => null);
+    const code = { 403: "forbidden", 404: "not_found", 410: "deleted" }[status];
+    return new ReadError({ code, message: `cannot read ${this.#path}: status ${status}`, ...problem?.error, status });
+  }
+};
+async function* followJob(reader, resume) {
+  try {
+    let state = resume ?? { ...PENDING, messages: [], offset: (await reader.head()).startOffset };
+    for await (const page of reader.follow(state.offset)) {
+      state = { ...state, messages: [...state.messages], offset: page.offset };
+      for (const message of page.messages) {
+        const job = parseMarker(message);
+        if (job) Object.assign(state, job);
+        if (job?.status === "running") state.messages = [];
+        if (message?.$attempt === void 0) state.messages.push(message);
+        else if ("output" in message) state.messages.push(message.output);
+      }
+      yield state;
+    }
+    const final = await reader.fetchFinalStatus(state);
+    if (final.status !== state.status) yield { ...state, ...final };
+  } catch (error) {
+    if (!reader.signal?.aborted) throw error;
+  }
+}
+
+// client/js/connection/job-log.js
+var PAGE_QUERY = "?tail=10000&tail_bytes=65536";
+var MAX_SCAN_BYTES = 1 << 20;
+var LINE_FEED = 10;
+async function readLog(reader, { offset, data }, lines = 200) {
+  if (!(lines >= 0)) throw new RangeError(`lines must not be negative, got ${lines}`);
+  let start = findLastLines(data, lines);
+  let scannedBytes = 0;
+  while (start === void 0 && offset !== null && scannedBytes < MAX_SCAN_BYTES) {
+    const { headers, body } = await reader.request("GET", `${PAGE_QUERY}&before=${offset}`);
+    scannedBytes += body.length;
+    const log = extractLog(JSON.parse(body));
+    data = concatenate([log.data, data]);
+    offset = log.hasAttemptStart || headers.has("stream-at-start") ? null : headers.get("stream-start-offset");
+    start = findLastLines(data, lines);
+  }
+  start ??= offset === null ? 0 : findFirstCharacter(data);
+  const earlier = start > 0 || offset !== null ? { offset, data: data.slice(0, start) } : null;
+  return { data: data.slice(start), text: createDecoder().decode(data.subarray(start)), earlier };
+}
+async function* followLog(reader, lines = 200) {
+  try {
+    const head = await reader.head();
+    const empty = { data: new Uint8Array(), earlier: null };
+    const isWhole = lines === Infinity;
+    const offset = isWhole ? head.startOffset : head.tail;
+    const existing = isWhole ? empty : await readLog(reader, { offset, data: empty.data }, lines);
+    const isComplete = head.closed && offset === head.tail;
+    let decoder = createDecoder();
+    let job = head.job;
+    yield { ...job, ...existing, text: decoder.decode(existing.data, { stream: !isComplete }), reset: true };
+    if (isComplete) return;
+    for await (const page of reader.follow(offset)) {
+      const { announced, data, hasAttemptStart } = extractLog(page.messages);
+      const newStatus = page.offset > head.tail ? announced : void 0;
+      if (hasAttemptStart) decoder = createDecoder();
+      job = newStatus ?? job;
+      if (!newStatus && data.length === 0) continue;
+      yield { ...job, data, text: decoder.decode(data, { stream: true }), earlier: null, reset: hasAttemptStart };
+    }
+    const final = await reader.fetchFinalStatus(job);
+    const text = decoder.decode();
+    if (final.status !== job.status || text) yield { ...final, ...empty, text, reset: false };
+  } catch (error) {
+    if (!reader.signal?.aborted) throw error;
+  }
+}
+function extractLog(messages) {
+  const encoder = new TextEncoder();
+  let announced;
+  let parts = [];
+  let hasAttemptStart = false;
+  for (const message of messages) {
+    if (message?.$attempt === void 0) continue;
+    announced = parseMarker(message) ?? announced;
+    if (message.status === "running") {
+      hasAttemptStart = true;
+      parts = [];
+    } else if (message.text !== void 0) {
+      parts.push(encoder.encode(message.text));
+    } else if (message.base64 !== void 0) {
+      parts.push(Uint8Array.from(atob(message.base64), (character) => character.charCodeAt(0)));
+    }
+  }
+  return { announced, data: concatenate(parts), hasAttemptStart };
+}
+function findLastLines(data, lines) {
+  let start = data.length;
+  for (let count = 0; count < lines; count++) {
+    start = start < 2 ? 0 : data.lastIndexOf(LINE_FEED, start - 2) + 1;
+    if (start === 0) return void 0;
+  }
+  return start;
+}
+function findFirstCharacter(data) {
+  let start = 0;
+  while (start < 3 && ((data[start] ?? 0) & 192) === 128) start++;
+  return start;
+}
+function concatenate(parts) {
+  const data = new Uint8Array(parts.reduce((size, part) => size + part.length, 0));
+  let position = 0;
+  for (const part of parts) {
+    data.set(part, position);
+    position += part.length;
+  }
+  return data;
+}
+function createDecoder() {
+  return new TextDecoder("utf-8", { ignoreBOM: true });
+}
 
 // client/js/connection/prefix.js
 var PrefixMember = class extends Entry {
@@ -496,8 +671,9 @@ var PrefixRead = class extends Read {
     this.push({ type: "created", path, contentType: fields.contentType, metadata: fields.metadata ?? {} });
   }
   /** @type {(path: string, fields: any) => void} */
-  #handleChanged(path, { contentType, metadata, closed, leaseExpired }) {
-    this.push({ type: "changed", path, contentType, metadata, closed, leaseExpired }, JSON.stringify(metadata).length);
+  #handleChanged(path, { contentType, metadata, closed, leaseExpired, jobMarker }) {
+    const state = { contentType, metadata, closed, leaseExpired, ...jobMarker && { jobMarker } };
+    this.push({ type: "changed", path, ...state }, JSON.stringify(metadata).length);
   }
   /** @param {string} path */
   #handleDeleted(path) {
@@ -1209,7 +1385,9 @@ function connect(options) {
     fetch: multiplexedFetch,
     follow: (prefix, { include = "data", offset, signal } = {}) => iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
     followStream: (path, { offset, reportUpToDate, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset, reportUpToDate), signal),
-    followJob: (path, { resume, signal } = {}) => toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
+    followJob: (path, { resume, signal } = {}) => followJob(new JobReader(transport, getMultiplexer, path, signal), resume),
+    followLog: (path, { lines, signal } = {}) => followLog(new JobReader(transport, getMultiplexer, path, signal), lines),
+    readLog: (path, before, { lines, signal } = {}) => readLog(new JobReader(transport, getMultiplexer, path, signal), before, lines),
     list: (prefix, listOptions) => list(transport, prefix, listOptions),
     followNewest: (prefix, { limit = 50, signal } = {}) => followNewest(transport, new ChangeTracker(getMultiplexer, prefix), limit, signal),
     get state() {
@@ -1220,5 +1398,6 @@ function connect(options) {
 }
 export {
   ReadError,
-  connect
+  connect,
+  getJob
 };

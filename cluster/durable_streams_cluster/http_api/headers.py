@@ -61,7 +61,7 @@ EXPOSED = (
     b"Stream-Start-Offset, Stream-At-Start, "
     b"Stream-First-Offset, Content-Type, Content-Encoding, Vary, Upstream-Content-Type, Upstream-Status, "
     b"Upstream-Outcome, Retry-After, Stream-Metadata, Stream-Metadata-Version, Accept-Encoding, "
-    b"Stream-Lease-Duration, Stream-Lease-Expired, Stream-Id"
+    b"Stream-Lease-Duration, Stream-Lease-Expired, Stream-Job-Marker, Stream-Id"
 )
 ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "

@@ -136,6 +136,7 @@ def _listing_entry(info: ListedStream) -> dict[str, object]:
         "createdAt": format_sortable_time(info.created_at_ms),
         "lastAppendAt": None if info.last_append_at_ms is None else format_sortable_time(info.last_append_at_ms),
         "leaseExpired": info.lease_expired or None,
+        "jobMarker": None if info.job_marker is None else msgspec.Raw(info.job_marker),
         "ttlSeconds": info.ttl_s,
         "expiresAt": None if info.expires_at_ms is None else format_time(info.expires_at_ms),
         "forkedFrom": info.forked_from,

@@ -39,7 +39,7 @@ _LEASE_TERMS_HEADERS = ("Stream-Lease-Duration", "Stream-Lease-Final-Message")
 _UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed")
 """Headers that a client could expect a PATCH to honour. Ignoring them would report a success that did not happen."""
 
-RANGE_PARAMETERS = ("tail", "before", "since", "limit")
+RANGE_PARAMETERS = ("tail", "tail_bytes", "before", "since", "limit")
 """The query parameters that select a part of a stream (a protocol extension)."""
 _READ_PARAMETERS = frozenset(
     {"offset", "live", "cursor", "view", "paged", "data_encoding", "lastEventId", *RANGE_PARAMETERS}
@@ -344,11 +344,12 @@ def _apply_range(request: ReadRequest, offset: Offset | OffsetSentinel, params: 
     """Return the request with the start position and limit that the ``RANGE_PARAMETERS`` give."""
     if request.view is not None:
         raise BadRequest(next(filter(params.__contains__, RANGE_PARAMETERS)), "cannot be combined with view")
-    tail, before, since, limit = map(params.get, RANGE_PARAMETERS)
+    tail, tail_bytes, before, since, limit = map(params.get, RANGE_PARAMETERS)
     before_rule = f"must be an offset of this stream: {offsets.FORMAT_HINT}"
     at = validation.resolve_read_start(
         offset,
         tail=None if tail is None else _parse_count(tail),
+        tail_bytes=None if tail_bytes is None else _parse_count(tail_bytes),
         before=None if before is None else validation.parse_offset(before, "before", before_rule),
         # The "+" of a time zone arrives as a space unless the client has escaped it.
         since_ms=None if since is None else h.parse_time(since.replace(" ", "+"), "since"),
@@ -360,7 +361,7 @@ def _apply_range(request: ReadRequest, offset: Offset | OffsetSentinel, params: 
 
 
 def _parse_count(text: str) -> int:
-    """Parse a number of messages. Return -1 if it is malformed, so that the range check reports the rule."""
+    """Parse a count. Return -1 if it is malformed, so that the range check reports the rule."""
     return int(text) if _COUNT.fullmatch(text) else -1
 
 

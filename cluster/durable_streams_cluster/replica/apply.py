@@ -24,7 +24,7 @@ from durable_streams_cluster.streams.commands import (
     is_expensive_to_apply,
 )
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
-from durable_streams_cluster.streams.view import DropStream, PutMeta, PutPath, Write
+from durable_streams_cluster.streams.view import DropStream, PutMeta, PutPath, PutUserMetadata, Write
 
 MAX_KEYS_PER_STEP = 10_000
 """Approximate limit on the keys written or deleted in one step (about 50 ms)."""
@@ -117,11 +117,11 @@ class Applier(Generic[W]):
         writes: Sequence[Write]
         for group in _group_appends(proposals):
             if isinstance(group, list):
-                run_outcomes, writes = apply_appends(store, group, stamp)
+                run_outcomes, writes, changes_listing = apply_appends(store, group, stamp)
                 outcomes += run_outcomes
                 if writes:
                     effects.changed_paths.append(group[0].path)
-                    if writes[-1].meta.closed:  # type: ignore[union-attr]  # The last write is the PutMeta.
+                    if changes_listing:
                         effects.listing_changes.append(group[0].path)
             else:
                 applied = state_machine.apply(store, group, stamp)
@@ -148,9 +148,11 @@ class Applier(Generic[W]):
 
 
 def _find_listing_changes(command: Command, writes: Sequence[Write]) -> Iterator[str]:
-    """Yield the path of each stream that a command creates, deletes or closes, or whose user metadata it replaces."""
+    """Yield the path of each stream that a command creates, deletes or closes, or whose metadata or marker it sets."""
     for write in writes:
-        if type(write) is PutPath:
+        if type(write) is PutUserMetadata and type(command) is ExpireLease:  # The final message is a job marker.
+            yield command.path
+        elif type(write) is PutPath:
             yield write.path
         elif type(write) is DropStream:
             yield write.meta.path

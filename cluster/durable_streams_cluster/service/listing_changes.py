@@ -1,6 +1,7 @@
 """The recent changes of a shard's listing, which prefix watches poll for (``api.prefix_watch``).
 
-A change is a creation, a deletion, a closure or a replacement of user metadata. Other appends do not count.
+A change is a creation, a deletion, a closure, a job marker or a replacement of user metadata. Other appends do not
+count.
 
 A position is an index of the Raft log, so a caller can continue on any member of the shard.
 """

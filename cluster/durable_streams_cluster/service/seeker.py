@@ -8,9 +8,8 @@ from typing import NamedTuple, cast
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetGone, ReadRejected, Since, Tail
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import MAX_TAIL_BYTES, BadRequest
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.service.expiry import LookupResult
@@ -22,8 +21,6 @@ from durable_streams_cluster.streams import read, seek
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
 
-MAX_TAIL_BYTES = 16 * MIB
-"""The most data that a ``Tail`` without ``before`` reaches back over, however few messages that is."""
 MAX_ATTEMPTS = 5
 """Number of times that a long search starts, if the stream is trimmed or compacted during each attempt."""
 _TRIMMED = "cannot find the start of the read: the stream was trimmed during every attempt"
@@ -91,7 +88,7 @@ class Seeker:
         ref, meta, found = local
         if isinstance(at, Tail) and at.before is not None:
             status = await self._inherited.classify_offset(ref, meta, at.before)
-            if (gone := _check_before(meta, status)) is not None:
+            if (gone := _check_before(meta, at, status)) is not None:
                 return gone
         start = found.position
         if meta.head < start == meta.remote_upto and found.remaining > 0:
@@ -140,20 +137,27 @@ class Seeker:
             end = at.before.position
             if not read.is_boundary_remote(meta, end):
                 status = read.classify_offset(self._view, ref, meta, at.before)
-                if (gone := _check_before(meta, status)) is not None:
+                if (gone := _check_before(meta, at, status)) is not None:
                     return gone
         max_bytes = _max_search_bytes(at, bounds)
         found = yield from seek.find_by_count(self._view, ref, local, end=end, count=count, max_bytes=max_bytes)
         return _LocalResult(ref, meta, found)
 
 
-def _check_before(meta: StreamMeta, status: read.OffsetStatus) -> OffsetGone | None:
+def _check_before(meta: StreamMeta, at: Tail, status: read.OffsetStatus) -> OffsetGone | None:
     """Return the rejection if the offset ``before`` is gone. Raise ``BadRequest`` if it is otherwise invalid."""
     if status is read.OffsetStatus.GONE:
         return OffsetGone(meta.head_offset)
+    if status is read.OffsetStatus.INSIDE_APPEND and _may_cut_appends(meta, at):
+        return None
     if status is not read.OffsetStatus.BOUNDARY:
         raise BadRequest("before", "is not an offset of this stream; use one from an earlier response")
     return None
+
+
+def _may_cut_appends(meta: StreamMeta, at: Tail) -> bool:
+    """Return whether the page may start or end inside an append. JSON and compacted records are valid only whole."""
+    return at.max_bytes is not None and not meta.is_json and meta.compacted_prefix is None
 
 
 def _build_result(ref: StreamRef, meta: StreamMeta, start: int, at: Tail | Since, bounds: PageBounds) -> SeekResult:
@@ -162,9 +166,14 @@ def _build_result(ref: StreamRef, meta: StreamMeta, start: int, at: Tail | Since
     if isinstance(at, Tail) and at.before is not None:
         limit = None
         end = at.before.position
+    if isinstance(at, Tail) and _may_cut_appends(meta, at):
+        start = max(start, (meta.tail if end is None else end) - _max_search_bytes(at, bounds))
     return SeekResult(ref, meta, meta.offset_at(start), PageBounds(bounds.max_bytes, limit, end, start == meta.head))
 
 
 def _max_search_bytes(at: Tail | Since, bounds: PageBounds) -> int:
     """Return the amount of data that a search may span."""
-    return MAX_TAIL_BYTES if isinstance(at, Tail) and at.before is None else bounds.max_bytes
+    if isinstance(at, Since):
+        return bounds.max_bytes
+    max_bytes = at.max_bytes or MAX_TAIL_BYTES
+    return max_bytes if at.before is None else min(max_bytes, bounds.max_bytes)

@@ -3,6 +3,7 @@
 from msgspec.structs import asdict, replace
 
 from durable_streams_cluster.api.interface import ListedStream, StreamInfo, format_stream_id
+from durable_streams_cluster.streams.jobs import format_marker
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.read import readable_bytes
 from durable_streams_cluster.streams.repeated_create import read_config
@@ -15,6 +16,7 @@ ROW_OVERHEAD_BYTES = 400
 def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> StreamInfo:
     """Return the result of a HEAD request. May raise ``StorageError``."""
     config = read_config(view, ref, meta)
+    marker = config.user_metadata.job_marker
     return StreamInfo(
         path=meta.path,
         stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
@@ -29,6 +31,7 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
         lease_duration_ms=config.lease_duration_ms,
         lease_expired=meta.lease_expired,
         config=config,
+        job_marker=format_marker(meta, marker) if marker is not None else None,
     )
 
 
@@ -51,4 +54,5 @@ def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -
 def estimate_row_bytes(stream: ListedStream) -> int:
     """Return the approximate encoded size of a stream in a listing."""
     path_bytes = len(stream.path.encode()) + len((stream.forked_from or "").encode())
-    return ROW_OVERHEAD_BYTES + path_bytes + len(stream.content_type) + len(stream.user_metadata)
+    metadata_bytes = len(stream.user_metadata) + len(stream.job_marker or "")
+    return ROW_OVERHEAD_BYTES + path_bytes + len(stream.content_type) + metadata_bytes

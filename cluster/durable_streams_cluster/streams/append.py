@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams import (
     intents,
+    jobs,
     leases,
     ownership,
     producers,
@@ -56,26 +57,27 @@ _EXPIRED = LeaseEnd.EXPIRED  # Looking up an enum member is slow, and every appe
 
 def apply_appends(
     view: StreamView, commands: Sequence[Append], stamp: Stamp
-) -> tuple[list[Outcome | RetryableRejection], list[Write]]:
+) -> tuple[list[Outcome | RetryableRejection], list[Write], bool]:
     """Apply one or more appends to the same path, in order.
 
     This is equivalent to calling ``state_machine.apply`` on each, except that the bodies are stored as one record.
 
     Returns:
-        One outcome per command, and the writes to store. There are no writes if no append was accepted.
+        One outcome per command, the writes to store, and whether an append has closed the stream or changed its job
+        marker. There are no writes if no append was accepted.
     """
     path = commands[0].path
     group = view.group_state()
     ref = view.find(path)
     if group.shard_count > 1 and (unowned := ownership.check_slot(group, ref.slot if ref else view.slot_of(path))):
-        return [unowned] * len(commands), []
+        return [unowned] * len(commands), [], False
     if group.write_mode is not WRITABLE and (read_only := write_mode.check_writable(group, commands[0])):
-        return [read_only] * len(commands), []
+        return [read_only] * len(commands), [], False
     meta = view.meta(ref) if ref is not None else None
     if ref is None or meta is None:
-        return [intents.check_path(view, path) or NotFound()] * len(commands), []
+        return [intents.check_path(view, path) or NotFound()] * len(commands), [], False
     if meta.deleted:
-        return [intents.check_path(view, meta.path) or SoftDeleted() for _ in commands], []
+        return [intents.check_path(view, meta.path) or SoftDeleted() for _ in commands], [], False
     outcomes: list[Outcome | RetryableRejection] = []
     writes: list[Write] = []
     # The view shows none of the accepted appends. Their effects are in these variables and in ``meta``.
@@ -83,6 +85,7 @@ def apply_appends(
     states: dict[str, ProducerState] = {}
     added_bytes = 0
     has_accepted = False
+    changes_listing = False
     # Append times never decrease. This is the hot path, so it avoids the cost of calling max().
     wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_wall_ms else meta.appended_wall_ms  # noqa: FURB136
     for command in commands:
@@ -112,13 +115,10 @@ def apply_appends(
             meta = replace(meta, touched_at=stamp.cluster_ms)
         if command.stream_seq is not None:
             meta = replace(meta, stream_seq=command.stream_seq)
-        if meta.leases:
-            meta, lease_writes, freed_bytes = leases.update_on_append(ref, meta, command, stamp)
-            writes += lease_writes
-            added_bytes -= freed_bytes
-        if command.close:
-            closing_batch = ClosingBatch(producer.id, producer.epoch, producer.seq) if producer is not None else None
-            meta = replace(meta, closed=True, closing_batch=closing_batch)
+        if meta.leases or command.close or command.release_lease:
+            meta, other_bytes, is_listed = _apply_side_effects(view, ref, meta, command, stamp, writes)
+            added_bytes += other_bytes
+            changes_listing |= is_listed
         if producer is None:
             outcomes.append(Appended(meta.tail_offset, command.close))
             continue
@@ -137,7 +137,33 @@ def apply_appends(
         writes.append(PutProducer(ref, producer_id, state))
     if has_accepted:
         writes.append(PutMeta(ref, meta, added_bytes))
-    return outcomes, writes
+    return outcomes, writes, changes_listing
+
+
+def _apply_side_effects(
+    view: StreamView, ref: StreamRef, meta: StreamMeta, command: Append, stamp: Stamp, writes: list[Write]
+) -> tuple[StreamMeta, int, bool]:
+    """Update the leases, the job marker and the closed flag after an accepted append, and extend ``writes``.
+
+    Returns:
+        The new metadata, the change of usage in bytes, and whether prefix watches must report the stream.
+    """
+    producer = command.producer
+    added_bytes = 0
+    if meta.leases:
+        meta, lease_writes, freed_bytes = leases.update_on_append(ref, meta, command, stamp)
+        writes += lease_writes
+        added_bytes -= freed_bytes
+    marker = jobs.parse_marker(meta, producer.id, command.body) if producer is not None else None
+    if marker is not None:
+        old_bytes = meta.user_metadata_bytes
+        meta, write = jobs.store_marker(view, ref, meta, marker, meta.tail - len(command.body), writes)
+        writes.append(write)
+        added_bytes += meta.user_metadata_bytes - old_bytes
+    if command.close:
+        closing_batch = ClosingBatch(producer.id, producer.epoch, producer.seq) if producer is not None else None
+        meta = replace(meta, closed=True, closing_batch=closing_batch)
+    return meta, added_bytes, command.close or marker is not None
 
 
 def _check_append(
@@ -177,7 +203,7 @@ def _check_append(
         return SeqRegression(last=meta.stream_seq)
     if not size:
         return None
-    if meta.tail + size > retention.max_tail(meta):
+    if meta.tail + size > retention.max_tail(meta) and not jobs.is_exempt_from_limits(meta, command):
         return StreamFull(max_bytes=retention.size_limit(meta))
     if command.reject_unless_noop:
         return WouldStoreData()
@@ -194,7 +220,9 @@ def _check_append(
         _, _, freed_bytes = leases.update_on_append(ref, meta, command, Stamp(0, 0))
         size -= freed_bytes
     used = view.usage(meta.owner).stored_bytes + added_bytes + usage.remote_bytes(command.quota, ref)
-    return QuotaExceeded("bytes", used, limit) if size > 0 and used + size > limit else None
+    if size > 0 and used + size > limit and not jobs.is_exempt_from_limits(meta, command):
+        return QuotaExceeded("bytes", used, limit)
+    return None
 
 
 def _append_to_closed(meta: StreamMeta, command: Append, state: ProducerState | None) -> Outcome:

@@ -13,7 +13,7 @@ See docs/design/time.md#writer-leases.
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_PRODUCER_LEASES
-from durable_streams_cluster.streams import producers, retention, usage
+from durable_streams_cluster.streams import jobs, producers, retention, usage
 from durable_streams_cluster.streams.commands import Append, LeaseHolder, LeaseTerms, RenewLease, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
 from durable_streams_cluster.streams.metadata import Lease, StreamMeta, StreamRef, content_types_match
@@ -145,6 +145,8 @@ def expire(
 ) -> tuple[StreamMeta, list[Write]]:
     """Append the final message and fence the holder, regardless of quotas and size limits.
 
+    A final message that is the ``failed`` marker of a job also closes the stream.
+
     Returns:
         The new metadata and the other writes.
     """
@@ -157,6 +159,11 @@ def expire(
         wall_ms = max(meta.appended_wall_ms, stamp.wall_ms)
         meta = replace(meta, touched_at=stamp.cluster_ms, tail=record.end, appended_wall_ms=wall_ms)
         writes.append(PutRecord(ref, record, stamp.cluster_ms, wall_ms))
+        if (marker := jobs.parse_marker(meta, lease.producer_id, record.body)) is not None:
+            meta, write = jobs.store_marker(view, ref, meta, marker, record.start, writes)
+            writes.append(write)
+            if marker.status == "failed":
+                return replace(meta, closed=True, leases=()), [*writes, *drop_all(ref, meta)]
     if lease.holder is None:
         return replace(meta, closed=True, lease_expired=True, leases=()), [*writes, *drop_all(ref, meta)]
     state = view.producer(ref, lease.producer_id)

@@ -117,7 +117,7 @@ class Applied(msgspec.Struct, frozen=True):
 def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
     """Compute the effects of one command. The caller stores the writes."""
     if isinstance(command, Append):
-        outcomes, writes = append.apply_appends(view, (command,), stamp)
+        outcomes, writes, _ = append.apply_appends(view, (command,), stamp)
         return Applied(outcomes[0], writes, (command.path,) if writes else ())
     if rejection := ownership.check_command(view, command) or write_mode.check_writable(view.group_state(), command):
         return Applied(rejection)

@@ -1,7 +1,8 @@
 """User metadata: a small JSON object that an application attaches to a stream, such as a title.
 
 It is stored under its own key, because ``StreamMeta`` is rewritten on every append. ``StreamMeta`` holds only its size,
-which counts against the owner's quota. A stream that never had user metadata has no such key. A fork inherits none.
+which counts against the owner's quota. A stream that never had user metadata or a job marker has no such key.
+A fork inherits none.
 
 The server interprets one key, ``compact-state`` (docs/guides/state.md#compact-one-stream).
 """
@@ -18,6 +19,16 @@ EMPTY = "{}"
 COMPACT_STATE = "compact-state"
 
 
+class JobMarker(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored copy of a job's last marker (see ``jobs``). Field order is the stored format."""
+
+    attempt: int
+    status: str
+    reason: str | None
+    start: int
+    """The byte position of the last ``running`` marker, or of the first marker if no attempt has started."""
+
+
 class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A stream's user metadata. Field order is the stored format: add fields only at the end and with a default."""
 
@@ -29,6 +40,8 @@ class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The Unix time (ms) of the last replacement, or of the stream's creation."""
     initial_digest: bytes
     """The digest of the object that the stream was created with."""
+    job_marker: JobMarker | None = None
+    """The job's last marker, which affects neither the application's object nor its version."""
 
     @classmethod
     def initial(cls, json: str, created_wall_ms: int) -> "UserMetadata":
@@ -37,7 +50,7 @@ class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def replaced_by(self, json: str, wall_ms: int) -> "UserMetadata":
         """Return the next revision."""
-        return UserMetadata(json, self.revision + 1, wall_ms, self.initial_digest)
+        return UserMetadata(json, self.revision + 1, wall_ms, self.initial_digest, self.job_marker)
 
     def version(self, ref: StreamRef) -> str:
         """Return the opaque value that the precondition of a replacement is compared with.

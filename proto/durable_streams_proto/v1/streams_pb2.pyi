@@ -817,6 +817,7 @@ class HeadResponse(_message.Message):
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
     LEASE_DURATION_MS_FIELD_NUMBER: _builtins.int
     LEASE_EXPIRED_FIELD_NUMBER: _builtins.int
+    JOB_MARKER_FIELD_NUMBER: _builtins.int
     content_type: _builtins.str
     first_offset: _builtins.str
     """The earliest retained offset."""
@@ -833,6 +834,8 @@ class HeadResponse(_message.Message):
     """The duration of the stream lease, while the stream has one."""
     lease_expired: _builtins.bool
     """Whether the expiry of its stream lease closed the stream."""
+    job_marker: _builtins.str
+    """The last marker of the stream's job, as the JSON object of the HTTP header Stream-Job-Marker. Empty if there is none."""
     def __init__(
         self,
         *,
@@ -846,10 +849,11 @@ class HeadResponse(_message.Message):
         metadata_version: _builtins.str = ...,
         lease_duration_ms: _builtins.int | None = ...,
         lease_expired: _builtins.bool = ...,
+        job_marker: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "lease_duration_ms", b"lease_duration_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "lease_duration_ms", b"lease_duration_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "job_marker", b"job_marker", "lease_duration_ms", b"lease_duration_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
@@ -950,6 +954,7 @@ class ListedStream(_message.Message):
     FORKED_FROM_FIELD_NUMBER: _builtins.int
     FORK_OFFSET_FIELD_NUMBER: _builtins.int
     FORK_COUNT_FIELD_NUMBER: _builtins.int
+    JOB_MARKER_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     content_type: _builtins.str
     first_offset: _builtins.str
@@ -972,6 +977,7 @@ class ListedStream(_message.Message):
     """The offset at which the inherited data ends, if the stream is a fork."""
     fork_count: _builtins.int
     """The number of direct forks, including deleted ones that still have forks of their own."""
+    job_marker: _builtins.str
     def __init__(
         self,
         *,
@@ -991,10 +997,11 @@ class ListedStream(_message.Message):
         forked_from: _builtins.str | None = ...,
         fork_offset: _builtins.str | None = ...,
         fork_count: _builtins.int = ...,
+        job_marker: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_fork_offset", b"_fork_offset", "_forked_from", b"_forked_from", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "fork_offset", b"fork_offset", "forked_from", b"forked_from", "last_append_at_ms", b"last_append_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_fork_offset", b"_fork_offset", "_forked_from", b"_forked_from", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "fork_count", b"fork_count", "fork_offset", b"fork_offset", "forked_from", b"forked_from", "last_append_at_ms", b"last_append_at_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_fork_offset", b"_fork_offset", "_forked_from", b"_forked_from", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "fork_count", b"fork_count", "fork_offset", b"fork_offset", "forked_from", b"forked_from", "job_marker", b"job_marker", "last_append_at_ms", b"last_append_at_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
@@ -1116,6 +1123,7 @@ class ReadRequest(_message.Message):
     SINCE_MS_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
+    TAIL_BYTES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     offset: _builtins.str
     """An offset returned for this stream, "-1" for the earliest retained data, or "now" for the tail. Defaults to "-1"."""
@@ -1138,6 +1146,11 @@ class ReadRequest(_message.Message):
     """Requires `tail`, which then counts back from this offset. The page ends here. To page backwards, pass the `offset` of
     the previous page, until a page has `at_start`.
     """
+    tail_bytes: _builtins.int
+    """Requires `tail`, which then reaches back at most this many bytes: 1 to 16 MiB. If the newest append is larger, a JSON
+    stream returns all of it, and any other stream its end. The page's `offset` is then valid only as `before`, together
+    with this field.
+    """
     def __init__(
         self,
         *,
@@ -1148,10 +1161,11 @@ class ReadRequest(_message.Message):
         since_ms: _builtins.int | None = ...,
         limit: _builtins.int | None = ...,
         before: _builtins.str | None = ...,
+        tail_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "before", b"before", "limit", b"limit", "since_ms", b"since_ms", "tail", b"tail"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "_tail_bytes", b"_tail_bytes", "before", b"before", "limit", b"limit", "since_ms", b"since_ms", "tail", b"tail", "tail_bytes", b"tail_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "before", b"before", "limit", b"limit", "max_bytes", b"max_bytes", "offset", b"offset", "path", b"path", "since_ms", b"since_ms", "tail", b"tail"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "_tail_bytes", b"_tail_bytes", "before", b"before", "limit", b"limit", "max_bytes", b"max_bytes", "offset", b"offset", "path", b"path", "since_ms", b"since_ms", "tail", b"tail", "tail_bytes", b"tail_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__before: _TypeAlias = _typing.Literal["before"]  # noqa: Y015
     _WhichOneofArgType__before: _TypeAlias = _typing.Literal["_before", b"_before"]  # noqa: Y015
@@ -1161,6 +1175,8 @@ class ReadRequest(_message.Message):
     _WhichOneofArgType__since_ms: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms"]  # noqa: Y015
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
+    _WhichOneofReturnType__tail_bytes: _TypeAlias = _typing.Literal["tail_bytes"]  # noqa: Y015
+    _WhichOneofArgType__tail_bytes: _TypeAlias = _typing.Literal["_tail_bytes", b"_tail_bytes"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__before) -> _WhichOneofReturnType__before | None: ...
     @_typing.overload
@@ -1169,6 +1185,8 @@ class ReadRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__since_ms) -> _WhichOneofReturnType__since_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tail) -> _WhichOneofReturnType__tail | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tail_bytes) -> _WhichOneofReturnType__tail_bytes | None: ...
 
 Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
 

@@ -453,20 +453,32 @@ test("followStream resumes, ends with its stream, and throws an error", async ()
   assert.equal(missing[0].status, 404);
 });
 
-test("followJob discards the output of earlier attempts, also after resuming", async () => {
+test("followJob starts at the latest attempt, and discards its output after a retry, also after resuming", async () => {
   const { followJob } = open();
-  const marker = ($attempt, status) => ({ $attempt, status });
+  const marker = ($attempt, status, reason) => ({ $attempt, status, reason });
+  async function answerHead(attempt, headers = {}) {
+    await advance();
+    assert.equal(requests.at(-1).init.method, "HEAD");
+    const jobMarker = JSON.stringify({ attempt, status: "running", reason: null, startOffset: "0" });
+    const allHeaders = { "content-type": "application/json", "stream-job-marker": jobMarker, ...headers };
+    requests.at(-1).resolve(new Response(null, { headers: allHeaders }));
+    await advance();
+  }
   const states = collectFrom(followJob("a", { signal: stop.signal }));
+  await answerHead(1);
   let request = await nextRequest();
+  assert.deepEqual(offsets(request), ["a?data_encoding=base64@0"]);
   await request.start("a");
-  await request.sendPage("a", [marker(1, "running"), "old", marker(1, "interrupted")], "1");
-  const imitation = marker(9, "running");
+  const log = { $attempt: 1, text: "log" };
+  await request.sendPage("a", [marker(1, "running"), "old", log, marker(1, "interrupted", "OSError")], "1");
+  const imitation = marker(9, "running", "none");
   await request.sendPage("a", [marker(2, "running"), null, { $attempt: 2, output: imitation }], "2");
   await request.sendPage("a", "", "2", { streamClosed: true });
+  await answerHead(2, { "stream-closed": "true" });
   assert.deepEqual(states, [
-    { status: "interrupted", attempt: 1, messages: ["old"], offset: "1" },
-    { status: "running", attempt: 2, messages: [null, imitation], offset: "2" },
-    { status: "cancelled", attempt: 2, messages: [null, imitation], offset: "2" },
+    { status: "interrupted", attempt: 1, reason: "OSError", messages: ["old"], offset: "1" },
+    { status: "running", attempt: 2, reason: null, messages: [null, imitation], offset: "2" },
+    { status: "cancelled", attempt: 2, reason: "stream closed", messages: [null, imitation], offset: "2" },
   ]);
 
   const resumed = collectFrom(followJob("a", { signal: stop.signal, resume: states[1] }));
@@ -474,7 +486,8 @@ test("followJob discards the output of earlier attempts, also after resuming", a
   assert.deepEqual(offsets(request), ["a?data_encoding=base64@2"]);
   await request.send("a", "open", JSON_FORMAT);
   await request.sendPage("a", ["end", marker(2, "completed")], "3", { streamClosed: true });
-  assert.deepEqual(resumed, [{ status: "completed", attempt: 2, messages: [null, imitation, "end"], offset: "3" }]);
+  const messages = [null, imitation, "end"];
+  assert.deepEqual(resumed, [{ status: "completed", attempt: 2, reason: null, messages, offset: "3" }]);
 });
 
 const FIREWALLS = {

@@ -14,6 +14,7 @@ import pytest
 from durable_streams_client import (
     Attempt,
     AttemptFencedError,
+    ClientClosedError,
     JobEndedError,
     JobState,
     LeaseExpiredError,
@@ -106,11 +107,12 @@ async def write(stream: Stream, *messages: Any) -> None:
             await asyncio.sleep(1)
 
 
-async def kill_attempt(stream: Stream) -> None:
+async def kill_attempt(stream: Stream, retry_on: tuple[type[Exception], ...] = (Exception,)) -> None:
     """Start an attempt that writes one message and then vanishes."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(0.5):
-            await write(stream, "partial")
+    attempt = await stream.attempt(lease_s=LEASE_S, retry_on=retry_on).__aenter__()
+    await attempt.append("partial")
+    await asyncio.sleep(0.5)
+    attempt._stop(ClientClosedError("the worker has died"))
 
 
 @on_every_route
@@ -202,7 +204,9 @@ async def test_lost_lease_cancels_work_and_leaves_job_open() -> None:
         is_running.set()
 
         async def work() -> None:
-            async with with_faults(stream, is_running.wait).attempt(lease_s=LEASE_S, retry_on=()) as attempt:
+            async with with_faults(stream, is_running.wait).attempt(
+                lease_s=LEASE_S,
+            ) as attempt:
                 is_running.clear()
                 asyncio.get_running_loop().call_later(LONG_S, is_running.set)
                 await attempt.run(asyncio.Event().wait())
@@ -295,7 +299,7 @@ async def test_exception_allows_immediate_retry_unless_it_is_final(route: str) -
 @pytest.mark.parametrize("work_s", [0, LONG_S])
 @pytest.mark.parametrize(
     ("rejected", "status"),
-    [([b"output"], "failed"), ([b"output", b"failed"], "cancelled"), ([b"running"], "cancelled")],
+    [([b"output"], "failed"), ([b"running"], "failed")],
 )
 async def test_rejected_write_ends_job_only_in_last_attempt(
     route: str, work_s: int, rejected: list[bytes], status: str
@@ -338,14 +342,14 @@ async def test_attempt_with_rejected_write_does_not_fail_its_successor(route: st
 
 
 @on_every_route
-async def test_stream_lease_cancels_job_only_when_no_attempt_is_alive(route: str) -> None:
+async def test_stream_lease_fails_job_only_when_no_attempt_is_alive(route: str) -> None:
     async with new_stream(route) as stream:
         await stream.create(lease=WriterLease(2 * LEASE_S))
         viewer = asyncio.create_task(watch(stream))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LONG_S), stream.attempt(lease_s=LEASE_S):
                 await asyncio.Event().wait()
-        assert [state.status for state in await viewer] == ["running", "interrupted", "cancelled"]
+        assert [state.status for state in await viewer] == ["running", "interrupted", "failed"]
         with pytest.raises(JobEndedError):
             await write(stream)
 

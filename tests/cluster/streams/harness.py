@@ -85,7 +85,7 @@ class Machine:
 
     def apply_run(self, commands: list[c.Append]) -> Sequence[Outcome | RetryableRejection]:
         """Apply consecutive appends to one path as a batch."""
-        outcomes, writes = apply_appends(self.store, commands, self._stamp())
+        outcomes, writes, _ = apply_appends(self.store, commands, self._stamp())
         self._stage(tuple(writes), [commands[0].path] if writes else [])
         return outcomes
 

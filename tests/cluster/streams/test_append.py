@@ -76,7 +76,7 @@ def test_batch_is_equivalent_to_sequential_appends(initial_state: str, commands:
         sequential.store.stage(batch, applied.writes)
         expected.append(applied.outcome)
         woken |= bool(applied.changed_paths)
-    outcomes, writes = apply_appends(batched.store, commands, STAMP)
+    outcomes, writes, _ = apply_appends(batched.store, commands, STAMP)
 
     assert outcomes == expected
     assert bool(writes) == woken
@@ -107,7 +107,7 @@ def split_records(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]
 
 def test_batch_is_stored_as_one_record() -> None:
     machine = make_machine("fresh")
-    _, writes = apply_appends(
+    _, writes, _ = apply_appends(
         machine.store, [make_append(b"one"), make_append(b""), make_append(b"two"), make_append(b"three")], STAMP
     )
     assert [write.record for write in writes if isinstance(write, PutRecord)] == [Record(11, b"onetwothree", (3, 6))]
@@ -148,5 +148,5 @@ def test_first_producer_of_a_stream_is_not_looked_up() -> None:
     machine.apply(c.Create("chat", TEXT, None, None, False, b"", None))
     command = c.Append("chat", TEXT, b"x", False, None, c.Producer("writer", 0, 0))
     with patch.object(machine.store, "producer", side_effect=AssertionError("the lookup could wait for the disk")):
-        [outcome], _ = apply_appends(machine.store, [command], STAMP)
+        [outcome], _, _ = apply_appends(machine.store, [command], STAMP)
     assert isinstance(outcome, Appended)

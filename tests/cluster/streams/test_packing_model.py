@@ -52,7 +52,7 @@ class Replica:
         outcomes = list[object]()
         for command, stamp in entries:
             if isinstance(command, list):
-                run_outcomes, writes = apply_appends(self.store, command, stamp)
+                run_outcomes, writes, _ = apply_appends(self.store, command, stamp)
                 outcomes += run_outcomes
                 self.store.stage(batch, writes)
             else:

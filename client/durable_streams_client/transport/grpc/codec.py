@@ -161,6 +161,7 @@ def decode_head(response: pb.HeadResponse) -> types.HeadResult:
         response.metadata_version,
         response.lease_duration_ms / 1000 if response.HasField("lease_duration_ms") else None,
         response.lease_expired,
+        response.job_marker,
     )
 
 
@@ -184,6 +185,7 @@ def decode_list(response: pb.ListResponse) -> types.Listing:
             stream.forked_from if stream.HasField("forked_from") else None,
             stream.fork_offset if stream.HasField("fork_offset") else None,
             stream.fork_count,
+            stream.job_marker,
         )
         for stream in response.streams
     ]

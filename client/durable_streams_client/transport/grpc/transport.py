@@ -223,6 +223,7 @@ class GrpcTransport:
             since_ms=bounds.since_ms,
             limit=bounds.limit,
             before=bounds.before,
+            tail_bytes=bounds.tail_bytes,
         )
         return codec.decode_page(
             await self._invoke(lambda target: self._stub(target).Read, request, timeout_s, path=path)

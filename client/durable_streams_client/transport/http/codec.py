@@ -161,7 +161,14 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
 def read_params(offset: types.Offset, bounds: types.ReadBounds) -> dict[str, str]:
     """Return the query parameters of a read (PROTOCOL 5.6). ``paged`` keeps each response small."""
     since = _rfc3339(bounds.since_ms, "since") if bounds.since_ms is not None else None
-    params = {"offset": offset, "tail": bounds.tail, "since": since, "before": bounds.before, "limit": bounds.limit}
+    params = {
+        "offset": offset,
+        "tail": bounds.tail,
+        "tail_bytes": bounds.tail_bytes,
+        "since": since,
+        "before": bounds.before,
+        "limit": bounds.limit,
+    }
     return {name: str(value) for name, value in params.items() if value is not None} | {"paged": "true"}
 
 
@@ -267,6 +274,7 @@ def decode_head(response: Response) -> types.HeadResult:
         response.headers.get("stream-metadata-version", ""),
         float(duration) if (duration := response.headers.get("stream-lease-duration")) else None,
         response.headers.get("stream-lease-expired") == "true",
+        response.headers.get("stream-job-marker", ""),
     )
 
 
@@ -312,6 +320,7 @@ def _decode_listed_stream(row: Any) -> types.ListedStream:
         row.get("forkedFrom"),
         row.get("forkOffset"),
         row.get("forkCount", 0),
+        json.dumps(row["jobMarker"], separators=(",", ":")) if "jobMarker" in row else "",
     )
 
 

@@ -1,4 +1,5 @@
 import type { FollowJobOptions, JobState } from "./job.js";
+import type { LogCursor, LogOptions, LogPage, LogUpdate } from "./job-log.js";
 import type { FollowNewestOptions, ListOptions, ListedStream, Listing } from "./listing.js";
 import type { FollowOptions, PrefixEvent } from "./prefix.js";
 import type { FollowStreamOptions, StreamEvent } from "./stream.js";
@@ -53,13 +54,24 @@ export type Connection = {
      */
     followJob: (path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>;
     /**
+     * Yields the status
+     * of a job with the last lines of its latest attempt's log, and then each change. Ends like `followStream`.
+     */
+    followLog: (path: string, options?: LogOptions) => AsyncGenerator<LogUpdate, void, void>;
+    /**
+     * Returns the lines
+     * before the `earlier` of an update or of another page. They belong to the same attempt.
+     */
+    readLog: (path: string, before: LogCursor, options?: LogOptions) => Promise<LogPage>;
+    /**
      * Returns one page of the streams whose
      * path starts with `prefix`. Throws a `ReadError` if the server responds with an error.
      */
     list: (prefix: string, options?: ListOptions) => Promise<Listing>;
     /**
      *   Yields the first page of the descending listing, and again after one of its streams is created, deleted or closed,
-     *   or gets new metadata. An append causes no update. Throws a `ReadError` if the server refuses the prefix.
+     *   or gets new metadata or a job marker. Other appends cause no update.
+     *   Throws a `ReadError` if the server refuses the prefix.
      */
     followNewest: (prefix: string, options?: FollowNewestOptions) => AsyncGenerator<ListedStream[], void, void>;
     /**
@@ -68,6 +80,7 @@ export type Connection = {
     state: ConnectionState;
 };
 /** @import { FollowJobOptions, JobState } from "./job.js" */
+/** @import { LogCursor, LogOptions, LogPage, LogUpdate } from "./job-log.js" */
 /** @import { FollowNewestOptions, ListOptions, ListedStream, Listing } from "./listing.js" */
 /** @import { FollowOptions, PrefixEvent } from "./prefix.js" */
 /** @import { FollowStreamOptions, StreamEvent } from "./stream.js" */
@@ -97,11 +110,16 @@ export type Connection = {
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
  * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
  *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
+ * @property {(path: string, options?: LogOptions) => AsyncGenerator<LogUpdate, void, void>} followLog Yields the status
+ *   of a job with the last lines of its latest attempt's log, and then each change. Ends like `followStream`.
+ * @property {(path: string, before: LogCursor, options?: LogOptions) => Promise<LogPage>} readLog Returns the lines
+ *   before the `earlier` of an update or of another page. They belong to the same attempt.
  * @property {(prefix: string, options?: ListOptions) => Promise<Listing>} list Returns one page of the streams whose
  *   path starts with `prefix`. Throws a `ReadError` if the server responds with an error.
  * @property {(prefix: string, options?: FollowNewestOptions) => AsyncGenerator<ListedStream[], void, void>} followNewest
  *   Yields the first page of the descending listing, and again after one of its streams is created, deleted or closed,
- *   or gets new metadata. An append causes no update. Throws a `ReadError` if the server refuses the prefix.
+ *   or gets new metadata or a job marker. Other appends cause no update.
+ *   Throws a `ReadError` if the server refuses the prefix.
  * @property {ConnectionState} state The current state.
  */
 /**

@@ -1,22 +1,26 @@
-import type { StreamEvent } from "./stream.js";
-export type JobState = {
+import type { Multiplexer } from "./multiplexer.js";
+import type { Transport } from "./transport.js";
+export type JobInfo = {
     status: "pending" | "running" | "interrupted" | "completed" | "failed" | "cancelled";
     /**
      * The number of the latest attempt, or 0 before the first one.
      */
     attempt: number;
     /**
-     * The output of the latest attempt that has started.
+     * Why the job is `interrupted`, `failed` or `cancelled`.
      */
+    reason: string | null;
+};
+export type JobMarker = JobInfo & {
+    startOffset: string;
+};
+export type JobState = JobInfo & {
     messages: unknown[];
-    /**
-     * The offset up to which the stream has been read.
-     */
     offset: string;
 };
 export type FollowJobOptions = {
     /**
-     * A state that an earlier call has yielded. The default is the start of the stream.
+     * A state that an earlier call has yielded. The default is the start of the latest attempt.
      */
     resume?: JobState;
     /**
@@ -24,24 +28,69 @@ export type FollowJobOptions = {
      */
     signal?: AbortSignal;
 };
-/** @import { StreamEvent } from "./stream.js" */
 /**
- * The status and the output of a job. It is `interrupted` while it waits for a retry.
- * @typedef {object} JobState
- * @property {"pending" | "running" | "interrupted" | "completed" | "failed" | "cancelled"} status
- * @property {number} attempt The number of the latest attempt, or 0 before the first one.
- * @property {unknown[]} messages The output of the latest attempt that has started.
- * @property {string} offset The offset up to which the stream has been read.
+ * Return the status of the job in a stream.
+ * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker}} stream A stream of a listing, or a
+ *   `changed` event.
+ * @returns {JobInfo}
  */
+export declare function getJob({ closed, leaseExpired, jobMarker }: {
+    closed: boolean;
+    leaseExpired?: boolean;
+    jobMarker?: JobMarker;
+}): JobInfo;
 /**
- * @typedef {object} FollowJobOptions
- * @property {JobState} [resume] A state that an earlier call has yielded. The default is the start of the stream.
- * @property {AbortSignal} [signal] Ends the iteration.
+ * Return the status that a message announces, or undefined if it is not a marker.
+ * @param {any} message
+ * @returns {JobInfo | undefined}
  */
+export declare function parseMarker(message: any): JobInfo | undefined;
+/** The requests of one reader of a job's stream. */
+export declare class JobReader {
+    #private;
+    signal: AbortSignal | undefined;
+    /**
+     * @param {Transport} transport
+     * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+     * @param {string} path
+     * @param {AbortSignal} [signal]
+     */
+    constructor(transport: Transport, getMultiplexer: (entryBytes: number) => Multiplexer, path: string, signal?: AbortSignal);
+    /** Return the job's status, the offset at which its latest attempt starts, and the state of its stream. */
+    head(): Promise<{
+        job: JobInfo;
+        closed: boolean;
+        startOffset: string;
+        tail: string;
+    }>;
+    /**
+     * Return the status of a job whose stream is closed.
+     * @param {JobInfo} last The status that its last marker has announced.
+     */
+    fetchFinalStatus(last: JobInfo): Promise<JobInfo>;
+    /**
+     * Yield the pages after an offset, until the stream is closed. Throw if the signal aborts.
+     * @param {string} offset
+     * @returns {AsyncGenerator<{messages: any[], offset: string}, void, void>}
+     */
+    follow(offset: string): AsyncGenerator<{
+        messages: any[];
+        offset: string;
+    }, void, void>;
+    /**
+     * Send a read, and repeat it after a transient failure.
+     * @param {"GET" | "HEAD"} method
+     * @returns {Promise<{headers: Headers, body: string}>}
+     */
+    request(method: "GET" | "HEAD", query?: string): Promise<{
+        headers: Headers;
+        body: string;
+    }>;
+}
 /**
- * Yield the state of a job after each event of its stream. See docs/reference/http.md#job-streams.
- * @param {AsyncIterable<StreamEvent>} events
- * @param {JobState} state
+ * Yield the state of a job after each change.
+ * @param {JobReader} reader
+ * @param {JobState} [resume]
  * @returns {AsyncGenerator<JobState, void, void>}
  */
-export declare function toJobStates(events: AsyncIterable<StreamEvent>, state?: JobState): AsyncGenerator<JobState, void, void>;
+export declare function followJob(reader: JobReader, resume?: JobState): AsyncGenerator<JobState, void, void>;

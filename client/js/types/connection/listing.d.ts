@@ -1,5 +1,6 @@
 import { ReadError } from "./errors.js";
 import { PrefixRead } from "./prefix.js";
+import type { JobMarker } from "./job.js";
 import type { Multiplexer } from "./multiplexer.js";
 import type { PrefixEvent } from "./prefix.js";
 import type { Transport } from "./transport.js";
@@ -49,6 +50,7 @@ export type ListedStream = {
     forkOffset?: string;
     forkCount?: number;
     shard?: number;
+    jobMarker?: JobMarker;
 };
 export type Listing = {
     streams: ListedStream[];
@@ -71,7 +73,7 @@ export type Listing = {
  * @typedef {{path: string, contentType: string, firstOffset: string, nextOffset: string, closed: boolean,
  *   sizeBytes: number, metadata: Record<string, unknown>, metadataVersion: string, createdAt: string,
  *   lastAppendAt?: string, leaseExpired?: boolean, ttlSeconds?: number, expiresAt?: string, forkedFrom?: string,
- *   forkOffset?: string, forkCount?: number, shard?: number}} ListedStream
+ *   forkOffset?: string, forkCount?: number, shard?: number, jobMarker?: JobMarker}} ListedStream
  */
 /**
  * One page of a listing. Only the last page lacks `next`.

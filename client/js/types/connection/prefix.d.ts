@@ -1,5 +1,6 @@
 import { ReadError } from "./errors.js";
 import { Entry, Read } from "./read.js";
+import type { JobMarker } from "./job.js";
 import type { Multiplexer } from "./multiplexer.js";
 import type { StreamEvent } from "./stream.js";
 export type FollowOptions = {
@@ -29,6 +30,7 @@ export type PrefixEvent = StreamEvent | {
     metadata: Record<string, unknown>;
     closed: boolean;
     leaseExpired: boolean;
+    jobMarker?: JobMarker;
 } | {
     type: "deleted";
     path: string;
@@ -39,6 +41,7 @@ export type PrefixEvent = StreamEvent | {
 } | {
     type: "listed";
 };
+/** @import { JobMarker } from "./job.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
 /** @import { StreamEvent } from "./stream.js" */
 /**
@@ -52,7 +55,7 @@ export type PrefixEvent = StreamEvent | {
  * An event under a prefix. Besides the `data` and `closed` events of each stream, there are these:
  *
  * - `created`: The stream exists.
- * - `changed`: Only with `include: "changes"`. The stream was created or closed, or got new metadata.
+ * - `changed`: Only with `include: "changes"`. The stream was created or closed, or got new metadata or a job marker.
  * - `deleted`: The stream was deleted or has expired.
  * - `error`: The stream cannot be read any further. The others continue.
  * - `listed`: All existing streams have been reported. The event is repeated after each reconnection. With
@@ -60,7 +63,7 @@ export type PrefixEvent = StreamEvent | {
  * @typedef {StreamEvent
  *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
  *   | {type: "changed", path: string, contentType: string, metadata: Record<string, unknown>, closed: boolean,
- *       leaseExpired: boolean}
+ *       leaseExpired: boolean, jobMarker?: JobMarker}
  *   | {type: "deleted", path: string}
  *   | {type: "error", path: string, error: ReadError}
  *   | {type: "listed"}} PrefixEvent

@@ -413,7 +413,9 @@ class _Response:
             case StreamCreated(info):
                 await self._add_discovered_stream(entry, info)
             case StreamChanged(info):
-                state = {"closed": info.closed, "leaseExpired": info.lease_expired}
+                state: dict[str, object] = {"closed": info.closed, "leaseExpired": info.lease_expired}
+                if info.job_marker is not None:
+                    state["jobMarker"] = msgspec.Raw(info.job_marker)
                 await self._outbox.put("changed", entry.label(info.path), _stream_fields(info) | state)
             case StreamDeleted(path):
                 self._stop_read(entry.label(path))

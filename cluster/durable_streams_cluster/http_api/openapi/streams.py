@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, MAX_READ_COUNT
+from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, MAX_READ_COUNT, MAX_TAIL_BYTES
 from durable_streams_cluster.common.limits import (
     MAX_FINAL_MESSAGE_BYTES,
     MAX_LEASE_MS,
@@ -171,6 +171,11 @@ EXTENDED_READ_OPTIONS = (
         "Start this many JSON messages before the end, or appends in other streams. An append is never split. "
         "An `offset` other than `-1` overrides it.",
         integer(0, MAX_READ_COUNT),
+    ),
+    Query(
+        "tail_bytes",
+        "With `tail`, reach back at most this many bytes. It excludes `live`.",
+        integer(1, MAX_TAIL_BYTES),
     ),
     Query("before", "With `tail`, end the page at this offset, to page backwards. It excludes `live`.", OFFSET),
     Query(
@@ -347,6 +352,7 @@ _HEAD = Operation(
                 _METADATA_VERSION,
                 _LEASE_DURATION,
                 Header("Stream-Lease-Expired", "The expiry of its stream lease closed the stream.", TRUE),
+                Header("Stream-Job-Marker", "The last marker of the stream's job, as a JSON object."),
             ],
         )
     },
@@ -418,6 +424,7 @@ _LISTED_STREAM = record(
     },
     lastAppendAt=TIME,
     leaseExpired=BOOLEAN,
+    jobMarker=explain({"type": "object"}, "The last marker of the stream's job."),
     ttlSeconds=integer(),
     expiresAt=TIME,
     forkedFrom=explain(STRING, "The path of a fork's source, if the caller may list it."),

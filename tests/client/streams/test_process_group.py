@@ -1,0 +1,54 @@
+"""A command's output, and the end of its processes."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from durable_streams_client.streams.process_group import ProcessGroup
+
+QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) & wait"]
+"""A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
+
+
+@pytest.fixture
+def fifo(tmp_path: Path) -> Iterator[int]:
+    os.mkfifo(tmp_path / "fifo")
+    descriptor = os.open(tmp_path / "fifo", os.O_RDONLY | os.O_NONBLOCK)
+    os.set_blocking(descriptor, True)
+    yield descriptor
+    os.close(descriptor)
+
+
+async def test_forwards_both_outputs_and_does_not_wait_for_background_processes() -> None:
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    command = ["sh", "-c", r"printf 'a\377'; printf b >&2; sleep 600 & exit 3"]
+    with ProcessGroup(command, None, None) as group, pytest.raises(subprocess.CalledProcessError, match="status 3"):
+        await group.forward_output(output.put)
+    assert b"".join(output.get_nowait() for _ in range(output.qsize())) == b"a\xffb"
+
+
+async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int) -> None:
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    with ProcessGroup(QUIET_TREE, tmp_path, None) as group:
+        task = asyncio.create_task(group.forward_output(output.put))
+        await output.get()
+        task.cancel()
+        await asyncio.wait([task])
+    assert os.read(fifo, 1) == b""
+
+
+@pytest.mark.integration
+def test_death_of_the_worker_ends_all_processes(tmp_path: Path, fifo: int) -> None:
+    script = f"""
+import asyncio, os
+from durable_streams_client.streams.process_group import ProcessGroup
+group = ProcessGroup({QUIET_TREE!r}, {str(tmp_path)!r}, None)
+asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
+"""
+    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == -9
+    assert os.read(fifo, 1) == b""
