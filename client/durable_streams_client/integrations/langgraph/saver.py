@@ -48,6 +48,8 @@ class _Run:
 
 _current_run: ContextVar[_Run | None] = ContextVar("durable_streams_langgraph_run", default=None)
 """LangGraph looks up the thread when a run starts, and then copies that context to the run's nodes and writes."""
+_has_numeric_versions: ContextVar[bool] = ContextVar("durable_streams_langgraph_numeric_versions", default=False)
+"""Whether the last thread that was looked up has numeric channel versions. A new channel must get the same type."""
 
 
 class DurableStreamsSaver(BaseCheckpointSaver[Any]):
@@ -230,6 +232,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
         """
         if isinstance(current, int | float):
             return current + 1
+        if current is None and _has_numeric_versions.get():
+            return 1
         counter = int(current.partition(".")[0]) if current else 0
         # The suffix keeps the versions of two forks apart if the thread is copied to another checkpointer.
         return f"{counter + 1:032}.{random.randrange(10**16):016}"  # noqa: S311
@@ -238,8 +242,11 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
         return await self._loop.run_async(coroutine)
 
     def _start_run(self, config: RunnableConfig, found: CheckpointTuple | None) -> None:
-        """Record a lookup of an outermost graph in the caller's context, because it may be the start of a run."""
+        """Record a lookup in the caller's context, because it may be the start of a run."""
         thread_id, namespace = _locate(config)
+        versions = found.checkpoint["channel_versions"] if found else {}
+        if versions or not namespace:  # A new subgraph follows its outer graph.
+            _has_numeric_versions.set(any(isinstance(version, int | float) for version in versions.values()))
         if not namespace:
             witness = Anchor(found.checkpoint["id"], namespace, is_stored=True) if found else None
             # If each step of a generator runs in its own copy of a context, later steps see the inherited object.

@@ -77,6 +77,15 @@ def test_prefixes_without_trailing_slash_do_not_share_threads(client: sync.Clien
     assert [stream.path for stream in client.list()] == ["tenant1/23"]
 
 
+def test_new_channel_gets_the_version_type_of_its_thread(saver: DurableStreamsSaver) -> None:
+    put(saver, config("numeric"), value="x")
+    saver.get_tuple(config("numeric"))
+    assert [saver.get_next_version(current, None) for current in (None, 1)] == [1, 2]
+    saver.get_tuple(config("new"))
+    first = saver.get_next_version(None, None)
+    assert "" < first < saver.get_next_version(first, None)
+
+
 def test_latest_checkpoint_has_highest_id(saver: DurableStreamsSaver) -> None:
     for checkpoint_id in ("2", "21", "1"):
         saver.put(config(), {**empty_checkpoint(), "id": checkpoint_id}, {}, {})
