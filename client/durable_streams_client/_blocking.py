@@ -172,7 +172,7 @@ class Attempt(Wrapper[attempt.Attempt]):
 
     Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
     raise ``JobEndedError`` if the stream is closed or deleted, or if a later attempt has started. Do not retry the job
-    after that error, which replaces any other that leaves the block. After ``LeaseExpiredError``, it needs a retry.
+    after that error, which replaces any other that leaves the block. Any other error is subject to ``retry_on``.
 
     Python cannot interrupt a blocking call. Pass the asynchronous form of a long call to ``run`` or ``iterate``, so
     that a cancellation stops it. It runs on the client's background thread, and must not call blocking methods.

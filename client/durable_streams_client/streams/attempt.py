@@ -72,7 +72,7 @@ class Attempt:
 
     Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
     raise ``JobEndedError`` if the stream is closed or deleted, or if a later attempt has started. Do not retry the job
-    after that error, which replaces any other that leaves the block. After ``LeaseExpiredError``, it needs a retry.
+    after that error, which replaces any other that leaves the block. Any other error is subject to ``retry_on``.
     """
 
     def __init__(
@@ -324,12 +324,13 @@ class Attempt:
     async def _report_without_producer(self, number: int, exc: BaseException) -> None:
         """Write the last marker of an attempt whose producer has failed. The server accepts it in a full stream.
 
-        This sends the first batch of the next epoch, which has no effect if a later attempt has started. If the lease
-        has expired, the server has already written a marker.
+        This sends the first batch of the next epoch, which has no effect if a later attempt has started.
         """
-        if isinstance(self._failure, JobEndedError | LeaseExpiredError):
+        if isinstance(self._failure, JobEndedError):
             return
         status = self._status_after(exc)
+        if status == "interrupted" and isinstance(self._failure, LeaseExpiredError):
+            return  # The expiry has written such a marker.
         request = AppendRequest(
             self._stream.path,
             encode_json(build_marker(number, status, _describe(exc))),

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
 import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk";
-import { connect } from "durable-streams-cluster";
+import { connect, getJob } from "durable-streams-cluster";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 
 const A = "http://a/v1/stream/";
@@ -488,6 +488,47 @@ test("followJob starts at the latest attempt, and discards its output after a re
   await request.sendPage("a", ["end", marker(2, "completed")], "3", { streamClosed: true });
   const messages = [null, imitation, "end"];
   assert.deepEqual(resumed, [{ status: "completed", attempt: 2, reason: null, messages, offset: "3" }]);
+});
+
+test("followLog continues after the last lines, joins a split character and resets for a retry", async () => {
+  const updates = collectFrom(open().followLog("a", { lines: 2, signal: stop.signal }));
+  async function answer(body, headers) {
+    await advance();
+    requests.at(-1).resolve(new Response(body, { headers: { "content-type": "application/json", ...headers } }));
+    await advance();
+  }
+  const jobMarker = JSON.stringify({ attempt: 1, status: "running", reason: null, startOffset: "0" });
+  await answer(null, { "stream-job-marker": jobMarker, "stream-next-offset": "5" });
+  assert.match(requests.at(-1).url, /tail_bytes=65536&before=5$/);
+  const log = (bytes) => ({ $attempt: 1, base64: btoa(bytes) });
+  await answer(JSON.stringify([log("one\ntwo\ncaf\xc3")]), { "stream-start-offset": "4" });
+  const request = await nextRequest();
+  assert.deepEqual(offsets(request), ["a?data_encoding=base64@5"]);
+  await request.send("a", "open", JSON_FORMAT);
+  await request.sendPage("a", [log("\xa9\xc3")], "6");
+  await request.sendPage("a", [log("old"), { $attempt: 2, status: "running" }, { $attempt: 2, text: "new" }], "7");
+  await request.sendPage("a", [{ $attempt: 2, status: "failed", reason: "OSError" }], "8", { streamClosed: true });
+  assert.deepEqual(
+    updates.map(({ status, attempt, reason, text, reset }) => [status, attempt, reason, text, reset]),
+    [
+      ["running", 1, null, "two\ncaf", true],
+      ["running", 1, null, "é", false],
+      ["running", 2, null, "new", true],
+      ["failed", 2, "OSError", "", false],
+    ],
+  );
+});
+
+test("getJob keeps a final marker, and otherwise reports why the stream was closed", () => {
+  const jobMarker = (status) => ({ status, attempt: 2, reason: "OSError", startOffset: "0" });
+  const cases = [
+    [{ closed: false }, ["pending", 0, null]],
+    [{ closed: true }, ["cancelled", 0, "stream closed"]],
+    [{ closed: false, jobMarker: jobMarker("interrupted") }, ["interrupted", 2, "OSError"]],
+    [{ closed: true, jobMarker: jobMarker("failed") }, ["failed", 2, "OSError"]],
+    [{ closed: true, leaseExpired: true, jobMarker: jobMarker("interrupted") }, ["failed", 2, "no worker"]],
+  ];
+  for (const [stream, [status, attempt, reason]] of cases) assert.deepEqual(getJob(stream), { status, attempt, reason });
 });
 
 const FIREWALLS = {

@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
-from durable_streams_client import JobEndedError, JobInfo, Stream, StreamNotFoundError, WriterLease
+from durable_streams_client import JobEndedError, JobInfo, LeaseExpiredError, Stream, StreamNotFoundError, WriterLease
 from tests.client.fake_transport import make_client
-from tests.client.streams.test_attempt import kill_attempt, new_job, with_rejections, write
+from tests.client.streams.test_attempt import kill_attempt, new_job, with_faults, with_rejections, write
 from tests.client.streams.test_lease import LONG_S, new_stream, on_every_route
 
 pytestmark = pytest.mark.loop("virtual")
@@ -38,6 +38,16 @@ async def exceed_quota(rejected: bytes, retry_on: RetryOn, stream: Stream) -> No
             await attempt.append("output")
 
 
+async def pause(retry_on: RetryOn, stream: Stream) -> None:
+    is_running = asyncio.Event()
+    is_running.set()
+    with contextlib.suppress(LeaseExpiredError, JobEndedError):
+        async with with_faults(stream, is_running.wait).attempt(lease_s=1, retry_on=retry_on) as attempt:
+            is_running.clear()
+            asyncio.get_running_loop().call_later(3, is_running.set)
+            await attempt.run(asyncio.Event().wait())
+
+
 async def cancel_running(stream: Stream) -> None:
     with contextlib.suppress(JobEndedError):
         async with stream.attempt():
@@ -61,6 +71,9 @@ ENDINGS: dict[str, tuple[Callable[[Stream], Awaitable[object]], JobInfo]] = {
     "last exit": (partial(throw, SystemExit(SECRET), ()), JobInfo("failed", 1, "SystemExit")),
     "death": (kill_attempt, JobInfo("interrupted", 1, "worker lost")),
     "last death": (partial(kill_attempt, retry_on=()), JobInfo("failed", 1, "worker lost")),
+    "pause": (partial(pause, RETRY), JobInfo("interrupted", 1, "worker lost")),
+    "pause without retry": (partial(pause, (OSError,)), JobInfo("failed", 1, "LeaseExpiredError")),
+    "last pause": (partial(pause, ()), JobInfo("failed", 1, "worker lost")),
     "quota": (partial(exceed_quota, b"output", RETRY), JobInfo("interrupted", 1, "QuotaExceededError")),
     "last quota": (partial(exceed_quota, b"output", ()), JobInfo("failed", 1, "QuotaExceededError")),
     "quota at start": (partial(exceed_quota, b"running", ()), JobInfo("failed", 1, "QuotaExceededError")),
