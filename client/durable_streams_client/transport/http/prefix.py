@@ -1,32 +1,32 @@
 """The multiplexed reads that follow one prefix (docs/reference/multiplexed-reads.md)."""
 
 import asyncio
-import base64
 import json
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote, unquote
 
-from durable_streams_client import errors, types
+from durable_streams_client import types
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client._internal.tasks import race
 from durable_streams_client.transport.base import EmitEvent, OnChange
-from durable_streams_client.transport.http import codec
+from durable_streams_client.transport.http.events import (
+    EXACT_DATA_QUERY,
+    MAX_ENTRY_BYTES,
+    PageDecoder,
+    decode_error_event,
+)
 from durable_streams_client.transport.http.sse import Event
 
 log = logging.getLogger(__name__)
 
-MAX_ENTRY_BYTES = 8000
-"""The maximum size of the entries of one request. Some firewalls reject bodies above 8 KiB."""
 RESUME_DELAY_S = 0.5
 """The delay before resuming for an unknown stream that the server has skipped. Others may follow meanwhile."""
 
 _PREFIX_ID = "p"
-_QUERY = "?data_encoding=base64"
-"""Without base64, SSE would change the line breaks of text."""
 
 _Entry = dict[str, Any]
 Send = Callable[[bytes], AsyncGenerator[Event, None]]
@@ -39,27 +39,7 @@ class _StreamRead:
 
     path: str
     stream: types.KnownStream
-    content_type: str = ""
-    is_base64: bool = False
-    data: bytes = b""
-    """The last data event, until its control event arrives."""
-
-    def take_page(self, control: Mapping[str, str]) -> types.Page:
-        data = base64.b64decode(self.data) if self.is_base64 else self.data
-        self.data = b""
-        body = codec.strip_array(data) if types.is_json(self.content_type) else data
-        up_to_date = bool(control.get("upToDate"))
-        assert self.stream.offset is not None
-        return types.Page(
-            (body,) if body else (),
-            self.stream.offset,
-            control["streamNextOffset"],
-            up_to_date,
-            bool(control.get("streamClosed")),
-            self.content_type,
-            0 if up_to_date else None,
-            self.stream.stream_id,
-        )
+    decoder: PageDecoder = field(default_factory=PageDecoder)
 
 
 class PrefixRead:
@@ -91,13 +71,18 @@ class PrefixRead:
     def _create_entries(self, prefix: str, offset: types.Offset) -> list[_Entry]:
         reported_at_ms = max((stream.reported_at_ms for stream in self._known.values()), default=0)
         entries = [
-            {"id": _PREFIX_ID, "url": quote(prefix) + _QUERY, "offset": offset, "lastReportedAt": reported_at_ms}
+            {
+                "id": _PREFIX_ID,
+                "url": quote(prefix) + EXACT_DATA_QUERY,
+                "offset": offset,
+                "lastReportedAt": reported_at_ms,
+            }
         ]
         for path, stream in self._known.items():
             if stream.offset is not None:
                 label = str(len(entries))
                 self._reads[label] = _StreamRead(path, stream)
-                url = quote(path) + _QUERY
+                url = quote(path) + EXACT_DATA_QUERY
                 entries.append({"id": label, "url": url, "offset": stream.offset, "streamId": stream.stream_id})
         return entries
 
@@ -156,14 +141,8 @@ class PrefixRead:
         read = self._find_read(event.id)
         if read is None:
             return
-        if event.type == "open":
-            fields = json.loads(event.data)
-            read.content_type = fields["contentType"]
-            read.is_base64 = fields.get("encoding") == "base64"
-        elif event.type == "data":
-            read.data = event.data
-        elif event.type == "control":
-            page = read.take_page(json.loads(event.data))
+        assert read.stream.offset is not None
+        if (page := read.decoder.decode(event, read.stream.offset, read.stream.stream_id)) is not None:
             await self._emit(types.StreamData(read.path, page))
             if page.closed:
                 del self._reads[event.id]
@@ -171,7 +150,7 @@ class PrefixRead:
     async def _handle_error(self, event: Event) -> None:
         fields = json.loads(event.data)
         read = self._find_read(event.id)
-        error = _decode_error(event, read.path if read else "")
+        error = decode_error_event(event, read.path if read else "")
         if fields["retrying"]:
             if fields["status"] == 429 and not self._has_warned:
                 self._has_warned = True
@@ -196,7 +175,7 @@ async def read_changes(prefix: str, on_change: OnChange, send: Send) -> None:
                 case "listed":
                     on_change(None)
                 case "error" if not json.loads(event.data)["retrying"]:
-                    raise _decode_error(event, "")
+                    raise decode_error_event(event, "")
 
 
 def starts_outage(event: Event) -> bool:
@@ -207,11 +186,6 @@ def starts_outage(event: Event) -> bool:
 def ends_outage(event: Event) -> bool:
     """Return whether an event reports that the server has caught up with every shard."""
     return event.type == "listed"
-
-
-def _decode_error(event: Event, path: str) -> errors.DurableStreamError:
-    response = codec.Response(json.loads(event.data)["status"], {}, b'{"error":%b}' % event.data)
-    return codec.decode_error(response, "GET", path, [])
 
 
 def _split(entries: list[_Entry]) -> list[list[_Entry]]:

@@ -25,6 +25,8 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
+from durable_streams_client.transport.http.multiplexer import Multiplexer
+from durable_streams_client.transport.http.pool import PooledClient
 from durable_streams_client.transport.http.prefix import PrefixRead, Send, ends_outage, read_changes, starts_outage
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
@@ -53,6 +55,8 @@ ATTEMPT_TIMEOUT_S = 40.0
 """The timeout of one request. It allows for the server to wait for a leader and for a long poll."""
 FAILOVER_TIMEOUT_S = 5.0
 """With several URLs, how long a server may be silent or unavailable before a repeatable request tries the next."""
+SILENCE_TIMEOUT_S = 13.0
+"""How long a multiplexed read may be silent. The server sends a comment every 5 seconds."""
 MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
@@ -75,11 +79,7 @@ def _default_ssl_context() -> ssl.SSLContext:
 
 
 def _create_client(ssl_context: ssl.SSLContext, max_connections: int | None) -> httpx.AsyncClient:
-    return httpx.AsyncClient(
-        verify=ssl_context,
-        timeout=httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
-        limits=httpx.Limits(max_connections=max_connections),
-    )
+    return PooledClient(ssl_context, httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S), max_connections)
 
 
 def _check_redirect(request: httpx.Request, response: httpx.Response) -> None:
@@ -174,6 +174,7 @@ class HttpTransport:
         """Whether the server has ever responded, which proves that the URL and the TLS options are right."""
         self._last_failure = ""
         """The cause of the last failure other than a timeout, until the server first responds."""
+        self._multiplexer = Multiplexer(self._read_streams, self._start_request)
         self.subscriptions = HttpSubscriptions(self._request)
 
     def prepare(self) -> None:
@@ -332,7 +333,7 @@ class HttpTransport:
     async def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
     ) -> AsyncGenerator[Page, None]:
-        """Yield pages from consecutive long polls (PROTOCOL 5.7)."""
+        """Yield pages from catch-up reads, and then from a multiplexed read or from long polls (PROTOCOL 5.7)."""
         params = codec.read_params(offset, bounds)
         while True:
             deadline_s = loop_time() + ATTEMPT_TIMEOUT_S
@@ -342,6 +343,30 @@ class HttpTransport:
             if page.closed:
                 return
             params = codec.next_params(page, response, bounds.limit)
+            if page.up_to_date and self._can_multiplex(page):
+                self._check_open()
+                pages = self._multiplexer.follow(
+                    self._base, self._common_headers(), path, page.next_offset, bounds.limit
+                )
+                with self._fail_over_on_error(self._base):
+                    async with contextlib.aclosing(pages):
+                        async for page in pages:
+                            yield page
+                if page.closed:
+                    return
+                params = codec.read_params(page.next_offset, ReadBounds(limit=bounds.limit))
+
+    def _can_multiplex(self, page: Page) -> bool:
+        # Only this project's servers report a deployment. Another server could take the POST for an append.
+        is_own_server = bool(self._pin.deployment)
+        is_yjs = bool(page.stream_id or self._params)
+        return is_own_server and not is_yjs and self._multiplexer.is_available
+
+    async def _read_streams(self, base: str, headers: codec.Headers, body: bytes) -> AsyncGenerator[sse.Event, None]:
+        with self._fail_over_on_error(base):
+            async with contextlib.aclosing(self._read_multiplexed(base, headers, body)) as events:
+                async for event in events:
+                    yield event
 
     async def watch_prefix(
         self, prefix: str, offset: Offset, known: Mapping[str, KnownStream], emit: EmitEvent
@@ -357,34 +382,45 @@ class HttpTransport:
 
     async def _run_watch(self, watch: Callable[[Send], Awaitable[None]]) -> None:
         base = self._base
-        with self._fail_over_on_error():
+        with self._fail_over_on_error(base):
             try:
                 async with asyncio.timeout(None) as outage_timeout:
-                    await self._start_request(watch(partial(self._read_multiplexed, outage_timeout)))
+                    await self._start_request(watch(partial(self._read_prefix, outage_timeout)))
             except TimeoutError:
                 raise errors.UnavailableError(f"cannot follow the prefix: {base} cannot reach a shard") from None
             except asyncio.CancelledError:
                 if not self._closed:
                     raise
                 raise errors.ClientClosedError("this client was closed") from None
-            except httpx.RequestError as error:
-                raise errors.UnavailableError(f"no response from {base}: {self._describe(error)}") from None
 
-    async def _read_multiplexed(self, outage_timeout: asyncio.Timeout, body: bytes) -> AsyncGenerator[sse.Event, None]:
-        headers = [*self._common_headers(), (b"content-type", b"application/json")]
-        params = {**self._params, "live": "sse"}
+    async def _read_prefix(self, outage_timeout: asyncio.Timeout, body: bytes) -> AsyncGenerator[sse.Event, None]:
+        async with contextlib.aclosing(self._read_multiplexed(self._base, self._common_headers(), body)) as events:
+            async for event in events:
+                self._track_outage(event, outage_timeout)
+                yield event
+
+    async def _read_multiplexed(
+        self, base: str, headers: codec.Headers, body: bytes
+    ) -> AsyncGenerator[sse.Event, None]:
         request = self._live_client.build_request(
-            "POST", f"{self._base}/", params=params, headers=headers, content=body
+            "POST",
+            f"{base}/",
+            params={**self._params, "live": "sse"},
+            headers=[*headers, (b"content-type", b"application/json")],
+            content=body,
+            timeout=httpx.Timeout(SILENCE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
         )
-        async with contextlib.aclosing(await self._live_client.send(request, stream=True)) as response:
-            self._check_deployment(response)
-            if not response.headers.get("content-type", "").startswith("text/event-stream"):
-                result = codec.Response(response.status_code, response.headers, await response.aread())
-                raise decode_error(result, "POST", request.url.raw_path.decode(), [])
-            async for events in sse.split_events(response.aiter_bytes()):
-                for event in map(sse.parse_event, events):
-                    self._track_outage(event, outage_timeout)
-                    yield event
+        try:
+            async with contextlib.aclosing(await self._live_client.send(request, stream=True)) as response:
+                self._check_deployment(response)
+                if not response.headers.get("content-type", "").startswith("text/event-stream"):
+                    result = codec.Response(response.status_code, response.headers, await response.aread())
+                    raise decode_error(result, "POST", request.url.raw_path.decode(), [])
+                async for events in sse.split_events(response.aiter_bytes()):
+                    for event in map(sse.parse_event, events):
+                        yield event
+        except httpx.RequestError as error:
+            raise errors.UnavailableError(f"no response from {base}: {self._describe(error)}") from None
 
     def _track_outage(self, event: sse.Event, timeout: asyncio.Timeout) -> None:
         """Limit the wait for a server that is cut off from the cluster. It keeps its responses open."""
@@ -437,13 +473,12 @@ class HttpTransport:
         deadline_s: float,
         client: httpx.AsyncClient | None = None,
     ) -> codec.Response:
-        with self._fail_over_on_error():
+        with self._fail_over_on_error(self._base):
             return await self._send(method, path, headers, body, params, deadline_s, client)
 
     @contextlib.contextmanager
-    def _fail_over_on_error(self) -> Iterator[None]:
-        """Send later requests to the next server if the current one fails in the block."""
-        base = self._base
+    def _fail_over_on_error(self, base: str) -> Iterator[None]:
+        """Send later requests to the next server if the one at ``base`` fails in the block."""
         try:
             yield
         except (errors.UnavailableError, errors.OutcomeUnknownError):
