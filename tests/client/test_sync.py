@@ -139,6 +139,7 @@ def test_blocking_call_in_callback_raises(server: Server) -> None:
             except RuntimeError as error:
                 errors.append(error)
 
-        with stream.producer() as producer:
+        # The record lingers until the flush, so that the acknowledgement cannot precede the callback's registration.
+        with stream.producer(config=ProducerConfig(linger_s=3600)) as producer:
             producer.append("x").add_done_callback(callback)
         assert "must not call blocking methods" in str(errors[0])
