@@ -12,7 +12,6 @@ import math
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from importlib import import_module
@@ -24,7 +23,7 @@ from durable_streams_client.errors import ClientClosedError
 T = TypeVar("T")
 
 INTERRUPT_CHECK_INTERVAL_S = 0.5
-"""How often a waiting thread runs Python code. Only then does it receive an asynchronous exception."""
+"""The interval at which a waiting thread runs Python code. Only then does it receive an asynchronous exception."""
 
 
 def create_native_lock() -> threading.RLock:
@@ -84,13 +83,14 @@ class ThreadFuture(Future[T]):
             raise TimeoutError
 
     def _wait_in_thread(self, timeout_s: float | None) -> None:
-        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        remaining_s = math.inf if timeout_s is None else timeout_s
         wakeup = _thread.allocate_lock()
         wakeup.acquire()
         try:
             self._add_waker(wakeup.release)
-            while not self.done() and (remaining_s := deadline_s - time.monotonic()) > 0:
+            while not self.done() and remaining_s > 0:
                 wakeup.acquire(timeout=min(remaining_s, INTERRUPT_CHECK_INTERVAL_S))
+                remaining_s -= INTERRUPT_CHECK_INTERVAL_S
         finally:
             self._remove_waker(wakeup.release)
 

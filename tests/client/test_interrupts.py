@@ -147,6 +147,11 @@ def test_asynchronous_exception_interrupts_wait_for_acknowledgement(method: str,
     interrupt_until_it_ends(lambda: getattr(ThreadFuture(), method)(timeout_s))
 
 
+def test_wait_for_acknowledgement_times_out() -> None:
+    with pytest.raises(TimeoutError):
+        ThreadFuture().result(0.005)
+
+
 def test_interrupted_close_still_stops_the_loop(loop: LoopThread) -> None:
     event_loop = loop.call(asyncio.get_running_loop)
     with frozen(loop):

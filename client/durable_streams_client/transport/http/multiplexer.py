@@ -37,13 +37,13 @@ MAX_BUFFERED_BYTES = 1024 * 1024
 PAGE_OVERHEAD_BYTES = 512
 """The estimated memory of a page without its data."""
 JOIN_DELAY_S = 0.05
-"""How long a new read waits for others before its request is sent again."""
+"""The delay before a request is sent again for a new read. Other reads may join meanwhile."""
 LEAVE_DELAY_S = 1.0
-"""How long the server may continue a read that has left, before its request is sent again."""
+"""The delay before a request is sent again without a read that has left. The server continues it until then."""
 FIRST_EVENT_TIMEOUT_S = 5.0
 """The server sends a comment at once. It does not arrive through a proxy that buffers responses."""
 FALLBACK_S = 10.0
-"""How long readers use long polls after a request has failed to start."""
+"""The time for which readers use long polls after a request has failed to start."""
 UNSUPPORTED_FALLBACK_S = 300.0
 """The same, if no request has ever started. A proxy then probably lacks the route."""
 
@@ -191,8 +191,8 @@ class _Group:
         self.task.add_done_callback(lambda _: self._end_all())
 
     def accepts(self, read: _Read) -> bool:
-        has_room = self._entry_bytes + read.entry_bytes <= MAX_ENTRY_BYTES
-        return has_room and bool(self._reads) and not self._unanswered_labels
+        fits = self._entry_bytes + read.entry_bytes <= MAX_ENTRY_BYTES
+        return fits and bool(self._reads) and not self._unanswered_labels
 
     def add(self, read: _Read) -> None:
         self._reads[read.label] = read

@@ -56,7 +56,7 @@ ATTEMPT_TIMEOUT_S = 40.0
 FAILOVER_TIMEOUT_S = 5.0
 """With several URLs, how long a server may be silent or unavailable before a repeatable request tries the next."""
 SILENCE_TIMEOUT_S = 13.0
-"""How long a multiplexed read may be silent. The server sends a comment every 5 seconds."""
+"""The time after which a silent multiplexed read counts as dead. The server sends a comment every 5 seconds."""
 MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
