@@ -40,6 +40,9 @@ def is_expired(
 ) -> bool:
     """Return whether the stream has expired.
 
+    A TTL does not expire a stream that has a writer lease, because the writer's heartbeats may be more than one TTL
+    apart. The lease itself expires if the writer dies.
+
     Args:
         meta: The stream's metadata.
         touched_at: The cluster time (ms) of the latest read or append that the caller knows of.
@@ -49,6 +52,8 @@ def is_expired(
             so, the TTL is extended by ``touch_interval_ms``.
     """
     if meta.ttl_s is not None:
+        if meta.leases:
+            return False
         extension_ms = touch_interval_ms(meta) if may_have_lost_renewals else 0
         deadline_ms = max(touched_at, meta.touched_at) + meta.ttl_s * 1000 + extension_ms
         return cluster_ms >= deadline_ms

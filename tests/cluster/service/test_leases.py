@@ -21,7 +21,7 @@ from durable_streams_cluster.streams.commands import (
 )
 from durable_streams_cluster.streams.outcomes import LeaseRenewed, Updated
 from tests.cluster.driver.test_disk_space import set_free_space
-from tests.support.virtual_time_node import StallingKv, World, content, start_node
+from tests.support.virtual_time_node import StallingKv, World, content, start_node, stream_exists
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -65,6 +65,27 @@ async def test_lease_expires_one_duration_after_last_renewal() -> None:
             await asyncio.sleep(DURATION_S - 1)
             await world.streams.submit(RenewLease("s"))
         await assert_expires_in(world, DURATION_S)
+
+
+@pytest.mark.parametrize("final_message", [b"died", b""])
+async def test_ttl_does_not_expire_stream_until_its_lease_has_ended(final_message: bytes) -> None:
+    async with serve() as world:
+        lease = LeaseTerms(DURATION_S * 1000, final_message)
+        await world.streams.submit(Create("s", TEXT, 1, None, False, b"", None, lease=lease))
+        for _ in range(3):
+            await asyncio.sleep(DURATION_S - 1)
+            assert isinstance(await world.streams.submit(RenewLease("s")), LeaseRenewed)
+        await asyncio.sleep(DURATION_S + 1 + SLACK_S)
+        assert not await stream_exists(world, "s")
+
+
+async def test_lease_does_not_postpone_fixed_expiry_time() -> None:
+    async with serve() as world:
+        expires_at_ms = world.driver.group.wall_ms() + 3_000
+        lease = LeaseTerms(600_000, b"")
+        await world.streams.submit(Create("s", TEXT, None, expires_at_ms, False, b"", None, lease=lease))
+        await asyncio.sleep(4)
+        assert not await stream_exists(world, "s")
 
 
 async def test_lease_gets_its_full_duration_after_read_only_period() -> None:
