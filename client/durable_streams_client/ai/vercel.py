@@ -48,6 +48,7 @@ from durable_streams_client.ai.ui_requests import (
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
 from durable_streams_client.ai.writer import NO_STORE, OpenSource
 from durable_streams_client.errors import DurableStreamError, ModelError, StreamNotFoundError
+from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, Offset, WriterLease
@@ -65,6 +66,10 @@ KEEP_ALIVE_INTERVAL_S = 5.0
 MISSING_CHAT_POLL_S = 1.0
 MAX_SEND_ATTEMPTS = 20
 REPLAY_TTL_S = 600
+RESPONSE_TTL_MARGIN_S = 60
+"""The time by which a response outlives its chat's log. A long poll renews only the log while it waits."""
+MAX_TTL_S = 10 * 365 * 24 * 3600
+"""The longest TTL that the cluster accepts."""
 MAX_RESPONSE_BYTES = 32 * 1024 * 1024
 """The approximate size at which a response fails, so that it leaves room in its chat."""
 MAX_CHUNK_DEPTH = MAX_DEPTH - 10
@@ -342,12 +347,13 @@ class UIMessageStreams(ChatBackend):
         try:
             async with asyncio.timeout(timeout_s), chat.stream.consume(tail=1) as consumer:
                 async for record in consumer.iter_json():
-                    if (newest := record["responseId"]) != after:
-                        break
+                    newest = record["responseId"]
                     # This read has renewed the log's TTL, and the log must not outlive its responses.
                     for response_id in (newest, *record["retained"]):
                         with suppress(StreamNotFoundError):  # An update has no response.
                             await chat.response(response_id).read(NOW)
+                    if newest != after:
+                        break
         except TimeoutError:
             pass
         except StreamNotFoundError:
@@ -387,8 +393,9 @@ class UIMessageStreams(ChatBackend):
             message, prompt, record = await asyncio.to_thread(plan, response_id)
             if await self._prepare_commit(chat):
                 ttl_s = (await chat.stream.head()).ttl_s  # The setting may have changed since the chat was created.
+                response_ttl_s = min(ttl_s + RESPONSE_TTL_MARGIN_S, MAX_TTL_S) if ttl_s else None
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
-                response = await self._create_response(chat.response(response_id), message, ttl_s)
+                response = await self._create_response(chat.response(response_id), message, response_ttl_s)
                 if await chat.commit(record, response_id):
                     break
             await chat.refresh()
@@ -396,6 +403,8 @@ class UIMessageStreams(ChatBackend):
             raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
         sink = _UIMessageSink(response.producer(config=self._producer_config))
         writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink)
+        if ttl_s:
+            _renew_while_writing(chat, ttl_s, writing)
         await self._finish_commit(chat, old_messages)
         return response, message, writing
 
@@ -534,6 +543,14 @@ class _UIMessageSink:
 
     async def _close(self, chunks: Sequence[Chunk]) -> Offset:
         return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
+
+
+def _renew_while_writing(chat: UIChatLog, ttl_s: int, writing: "asyncio.Task[Offset]") -> None:
+    """Keep a chat from expiring during a response. Until that ends, neither its writer nor a page uses the log."""
+    retained = [chat.response(response_id) for response_id in chat.transcript.retained_ids]
+    keep_alive = KeepAlive(chat.stream, ttl_s, dependencies=retained)
+    keep_alive.start(delay_s=ttl_s / RENEWALS_PER_TTL)
+    writing.add_done_callback(lambda _: keep_alive.stop())
 
 
 def _protect_metadata(chunk: Chunk) -> Chunk:

@@ -33,9 +33,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import RetentionGoneError, SeqConflictError, StreamNotFoundError
-from durable_streams_client.integrations._keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.integrations._paths import normalize_prefix
 from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
+from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset
 

@@ -26,9 +26,9 @@ from agents.memory import Session, SessionSettings, await_session_mutation, reso
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import OffsetMismatchError, OverloadedError, RetentionGoneError, StreamNotFoundError
-from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations._paths import normalize_prefix, to_segment
 from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
+from durable_streams_client.streams.keep_alive import KeepAlive
 from durable_streams_client.types import Offset
 
 __all__ = ["DurableStreamsSession"]

@@ -8,6 +8,7 @@
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
 - ``listing``: paging through a listing, and the live page of ``Client.follow_newest``.
 - ``lease``: acquisition and renewal of a producer's writer lease.
+- ``keep_alive``: ``KeepAlive``, which renews a stream's TTL during work that neither reads nor writes it.
 - ``attempt``, ``job``: ``Attempt``, the writer of a job that may be retried, and the format of its stream.
 - ``handle``: the protocol through which these use a ``Stream`` without importing it.
 

@@ -18,6 +18,7 @@ from durable_streams_client.errors import (
     UnavailableError,
     WorkLostError,
 )
+from durable_streams_client.streams.keep_alive import KeepAlive
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
@@ -50,6 +51,8 @@ class SubscriptionLeaseKeeper:
         self._lease_s = grant.lease_s
         self._claimed: set[str] = set()
         self.remaining: dict[str, PendingStream] = {}
+        self._keep_alives: dict[str, KeepAlive] = {}
+        """By path, the TTL renewals of the streams in progress. An expiry would delete their unprocessed messages."""
         self._unsent = unsent
         self._add_streams(grant.streams)
         self._renewed_s = loop_time()
@@ -102,6 +105,8 @@ class SubscriptionLeaseKeeper:
         self._claimed &= busy
         self.remaining = {path: stream for path, stream in self.remaining.items() if path in busy}
         self._add_streams(stream for stream in grant.streams if stream.path not in busy)
+        for path in self._keep_alives.keys() - self.remaining.keys():
+            self._drop_stream(path)
         return True
 
     def record(self, ack: StreamAck) -> None:
@@ -111,7 +116,12 @@ class SubscriptionLeaseKeeper:
         if pending is not None and ack.offset < pending.tail and not ack.retry_after_ms:
             self.remaining[ack.path] = replace(pending, offset=ack.offset, checkpoint=ack.checkpoint)
         else:
-            self.remaining.pop(ack.path, None)
+            self._drop_stream(ack.path)
+
+    def _drop_stream(self, path: str) -> None:
+        self.remaining.pop(path, None)
+        if keep_alive := self._keep_alives.pop(path, None):
+            keep_alive.stop()
 
     async def read(self, path: str) -> Page | None:
         """Return a stream's next append. If there is none, remove the stream from ``remaining``."""
@@ -126,8 +136,11 @@ class SubscriptionLeaseKeeper:
                 self._back_off(path, error)
             return None
         if page is not None and page.bodies:
+            if path not in self._keep_alives:
+                self._keep_alives[path] = KeepAlive(Stream(self._session, path), page.ttl_s)
+                self._keep_alives[path].start()
             return page
-        self.remaining.pop(path, None)
+        self._drop_stream(path)
         return None
 
     async def _read_retained(self, path: str) -> Page | None:
@@ -164,7 +177,7 @@ class SubscriptionLeaseKeeper:
         log.warning("stream is unavailable; leaving its data to a later claim", extra={"fields": fields})
         shard_of = self._session.transport.shard_of
         for other in [other for other in self.remaining if shard_of(other) == shard_of(path)]:
-            del self.remaining[other]
+            self._drop_stream(other)
 
     async def flush(self, path: str) -> None:
         """Store all cursors, unless a concurrent call has stored that of ``path``. Raises WorkLostError."""
@@ -260,8 +273,10 @@ class SubscriptionLeaseKeeper:
         return True
 
     def stop_heartbeats(self) -> None:
-        """Stop renewing the lease."""
+        """Stop renewing the lease and the TTLs of the streams."""
         self._heartbeats.cancel()
+        for keep_alive in self._keep_alives.values():
+            keep_alive.stop()
 
 
 def _rank(cursor: StreamAck | PendingStream) -> tuple[Offset, int, int]:

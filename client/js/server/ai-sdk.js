@@ -9,6 +9,7 @@ import { ignoreMissing, RequestError } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
 import { childPath } from "./chats/store.js";
 import { sleep } from "./cluster.js";
+import { keepAlive } from "./keep-alive.js";
 import { encodePath } from "./paths.js";
 
 /** @import { UIMessage, UIMessageChunk } from "ai" */
@@ -21,8 +22,6 @@ import { encodePath } from "./paths.js";
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 
 const MISSING_CHAT_POLL_MS = 1000;
-/** It keeps the delay within the range of a timer. */
-const MAX_RENEWAL_INTERVAL_MS = 3_600_000;
 
 /**
  * What `generate` receives.
@@ -86,30 +85,10 @@ export function createChatHandler(options) {
     const writing = writeResponse(cluster, path, (signal) => generate({ ...context, signal }));
     backend.runInBackground(writing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
-    backend.runInBackground(renewWhileWriting(chat, writing).catch(ignoreMissing));
+    // Until the response ends, neither its writer nor a page uses the log.
+    const retained = log.transcript.retainedIds.map((id) => childPath(chat, id));
+    backend.runInBackground(keepAlive(cluster, chat.path, writing, retained));
     return follow(chat, answer, []);
-  }
-
-  /**
-   * Keep a chat from expiring during a response. Until that ends, neither its writer nor a page uses the log.
-   * @param {Chat} chat
-   * @param {Promise<void>} writing
-   */
-  async function renewWhileWriting(chat, writing) {
-    const ended = new AbortController();
-    const { signal } = ended;
-    const end = () => ended.abort();
-    writing.then(end, end);
-    const ttlSeconds = await store.readTtlSeconds(chat);
-    if (!ttlSeconds) return;
-    try {
-      for (;;) {
-        await sleep(Math.min((ttlSeconds * 1000) / 3, MAX_RENEWAL_INTERVAL_MS), signal);
-        await renew(chat, signal);
-      }
-    } catch (error) {
-      if (!signal.aborted) throw error;
-    }
   }
 
   /**

@@ -1,6 +1,7 @@
 // A claim in progress: its lease, its acknowledgements, and the turns of its streams.
 import { StreamAttempts } from "./attempts.js";
 import { ClusterError, sleep } from "./cluster.js";
+import { keepAlive } from "./keep-alive.js";
 import { encodePath } from "./paths.js";
 
 /** How long a worker retries a request. The stream then frees its slot, and a later claim hands it out again. */
@@ -200,8 +201,13 @@ export class Claim {
   /** @param {StreamAttempts} stream */
   async #serveTurn(stream) {
     this.#busy.add(stream);
+    const turn = stream.serveTurn();
+    // An expiry during a long handler call would delete the stream's unprocessed messages.
+    keepAlive(this.cluster, stream.path, turn).catch((error) => {
+      this.warn("cannot renew the TTL of a stream", { stream: stream.path, error });
+    });
     try {
-      if (await stream.serveTurn()) this.#waiting.push(stream);
+      if (await turn) this.#waiting.push(stream);
     } catch (error) {
       if (!this.#lease.signal.aborted) this.warn("leaving a stream to a later claim", { stream: stream.path, error });
     } finally {

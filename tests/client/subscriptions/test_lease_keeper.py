@@ -1,13 +1,15 @@
 """The worker's reads, against a scripted transport."""
 
+import asyncio
 from typing import Any
 
 import pytest
 
 from durable_streams_client.errors import RetentionGoneError, UnavailableError
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
-from durable_streams_client.types import Page, PendingStream, SubscriptionLeaseGrant, SubscriptionLeaseRef
+from durable_streams_client.types import Page, PendingStream, StreamAck, SubscriptionLeaseGrant, SubscriptionLeaseRef
 from tests.client.fake_transport import make_client
+from tests.client.integrations.embedded import list_paths, virtual_time_client
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -36,6 +38,26 @@ async def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -
     assert page.data == b"rest"
     (record,) = caplog.records
     assert vars(record)["fields"] == {"subscription": "sub", "stream": "s", "from": "1", "to": "5"}
+
+
+async def test_renews_ttl_of_stream_until_it_is_processed_or_lease_ends() -> None:
+    async with virtual_time_client() as client:
+        streams = []
+        for path in ("processed", "unfinished"):
+            created = await client.stream(path).create(content_type="text/plain", ttl_s=2, body="work")
+            streams.append(PendingStream(path, False, "-1", created.next_offset))
+        grant = SubscriptionLeaseGrant(SubscriptionLeaseRef("sub", "wake", 1, "token"), tuple(streams), 600.0)
+        lease = SubscriptionLeaseKeeper(client.session, grant, {})
+        for stream in streams:
+            await lease.read(stream.path)
+        await asyncio.sleep(10)
+        assert await list_paths(client) == ["processed", "unfinished"]
+        lease.record(StreamAck("processed", streams[0].tail))
+        await asyncio.sleep(4)
+        assert await list_paths(client) == ["unfinished"]
+        lease.stop_heartbeats()
+        await asyncio.sleep(4)
+        assert await list_paths(client) == []
 
 
 class PartialOutage:

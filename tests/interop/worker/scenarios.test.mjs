@@ -4,6 +4,7 @@ import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import * as server from "durable-streams-cluster/server";
 
 const [url, signingKey] = process.argv.slice(2);
@@ -52,6 +53,21 @@ test("a handler that hangs is dead-lettered", async () => {
   await append("hangs/a", "hang", "stop");
   assert.deepEqual(await work("hangs", () => new Promise(() => {}), { timeoutMs: 20 }), ["hang 1", "hang 2"]);
   assert.equal((await read("hangs/a.dead-letters/hangs"))[0].error, "TimeoutError");
+});
+
+test("a stream does not expire during a handler call that outlasts its TTL", async () => {
+  await subscribe("expires");
+  const headers = { "Content-Type": "application/json", "Stream-TTL": "3" };
+  await cluster.request("PUT", "expires/a", { headers, body: '"slow"' });
+  let messages;
+  await work("expires", async (_, stop) => {
+    // This stream expires after the other one would have.
+    await cluster.request("PUT", "clock", { headers: { "Stream-TTL": "4" } });
+    while (await cluster.request("HEAD", "clock").catch(() => false)) await sleep(100);
+    messages = await read("expires/a").catch(String);
+    stop.abort();
+  });
+  assert.deepEqual(messages, ["slow"]);
 });
 
 test("a message of a deleted stream leaves no dead letter", async () => {

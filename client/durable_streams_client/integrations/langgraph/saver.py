@@ -24,10 +24,10 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from durable_streams_client import sync
 from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import StreamNotFoundError
-from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.runs import call_when_run_ends, is_from_run
 from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
+from durable_streams_client.streams.keep_alive import KeepAlive
 
 T = TypeVar("T")
 

@@ -30,10 +30,10 @@ from langgraph.checkpoint.base.id import uuid6
 
 from durable_streams_client.client import Client
 from durable_streams_client.errors import OutcomeUnknownError, OverloadedError, StreamNotFoundError, UnavailableError
-from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations._paths import normalize_prefix, to_segment
 from durable_streams_client.integrations.langgraph.record_log import CONTENT_TYPE, RecordCache, RecordLog
 from durable_streams_client.integrations.langgraph.stream_map import Blob, StreamMap
+from durable_streams_client.streams.keep_alive import KeepAlive
 
 MAX_INLINE_VALUE_BYTES = 256
 """A channel value up to this size is repeated in each checkpoint, which is cheaper than a request to load it."""

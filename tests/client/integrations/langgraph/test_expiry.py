@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from durable_streams_client import Client, sync
-from durable_streams_client.integrations._keep_alive import KeepAlive
 from durable_streams_client.integrations.langgraph import DurableStreamsSaver
+from durable_streams_client.streams.keep_alive import KeepAlive
 from tests.client.integrations.embedded import list_paths, virtual_time_client
 from tests.client.integrations.langgraph.test_saver import config
 

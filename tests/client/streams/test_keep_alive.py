@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client import UnavailableError
-from durable_streams_client.integrations._keep_alive import KeepAlive
+from durable_streams_client.streams.keep_alive import KeepAlive
 from tests.client.integrations.embedded import intercept_next, list_paths, virtual_time_client
 
 pytestmark = pytest.mark.loop("virtual", timeout_s=600)

@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Self
 
 from durable_streams_client.errors import ClientClosedError, DurableStreamError, StreamNotFoundError
@@ -18,11 +20,21 @@ RECHECK_INTERVAL_S = 20
 
 
 class KeepAlive:
-    """A background task that reads a stream three times per TTL. It never creates the stream."""
+    """A background task that reads a stream three times per TTL. It never creates the stream.
 
-    def __init__(self, stream: Stream, ttl_s: int | None) -> None:
-        """Prepare the task. ``ttl_s`` is the TTL that the adapter gives to new streams; an existing one may differ."""
+    A writer that holds a lease on the stream does not need it, because a TTL does not expire such a stream.
+    """
+
+    def __init__(self, stream: Stream, ttl_s: int | None, *, dependencies: Sequence[Stream] = ()) -> None:
+        """Prepare the task.
+
+        Args:
+            stream: The stream to renew.
+            ttl_s: The expected TTL, in seconds. That of an existing stream may differ.
+            dependencies: Streams with longer TTLs that ``stream`` refers to. Each renewal reads them first.
+        """
         self._stream = stream
+        self._dependencies = dependencies
         self._default_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else RECHECK_INTERVAL_S
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -66,6 +78,9 @@ class KeepAlive:
             ttl_s = (await self._stream.head()).ttl_s
             if not ttl_s:
                 return self._default_interval_s
+            for dependency in self._dependencies:
+                with suppress(StreamNotFoundError):
+                    await dependency.read(NOW)
             await self._stream.read(NOW)  # A HEAD request does not renew the TTL.
         except StreamNotFoundError:
             return self._default_interval_s

@@ -1,0 +1,47 @@
+// Renewal of a stream's TTL while work on the stream is running.
+import { ClusterError, sleep } from "./cluster.js";
+
+const RENEWALS_PER_TTL = 3;
+/** The interval for the shortest possible TTL, which is one second. Shorter work causes no request. */
+const MIN_INTERVAL_MS = 1000 / RENEWALS_PER_TTL;
+/** It keeps the delay within the range of a timer. */
+const MAX_INTERVAL_MS = 3_600_000;
+
+/**
+ * Read a stream three times per TTL, until the work ends or the stream is deleted. A writer that holds a lease on the
+ * stream does not need this, because a TTL does not expire such a stream.
+ * @param {import("./cluster.js").Cluster} cluster
+ * @param {string} path A stream that the caller has just read or written.
+ * @param {Promise<unknown>} work
+ * @param {string[]} [dependencies] Streams with longer TTLs that the stream refers to. Each renewal reads them first.
+ * @throws {ClusterError} The cluster has rejected a request. Temporary failures are retried.
+ */
+export async function keepAlive(cluster, path, work, dependencies = []) {
+  const ended = new AbortController();
+  const { signal } = ended;
+  const end = () => ended.abort();
+  work.then(end, end);
+  const options = { signal, timeoutMs: Infinity };
+  const readOptions = { ...options, query: { offset: "now" } };
+  try {
+    await sleep(MIN_INTERVAL_MS, signal);
+    const head = await cluster.request("HEAD", path, options);
+    const ttlSeconds = Number(head.headers.get("stream-ttl"));
+    if (!ttlSeconds) return;
+    for (;;) {
+      for (const dependency of dependencies) await cluster.request("GET", dependency, readOptions).catch(ignoreDeleted);
+      await cluster.request("GET", path, readOptions);
+      await sleep(Math.min((ttlSeconds * 1000) / RENEWALS_PER_TTL, MAX_INTERVAL_MS), signal);
+    }
+  } catch (error) {
+    if (!signal.aborted) ignoreDeleted(error);
+  }
+}
+
+/**
+ * Check the status, because the response to a `HEAD` request has no error code.
+ * @param {unknown} error
+ */
+function ignoreDeleted(error) {
+  if (!(error instanceof ClusterError && [404, 410].includes(error.status))) throw error;
+}
