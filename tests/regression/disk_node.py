@@ -46,7 +46,7 @@ async def run_disk_node(path: Path) -> AsyncIterator[Any]:
     """Run a node on ``path``, and drain and close it on exit."""
     node = DiskNode(path)
     try:
-        await node.driver.start(node.streams.expiry)
+        await node.driver.start(node.streams.leader_hooks)
         yield node
         await node.driver.drain()
     finally:

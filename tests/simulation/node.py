@@ -436,7 +436,7 @@ class NodeProcess:
             now = Now(monotonic_ms, self.driver.clock.now().wall_ms)
             released = list(self.replica._gate._released)
             effects = self._step(
-                now, admission=self.driver.admission, prepare=self.streams.expiry.prepare, syncing=syncing
+                now, admission=self.driver.admission, prepare=self.streams.leader_hooks.prepare, syncing=syncing
             )
             assert not effects.batch, "a skipped step would have written to the store"
             no_effects = Effects(effects.batch, outbox=released, batch_delay_ms=idle_ms)

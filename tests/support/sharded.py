@@ -98,7 +98,7 @@ class ShardNode:
 
     async def start(self, *, background: bool) -> None:
         """Start the node, without waiting for its slots."""
-        await self.world.driver.start(self.local.expiry)
+        await self.world.driver.start(self.local.leader_hooks)
         self.is_running = True
         if background:
             self.world.services._has_caught_up = True  # The cold tier waits for the end of ``start``.

@@ -164,7 +164,7 @@ def build_streams(driver: Driver, limits: Limits, authenticator: Authenticator |
 async def start_driver(driver: Driver) -> LocalStreamService:
     """Start a driver with the default limits and no policies, and return its stream service."""
     streams = build_streams(driver, Limits())
-    await driver.start(streams.expiry)
+    await driver.start(streams.leader_hooks)
     return streams
 
 
@@ -285,7 +285,7 @@ class World:
     def enforce_quotas(self, authenticator: Authenticator) -> None:
         """Switch the running node to a stream service with the quotas of an authenticator that was created later."""
         self.streams = build_streams(self.driver, self.limits, authenticator)
-        self.driver._ready_loop.start(self.streams.expiry)
+        self.driver._ready_loop.start(self.streams.leader_hooks)
 
 
 async def start_node(
@@ -299,7 +299,7 @@ async def start_node(
     """Return a serving node with the prefix policies ``prefixes``. ``options`` are arguments of ``World``."""
     config = replace(CONFIG, policies=parse_policies(prefixes))
     world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(origin_ms), config=config, **options)
-    await world.driver.start(world.streams.expiry)
+    await world.driver.start(world.streams.leader_hooks)
     return world
 
 

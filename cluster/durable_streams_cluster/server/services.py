@@ -456,7 +456,7 @@ class NodeServices(Generic[F]):
             await self.cold_tier.check_access()
         if self.membership is not None:
             self.membership.start()
-        await self.driver.start(self.local.expiry)
+        await self.driver.start(self.local.leader_hooks)
         # The wait for a leader is unbounded. Meanwhile, requests must time out and freed disk space must be noticed.
         self._background_task = asyncio.create_task(self.background.run(), name="background")
         await self.frontend.start()

@@ -2,6 +2,7 @@
 
 - ``local``: the service. Reads use the committed state, and writes are proposed to the Raft group.
 - ``write_path``: the stages that a write passes before it is proposed, in order.
+- ``leader_hooks``: the decisions that only the leader makes, such as the prefix policy of a new stream.
 - ``expiry``: TTLs and Expires-At times, which only the leader evaluates.
 - ``leases``: the expiry of writer leases, which also only the leader evaluates.
 - ``forks``: the search for the byte position at which a fork (a stream that branches off another) leaves its source.

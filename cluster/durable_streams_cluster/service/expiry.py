@@ -20,24 +20,13 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.ids import NodeId, Term
-from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_intents import wait_for_intent
-from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
 from durable_streams_cluster.storage.prefetch import plan_meta, plan_stream
 from durable_streams_cluster.streams import expiry, ownership
-from durable_streams_cluster.streams.commands import (
-    Append,
-    Command,
-    Create,
-    Expire,
-    ExpireLease,
-    Pin,
-    Touch,
-    WriteCommand,
-)
+from durable_streams_cluster.streams.commands import Command, Expire, Touch
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 
@@ -65,18 +54,11 @@ See docs/design/time.md#ttl-renewal.
 
 
 class ExpiryManager:
-    """The manager that deletes expired streams on access and renews TTLs on reads. Implements ``LeaderHooks``."""
+    """The manager that deletes expired streams on access and renews TTLs on reads."""
 
-    def __init__(self, group: GroupHandle, policies: Policies, leases: LeaseManager) -> None:
-        self._leases = leases
+    def __init__(self, group: GroupHandle) -> None:
         self._group = group
-        self._policies = policies
         self._view = self._group.view
-        self.needs_cluster_time = policies.has_age_retention or bool(policies.compaction_prefixes)
-        """Whether the leader must replicate cluster time through the Raft log even if no stream has a TTL.
-
-        True if any prefix policy uses age retention or compaction.
-        """
         self._renewed: dict[StreamRef, int] = {}
         """The leader's in-memory renewals: for each stream, the cluster time (ms) of its latest unreplicated read."""
         self._had_clock_skew = False
@@ -84,40 +66,14 @@ class ExpiryManager:
 
     # -------------------------------------------------------------------------------------------------------- writes
 
-    def prepare(self, command: Command, cluster_ms: int) -> tuple[Command, ...]:
-        """Return the commands that the leader appends to the log for ``command`` at cluster time ``cluster_ms``.
+    def recheck(self, command: Expire, cluster_ms: int) -> tuple[Command, ...]:
+        """Return the commands to log for an ``Expire``, which has no effect unless its stream is still due.
 
-        If ``command`` refers to a stream that is due, an ``Expire`` for that stream precedes ``command``. The stream is
-        then already deleted when ``command`` is applied.
+        The command may come from a former leader that did not know of later reads.
         """
-        if type(command) is Append:  # A type check is much faster than pattern matching.
-            return self._expire_commands(command.path, cluster_ms) + (command,)  # noqa: RUF005 (faster)
-        match command:
-            case Create(path=path):
-                expirations = self._expire_commands(path, cluster_ms)
-                if command.fork is not None:
-                    expirations += self._expire_commands(command.fork.source, cluster_ms)
-                if self._policies:
-                    policy = self._policies.for_path(path)
-                    command = replace(
-                        command,
-                        default_ttl_s=policy.ttl_s,
-                        max_bytes=policy.max_bytes,
-                        reuses_deleted_path=bool(policy.reuse_deleted_paths),
-                    )
-                return (*expirations, command)
-            case Expire(path=path):
-                # The command may come from a former leader that did not know of later reads. Check the stream
-                # again, and cancel the command if the stream is no longer due.
-                return self._expire_commands(path, cluster_ms) or (replace(command, touched_at=NEVER_TOUCHED),)
-            case ExpireLease():
-                return (self._leases.prepare(command),)
-            case _ if isinstance(command, WriteCommand | Pin):
-                return (*self._expire_commands(command.path, cluster_ms), command)
-            case _:
-                return (command,)
+        return self.list_due(command.path, cluster_ms) or (replace(command, touched_at=NEVER_TOUCHED),)
 
-    def _expire_commands(self, path: str, cluster_ms: int) -> tuple[Command, ...]:
+    def list_due(self, path: str, cluster_ms: int) -> tuple[Command, ...]:
         """Return one ``Expire`` if the stream at ``path`` is due, otherwise an empty tuple."""
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
@@ -257,7 +213,7 @@ class ExpiryManager:
     def expire_if_due(self, path: str) -> WriteFuture | None:
         """Propose to expire the stream at ``path`` if it is due. Return None if it is not."""
         try:
-            expirations = self._expire_commands(path, self._group.cluster_time_ms())
+            expirations = self.list_due(path, self._group.cluster_time_ms())
         except StorageError as error:
             raise self._group.fail(error) from error
         return self._group.propose(expirations[0]) if expirations else None

@@ -58,6 +58,7 @@ from durable_streams_cluster.service.inherited import (
     InheritedRecords,
     SegmentLost,
 )
+from durable_streams_cluster.service.leader_hooks import ServiceLeaderHooks
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.listing_changes import ListingChangeLog
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
@@ -158,7 +159,8 @@ class LocalStreamService:
         shards.serve(QUERY_SEGMENT, SegmentServer(group, self.cold, self._read_barrier).answer)
         self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
-        self.expiry = ExpiryManager(group, policies, self.leases)
+        self.expiry = ExpiryManager(group)
+        self.leader_hooks = ServiceLeaderHooks(policies, self.expiry, self.leases)
         self._prefetcher = group.prefetcher
         self.fork_steps = ForkSteps()
         self._outbox = UnpinOutbox(group, shards, self.fork_steps)

@@ -199,5 +199,5 @@ async def start_cold_node(
 ) -> ColdNode:
     """Return a serving node. ``options`` are arguments of ``ColdNode``."""
     node = ColdNode(bucket or MemoryBucket(), kv or StallingKv(), **options)  # type: ignore[arg-type]
-    await node.driver.start(node.streams.expiry)
+    await node.driver.start(node.streams.leader_hooks)
     return node

@@ -248,7 +248,7 @@ async def test_follower_read_renews_many_ttls_in_one_batch() -> None:
     streams = LocalStreamService(
         driver.group, Limits(), policies=Policies({}), authenticator=None, validators=(), shards=SingleShardCalls()
     )
-    driver._ready_loop.start(streams.expiry)
+    driver._ready_loop.start(streams.leader_hooks)
     paths = [f"s{number}" for number in range(50)]
     await asyncio.gather(*(streams.submit(create(path, ttl_s=3600)) for path in paths))
     await asyncio.sleep(400)

@@ -64,7 +64,7 @@ class StateWorld(World):
 @asynccontextmanager
 async def running_compactor(policy: str = "rooms/ compact-state=2KiB") -> AsyncIterator[StateWorld]:
     world = StateWorld(policy)
-    await world.driver.start(world.streams.expiry)
+    await world.driver.start(world.streams.leader_hooks)
     await world.streams.submit(replace(create(PATH), content_type=JSON))
     task = asyncio.ensure_future(world.compactor.queue.run())
     yield world
