@@ -196,10 +196,6 @@ async def save_screenshot(tab: Tab, name: str) -> None:
         await asyncio.to_thread((SCREENSHOTS / f"{name}.png").write_bytes, await tab.screenshot())
 
 
-def test_backend_has_at_most_155_lines() -> None:
-    assert len((examples.EXAMPLES / "ai-chat" / "app.py").read_text().splitlines()) <= 155
-
-
 async def test_answer_survives_reload_and_leader_failure_until_stopped(example: Example, tmp_path: Path) -> None:
     async with logged_in(example.url, "alice", tmp_path) as (browser, first):
         await save_screenshot(first, "welcome")

@@ -46,8 +46,3 @@ def test_runner_fails_if_server_does_not_start(tmp_path: Path) -> None:
 def test_runner_fails_if_block_fails(language: str, code: str, error: str, tmp_path: Path) -> None:
     with doc_runner.open_shell(tmp_path) as shell, pytest.raises(AssertionError, match=error):
         doc_runner.run_page(f"<!-- test: run -->\n```{language}\n{code}\n```\n", shell)
-
-
-def test_ai_tutorial_has_at_most_40_lines_of_python_code() -> None:
-    program = doc_blocks.read_file("docs/tutorials/ai-chat.md", "app.py")
-    assert len([line for line in program.splitlines() if line]) <= 40

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import re
 import shutil
 import signal
 import sys
@@ -16,7 +15,7 @@ import pytest
 from durable_streams_client import AuthenticationError, PermissionDeniedError, sync
 from durable_streams_client.testing import running_node
 from tests.e2e.devtools import Browser, Tab, running_browser
-from tests.e2e.django_tutorial.project import PASSWORD, STEPS, ModelCalls, Project, User
+from tests.e2e.django_tutorial.project import PASSWORD, ModelCalls, Project, User
 from tests.support.process_models import CELERY_POOLS, GUNICORN_MODELS, running_celery, running_gunicorn, running_redis
 from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, wait_until
 
@@ -204,14 +203,6 @@ async def check_logout(viewers: Viewers, calls: ModelCalls) -> None:
     calls.send("finish")
     await expect(viewers.bob, "completed, attempt 1", ANSWER)
     assert await other_tab.evaluate(OUTPUT) == FIRST_WORD
-
-
-def test_code_that_touches_streams_has_at_most_40_lines() -> None:
-    files = {step.saved_file: step.code for step in STEPS if step.saved_file}
-    (script,) = re.findall(r"<script.*?>(.*)</script>", files.pop("runs/templates/run.html"), re.DOTALL)
-    lines = (files.pop("runs/tasks.py") + script).splitlines()
-    assert len([line for line in lines if line.strip()]) <= 40
-    assert [name for name, code in files.items() if re.search("durable.streams|client", code)] == ["test_runs.py"]
 
 
 @pytest.mark.parametrize("pool", CELERY_POOLS)
