@@ -7,6 +7,8 @@ PYTHON ?=
 ARGS ?=
 # Parts of the nightly tier to run, separated by spaces. Default: every nightly-* target below.
 PART ?= $(shell sed -n 's/^nightly-\([a-z0-9-]*\):.*/\1/p' Makefile)
+# The slowest parts, which the nightly workflow runs only once a week.
+WEEKLY_PARTS = simulation planted bucket ai-frontends
 # Number of simulation seeds, and the first seed: a number, or "commit" to derive it from the commit hash.
 SEEDS ?= 200
 FROM ?= commit
@@ -26,10 +28,11 @@ TAG ?= v$(VERSION)
 VERSION = $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
 CHART = helm/durable-streams
 ACTIONLINT = .cache/actionlint
+LOCK = tools/constraints.txt
 VENV = .venv
 BIN = $(VENV)/bin
 PIP_INSTALL = $(BIN)/python -m pip --disable-pip-version-check --quiet install
-UV_INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python
+UV_INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python --constraints $(LOCK)
 PYTEST = $(BIN)/python -m pytest
 MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs
 RUN_EXAMPLE = PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python examples
@@ -324,6 +327,13 @@ release: release-check wheel ## Check versions; build the wheel, the sdist, the 
 dev: $(VENV)/.dev ## Create .venv with the development dependencies
 	@mkdir -p $(PYTEST_DEBUG_TEMPROOT)
 
+lock: $(VENV)/.serve ## Update the lock files after a change of dependencies (ARGS=--upgrade also upgrades Python packages)
+	@$(PIP_INSTALL) 'uv>=0.9'
+	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
+		--all-extras $(addprefix --group=,dev nightly model bench docs fuzz) --output-file $(LOCK) pyproject.toml $(ARGS)
+	@$(MAKE) node
+	$(BIN)/python -m tests.support.npm
+
 clean: ## Remove everything that was built or downloaded; keeps ./data
 	rm -rf $(VENV) .cache dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -not -path './.git/*' -prune -exec rm -rf {} +
@@ -351,9 +361,12 @@ release-check:
 	@grep -qxE '## $(VERSION) \([0-9]{4}-[0-9]{2}-[0-9]{2}\)' CHANGELOG.md || \
 		{ echo "CHANGELOG.md needs the heading '## $(VERSION) (YYYY-MM-DD)'" >&2; exit 1; }
 
-# The nightly workflow derives its job matrix from this list.
+# The nightly workflow derives its job matrix from these lists.
 list-parts:
 	@echo $(PART)
+
+list-daily-parts:
+	@echo $(filter-out $(WEEKLY_PARTS),$(PART))
 
 # Node.js runs the official suite and clients. If the machine has none, it comes from a PyPI package.
 node: dev
@@ -392,7 +405,7 @@ $(VENV)/.examples: $(VENV)/.serve
 	@touch $@
 
 # Everything else is installed with uv, which is much faster. The development dependencies include the server.
-$(VENV)/.dev: pyproject.toml $(if $(VENV_OK),,recreate-venv)
+$(VENV)/.dev: pyproject.toml $(LOCK) $(if $(VENV_OK),,recreate-venv)
 	@echo "$(VENV): installing the development dependencies"
 	@$(PIP_INSTALL) 'uv>=0.9'
 	@$(UV_INSTALL) --group dev --editable '.[all]'

@@ -2,7 +2,8 @@ name: Nightly
 
 on:
   schedule:
-    - cron: "17 2 * * *"
+    - cron: "17 2 * * 1-6"
+    - cron: "17 2 * * 0" # On Sundays, and when started by hand, the slowest parts run too.
   workflow_dispatch:
 
 permissions:
@@ -21,13 +22,15 @@ jobs:
       - id: list
         name: Read the parts from the Makefile
         shell: bash
-        run: make list-parts | jq --raw-input --raw-output '"parts=\(split(" "))"' >>"$GITHUB_OUTPUT"
+        run: make "$LIST" | jq --raw-input --raw-output '"parts=\(split(" "))"' >>"$GITHUB_OUTPUT"
+        env:
+          LIST: ${{ github.event.schedule == '17 2 * * 1-6' && 'list-daily-parts' || 'list-parts' }}
 
   test:
     name: ${{ matrix.part }}
     needs: list
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:

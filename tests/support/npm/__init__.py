@@ -56,9 +56,10 @@ def environment() -> dict[str, str]:
 
 
 def packages(project: Path = HERE) -> Path:
-    """Install the packages in a project's package.json, cached by its hash. Return the parent of node_modules."""
+    """Install the packages in a project's lock file, cached by its hash. Return the parent of node_modules."""
     manifest = (project / "package.json").read_bytes()
-    directory = CACHE / hashlib.sha256(manifest).hexdigest()[:16]
+    versions = (project / "package-lock.json").read_bytes()
+    directory = CACHE / hashlib.sha256(manifest + versions).hexdigest()[:16]
     if (directory / "node_modules").is_dir():
         return directory
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -70,10 +71,9 @@ def packages(project: Path = HERE) -> Path:
             staging = Path(scratch, "fresh")
             staging.mkdir()
             (staging / "package.json").write_bytes(manifest)
-            options = ["--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
-            subprocess.run(
-                [*commands()[1], "install", *options], cwd=staging, env=environment(), timeout=300, check=True
-            )
+            (staging / "package-lock.json").write_bytes(versions)
+            options = ["--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
+            subprocess.run([*commands()[1], "ci", *options], cwd=staging, env=environment(), timeout=300, check=True)
             shutil.rmtree(directory, ignore_errors=True)
             staging.rename(directory)
     return directory

@@ -1,0 +1,19 @@
+"""Update the lock file of every npm project in ``tests/`` and ``tools/``."""
+
+import subprocess
+
+from tests.support.npm import ROOT, commands, environment
+
+# Without the URLs of the packages, a lock file works with any registry.
+OPTIONS = ["--package-lock-only", "--omit-lockfile-registry-resolved", "--no-audit", "--no-fund", "--loglevel=error"]
+
+
+def main() -> None:
+    for manifest in sorted([*ROOT.glob("tests/**/package.json"), *ROOT.glob("tools/**/package.json")]):
+        if "node_modules" not in manifest.parts:
+            print(manifest.relative_to(ROOT), flush=True)
+            subprocess.run([*commands()[1], "install", *OPTIONS], cwd=manifest.parent, env=environment(), check=True)
+
+
+if __name__ == "__main__":
+    main()
