@@ -9,13 +9,13 @@ The modules and packages are layers, listed here from lowest to highest. Each im
 enforces this.
 
 - ``errors``, ``types``: exceptions and values.
-- ``_internal``, ``_processes``, ``_threads``: helpers for encoding, retries, forks and threads.
+- ``_internal``: helpers for encoding, retries and forks.
 - ``paths``, ``tokens``: the paths of tenants, and token minting.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
 - ``streams``: stream handles, producers, writer leases, job attempts and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
 - ``client``: the asyncio ``Client``.
-- ``_loop_thread``, ``_blocking``, ``sync``: the blocking API, which is generated on top of the first two.
+- ``_blocking``, ``sync``: the hand-written and the generated part of the blocking API.
 - ``admin``, ``ai``, ``integrations``, ``state``, ``testing``, ``yjs``: optional APIs, independent of each other.
 - ``cli``: the command line.
 """

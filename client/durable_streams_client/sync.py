@@ -23,9 +23,10 @@ from os import PathLike
 from types import TracebackType
 from typing import Any, Self
 
-from durable_streams_client import _blocking, client
-from durable_streams_client._blocking import T
-from durable_streams_client._loop_thread import LoopThread
+from durable_streams_client import client
+from durable_streams_client._blocking import bases as _blocking
+from durable_streams_client._blocking.bases import T
+from durable_streams_client._blocking.loop_thread import LoopThread
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.consumer import OffsetStore
 from durable_streams_client.streams.job import JobState

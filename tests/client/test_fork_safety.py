@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from durable_streams_client import Client, ClientClosedError, DurableStreamError, sync
-from durable_streams_client._processes import ProcessLocal
+from durable_streams_client._internal.processes import ProcessLocal
 from durable_streams_client.admin import Admin
 from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.grpc import process

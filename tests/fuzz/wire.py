@@ -13,7 +13,6 @@ from typing import Any
 
 import h11
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_server.connection import (
     LINGER_BYTES,
@@ -22,6 +21,7 @@ from durable_streams_cluster.http_server.connection import (
     Connection,
     SharedState,
 )
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.health import HealthApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.fuzz import responses

@@ -16,7 +16,8 @@ PURE_PACKAGES = (
 )
 
 _MODULES_BY_PACKAGE = {
-    f"{CLUSTER}.api": "page_memory validation",
+    f"{CLUSTER}.api": "validation",
+    f"{CLUSTER}.resources": "page_memory",
     f"{CLUSTER}.auth": "credential_ref jwt_verifier policy principal rate_limit scopes",
     f"{CLUSTER}.cli.devcluster": "plan",
     f"{CLUSTER}.common": "errors ids limits named_limits path_cache text",

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import Stream, _blocking
-from durable_streams_client._loop_thread import LoopThread
+from durable_streams_client import Stream
+from durable_streams_client._blocking import bases as _blocking
+from durable_streams_client._blocking.loop_thread import LoopThread
 from tools.generate_sync import UnsupportedError, render_class
 
 

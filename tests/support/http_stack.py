@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
@@ -13,6 +12,7 @@ from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.http_server.exchange import App
 from durable_streams_cluster.http_server.server import HttpServer
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 

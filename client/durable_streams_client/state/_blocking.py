@@ -1,10 +1,10 @@
-"""The hand-written base classes of ``state.sync``. See ``durable_streams_client._blocking`` for the rules."""
+"""The hand-written base classes of ``state.sync``. See ``durable_streams_client._blocking.bases`` for the rules."""
 
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from durable_streams_client._blocking import Wrapper
-from durable_streams_client._loop_thread import LoopThread
+from durable_streams_client._blocking.bases import Wrapper
+from durable_streams_client._blocking.loop_thread import LoopThread
 from durable_streams_client.state import db, rows
 
 T = TypeVar("T")

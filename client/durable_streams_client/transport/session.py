@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakValueDictionary
 
-from durable_streams_client._processes import INHERITED_OBJECT, ProcessLocal
+from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.base import Transport
 from durable_streams_client.transport.flush_timer import FlushTimer

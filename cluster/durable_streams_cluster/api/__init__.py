@@ -9,13 +9,9 @@ Modules:
     shards: Calls between shards.
     future: The pending outcome of a write.
     incarnation: Binding of destructive writes to the incarnation of their stream.
-    backlog, load_shedding: The writes that wait under load, and their rejection under overload.
-    write_shares: The share of each principal in the writes in flight.
     watch: Change notifications for live readers.
     live_cursor: The position of a live read, which every protocol uses.
-    backpressure: Read backpressure, through a memory budget for unsent responses.
-    page_budget: The memory budget of the pages that requests hold.
-    page_memory: Upper bounds of the memory that the cached encodings of a page take.
+    page_hold: The hold of a task on the page that it has read.
 
 May depend on ``streams`` and lower layers.
 """

@@ -12,7 +12,6 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backlog import WaitingWrite, WriteBacklog
 from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult
 from durable_streams_cluster.common.errors import (
     ClusterError,
@@ -32,6 +31,7 @@ from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.replica import Replica
+from durable_streams_cluster.resources.backlog import WaitingWrite, WriteBacklog
 from durable_streams_cluster.streams.commands import (
     Append,
     Command,

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
 
 from msgspec.structs import asdict
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture, wait_as_client
 from durable_streams_cluster.api.interface import (
     Page,
@@ -17,7 +16,7 @@ from durable_streams_cluster.api.interface import (
     confirm_existing,
     resolve_fork_content_type,
 )
-from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.prefix_watch import KnownStreamsLimit, PrefixWatch
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
@@ -37,6 +36,7 @@ from durable_streams_cluster.grpc_api.link_guard import LinkGuard
 from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.grpc_api.watch_prefix import WatchPrefixCall
 from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, count_append
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.calls import NoStreams
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import ANY_SHARD

@@ -8,10 +8,10 @@ completes it. Only closing the connection frees a message that the client does n
 import asyncio
 from collections.abc import Awaitable
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import transfer_time_s
 from durable_streams_cluster.grpc_api.relay import current_connection
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 PRESSURE_POLL_S = 1.0
 """Interval between checks for memory pressure while a send is blocked."""

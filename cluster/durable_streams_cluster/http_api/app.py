@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.deployment import check_deployment
 from durable_streams_cluster.api.future import ABANDONED
 from durable_streams_cluster.api.interface import (
@@ -59,6 +58,7 @@ from durable_streams_cluster.http_api.multiplex.response import MultiplexedReads
 from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams import user_metadata
 from durable_streams_cluster.streams.commands import Delete, Fork, WriteCommand, estimate_size
 from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created, Outcome

@@ -9,9 +9,8 @@ import asyncio
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import BytePosition, Page, ReadRejected, ReadSource, parse_numeric_id
-from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
@@ -23,6 +22,7 @@ from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics

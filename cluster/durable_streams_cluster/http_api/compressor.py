@@ -3,12 +3,12 @@
 from functools import partial
 from typing import Protocol
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, codings
 from durable_streams_cluster.http_api.codings import CODINGS, Selection
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 _INCOMPRESSIBLE = b""
 """Cached in place of a compressed body that was not worth sending."""

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from urllib.parse import parse_qsl
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Receive, Send
 from durable_streams_cluster.common.errors import Forbidden, Unauthenticated
@@ -21,6 +20,7 @@ from durable_streams_cluster.http_api.holding import RequestHolder
 from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response, problem
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 T = TypeVar("T")
 

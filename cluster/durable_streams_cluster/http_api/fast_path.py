@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import Client, WriteResult, unwrap_result
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
@@ -34,6 +33,7 @@ from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.holding import should_hold
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, OffsetMismatch, Outcome

@@ -7,12 +7,12 @@ encodes the next piece when the client has accepted the previous one.
 import asyncio
 from collections.abc import Callable, Iterator
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import sse
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 PIECE_BYTES = 256 * KIB
 """The encoded size from which a piece takes no further slice. Backpressure reduces it to the size of a small page."""

@@ -8,10 +8,9 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, ReadSource
 from durable_streams_cluster.api.live_cursor import LiveCursor
-from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.asgi import Message
@@ -30,6 +29,7 @@ from durable_streams_cluster.http_api.pages import PageRenderer
 from durable_streams_cluster.http_api.push import PUSH_KEY, SsePusher
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 WATCH_DISCONNECT_KEY = "durable-streams.watch_disconnect"

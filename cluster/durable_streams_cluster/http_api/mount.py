@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, ShuttingDown, Unavailable
@@ -23,6 +22,7 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.app import handle_lifespan, reject_origin, respond
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 App = Callable[[Scope, Receive, Send], Awaitable[None]]

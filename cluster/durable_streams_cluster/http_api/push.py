@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.live_cursor import PushPage
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.http_api import caching, sse
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 Push = Callable[[bytes], bool]

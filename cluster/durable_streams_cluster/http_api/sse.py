@@ -16,9 +16,9 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.api.page_memory import MAX_CACHED_EVENT_BYTES, SMALL_PAGE_BYTES, SSE_EXPANSION
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
 from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
+from durable_streams_cluster.resources.page_memory import MAX_CACHED_EVENT_BYTES, SMALL_PAGE_BYTES, SSE_EXPANSION
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, media_type
 
 KEEP_ALIVE = b": keep-alive\n\n"

@@ -20,7 +20,6 @@ from uvicorn.protocols.http.flow_control import HIGH_WATER_LIMIT, FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 from uvicorn.protocols.utils import get_local_addr, get_remote_addr, is_ssl
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity
@@ -35,6 +34,7 @@ from durable_streams_cluster.http_server.exchange import READ_METHODS, App, Exch
 from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
 from durable_streams_cluster.net.listener import acked_bytes_while_sending
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 PRESSURE_STALL_TIMEOUT_MS = 1000

@@ -17,12 +17,12 @@ from collections import Counter
 from collections.abc import Iterator
 from email.utils import formatdate
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import Limits, UnauthenticatedLimits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
 from durable_streams_cluster.http_server.exchange import App
 from durable_streams_cluster.net.listener import Acceptor, TlsProvider, limit_unsent_bytes, listen
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Collector, Metric, Metrics, counter, gauge
 
 DRAIN_IDLE_GRACE_S = 0.5

@@ -11,7 +11,7 @@ from itertools import compress
 import msgspec
 
 from durable_streams_cluster.api.interface import Page, Tail
-from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle

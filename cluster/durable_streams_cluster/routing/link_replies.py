@@ -5,12 +5,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, ReadRejected
-from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint, MessageClass
 from durable_streams_cluster.telemetry.metrics import Metrics
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import msgspec
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit, Usage
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.calls import CallTable
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.endpoint import Endpoint

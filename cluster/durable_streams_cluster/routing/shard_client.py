@@ -29,13 +29,13 @@ from durable_streams_cluster.api.interface import (
     ReadStart,
     StreamInfo,
 )
-from durable_streams_cluster.api.page_budget import PageBudget
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.watch import PathWatch
-from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit
+from durable_streams_cluster.resources.page_budget import PageBudget
+from durable_streams_cluster.resources.write_shares import WriteShares
 from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.client_link import ClientLink, Interrupted, OnFollowEnd
 from durable_streams_cluster.routing.connector import Connector

@@ -10,13 +10,13 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.membership.relocation import Relocation
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, is_assigned
 from durable_streams_cluster.routing.balancer import LeaderBalancer
 from durable_streams_cluster.routing.calls import NoStreams, RoutedShardCalls

@@ -9,7 +9,7 @@ from collections import deque
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.api.page_memory import max_encoded_bytes
+from durable_streams_cluster.resources.page_memory import max_encoded_bytes
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import limit_records
 

@@ -12,8 +12,8 @@ Lease heartbeats are idempotent and need no order. They belong to no session, an
 
 A destructive write stays in the queue until it is bound (``api.incarnation``). If it fails there, it is never sent.
 
-While the link is saturated, new writes wait in a backlog (``api.backlog``), because the shard cannot shed a write that
-it has not received.
+While the link is saturated, new writes wait in a backlog (``resources.backlog``), because the shard cannot shed a
+write that it has not received.
 """
 
 import asyncio
@@ -25,7 +25,6 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backlog import WaitingWrite, WriteBacklog
 from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult
 from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
@@ -40,6 +39,7 @@ from durable_streams_cluster.common.errors import (
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, Usage
+from durable_streams_cluster.resources.backlog import WaitingWrite, WriteBacklog
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import Write, encode
 from durable_streams_cluster.storage.codecs import Session, decode_outcome

@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GrpcLimits
@@ -19,6 +18,7 @@ from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.membership.relocation import Relocation, is_relocated
 from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.features import GRPC_SERVICES
 from durable_streams_cluster.server.readiness import QUORUM_LOSS_HINT, Readiness

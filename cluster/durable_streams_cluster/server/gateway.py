@@ -14,7 +14,6 @@ from durable_streams_client import tokens
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.grpc.writer import current_traceparent
 from durable_streams_cluster.admin.traffic import TrafficSampler
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
@@ -39,6 +38,7 @@ from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.server.features import GRPC_SERVICES, build_gateway_features
 from durable_streams_cluster.server.preflight import load_target_tls

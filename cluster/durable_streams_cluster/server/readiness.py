@@ -4,7 +4,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from durable_streams_cluster.admin.status import ReadinessStatus
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import OPS_CONNECTIONS, Limits, UnauthenticatedLimits
 from durable_streams_cluster.config.schema import Address
@@ -13,6 +12,7 @@ from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.raft.quorum import is_majority
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.health import Check, HealthApp, failed_checks
 from durable_streams_cluster.telemetry.metrics import Metrics
 

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
@@ -12,6 +11,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.directory import ShardMember
 from durable_streams_cluster.routing.directory_cache import DirectoryCache

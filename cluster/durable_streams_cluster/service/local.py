@@ -5,7 +5,7 @@ expired stream as deleted (see ``ExpiryManager``).
 
 A read returns a page: consecutive records of one stream. To build a page, the service reads the records in slices and
 yields to the event loop between slices. Only a small page is built at once. Any other waits for its turn and for memory
-(``api.page_budget``), and holds no records or storage iterators meanwhile.
+(``resources.page_budget``), and holds no records or storage iterators meanwhile.
 """
 
 import asyncio
@@ -33,11 +33,8 @@ from durable_streams_cluster.api.interface import (
     Tail,
     format_stream_id,
 )
-from durable_streams_cluster.api.page_budget import PageBudget
-from durable_streams_cluster.api.page_memory import SMALL_PAGE_BYTES
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.watch import PathWatch
-from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
@@ -46,6 +43,9 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
+from durable_streams_cluster.resources.page_budget import PageBudget
+from durable_streams_cluster.resources.page_memory import SMALL_PAGE_BYTES
+from durable_streams_cluster.resources.write_shares import WriteShares
 from durable_streams_cluster.service.backup_holds import BackupHolds
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult

@@ -5,7 +5,7 @@ from collections import OrderedDict
 import msgspec
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.api.page_memory import max_encoded_bytes
+from durable_streams_cluster.resources.page_memory import max_encoded_bytes
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.view import estimate_memory
 

@@ -11,7 +11,7 @@ import pytest
 
 from durable_streams_client import NOW, Consumer, FileOffsetStore, sync
 from durable_streams_client import errors as e
-from durable_streams_client._loop_thread import LoopThread, next_or_none
+from durable_streams_client._blocking.loop_thread import LoopThread, next_or_none
 from durable_streams_client.types import Page
 from tests.client.fake_transport import FakeTransport, make_client
 

@@ -5,7 +5,6 @@ from dataclasses import fields
 import pytest
 
 from durable_streams_cluster.api import watch
-from durable_streams_cluster.api.page_memory import MAX_EXPANSION
 from durable_streams_cluster.common.limits import MIB, MemoryShares, PeerLimits
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS
 from durable_streams_cluster.config import memory_plan
@@ -13,6 +12,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.memory_plan import MemoryPlan, plan_memory
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.features.state.routes import HISTORY_LIMITS, MAX_CONCURRENT_READS
+from durable_streams_cluster.resources.page_memory import MAX_EXPANSION
 from durable_streams_cluster.service import inherited
 from durable_streams_cluster.storage import stream_reader
 from tests.support.memory_shares import override_shares

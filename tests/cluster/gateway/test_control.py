@@ -7,7 +7,6 @@ from typing import cast
 
 import pytest
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import CallServer, Method
 from durable_streams_cluster.api.validation import BadRequest
@@ -17,6 +16,7 @@ from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.gateway.control import MAX_ATTEMPTS, ControlClient
 from durable_streams_cluster.grpc_api.control_link import MAX_OPEN_BYTES, MAX_REQUEST_BYTES, ControlHandlers
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.broadcast_relay import GATEWAY_QUEUE_BYTES, LISTEN, PUBLISH, GatewayBroadcasts
 from durable_streams_cluster.routing.calls import NoStreams
 from durable_streams_cluster.routing.link_server import LinkServer

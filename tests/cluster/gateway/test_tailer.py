@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel
-from durable_streams_cluster.api.page_memory import SSE_EXPANSION
 from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.resources.page_memory import SSE_EXPANSION
 from durable_streams_cluster.routing import tailer
 from durable_streams_cluster.routing.tailer import LINGER_S, MAX_CACHE_BYTES, UNREACHABLE_TIMEOUT_S
 from durable_streams_cluster.routing.write_queue import TIMEOUT_MARGIN_S

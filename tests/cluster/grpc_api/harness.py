@@ -9,7 +9,6 @@ import grpc
 import pytest
 
 from durable_streams_cluster.admin.service import AdminService
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
@@ -21,6 +20,7 @@ from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import member_status
 from durable_streams_cluster.storage.identity import StoredIdentity

@@ -5,11 +5,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.grpc_api.relay import current_connection
 from durable_streams_cluster.grpc_api.sender import ResponseSender
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 pytestmark = pytest.mark.loop("virtual")
 

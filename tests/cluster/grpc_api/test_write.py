@@ -8,7 +8,6 @@ import grpc
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
@@ -17,6 +16,7 @@ from durable_streams_cluster.grpc_api import write
 from durable_streams_cluster.grpc_api.fields import MAX_ITEMS
 from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.grpc_api.write import MAX_BATCH_RESPONSES, MAX_UNANSWERED, WriteCall
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb

@@ -9,13 +9,13 @@ from random import Random
 import httpx
 import pytest
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.http_api import codings
 from durable_streams_cluster.http_api.codings import Selection
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from tests.cluster.http_api.test_fast_path_read import get, page, round_trip, serve_fast_path
 from tests.cluster.http_api.test_protocol_scripts import build_app
 from tests.cluster.http_server.harness import wait_until

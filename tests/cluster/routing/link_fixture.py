@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.calls import RoutedShardCalls
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import ShardStatus

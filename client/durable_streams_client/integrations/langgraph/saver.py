@@ -22,7 +22,7 @@ from langgraph.checkpoint.base.id import uuid6
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from durable_streams_client import sync
-from durable_streams_client._loop_thread import LoopThread, next_or_none
+from durable_streams_client._blocking.loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.runs import call_when_run_ends, is_from_run

@@ -5,7 +5,7 @@ import os
 
 import grpc
 
-from durable_streams_client._processes import is_gevent_patched
+from durable_streams_client._internal.processes import is_gevent_patched
 
 FORK_SUPPORT_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 

@@ -7,9 +7,8 @@ client can continue reading.
 import asyncio
 import contextlib
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, ReadRejected, StreamService
-from durable_streams_cluster.api.page_budget import release_page
+from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
@@ -18,6 +17,7 @@ from durable_streams_cluster.http_api import caching, responses
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams.json_mode import BATCH_BYTES
 from durable_streams_cluster.streams.offsets import Offset
 

@@ -12,12 +12,12 @@ from typing import TypeVar
 
 import msgspec
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.asgi import Send
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.http_api.large_event import LargeEvent
 from durable_streams_cluster.http_api.push import Push
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 MAX_BUFFERED_BYTES = 128 * KIB
 """Streams at the tail add no events while this many bytes are buffered."""

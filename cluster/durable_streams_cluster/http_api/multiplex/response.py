@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from durable_streams_cluster.api import prefix_watch
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import ListedStream, StreamInfo, StreamService
 from durable_streams_cluster.api.prefix_watch import (
     Interrupted,
@@ -40,6 +39,7 @@ from durable_streams_cluster.http_api.multiplex.request import Include, Multiple
 from durable_streams_cluster.http_api.multiplex.stream_read import AuthorizeRead, ServeRead, StreamRead
 from durable_streams_cluster.http_api.push import PUSH_KEY
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 MAX_OPEN_READS = 1000
 """Maximum number of streams that one response reads at a time. Further ones wait until a read ends."""

@@ -4,11 +4,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backlog import WaitingWrite, WriteBacklog
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.api.load_shedding import MAX_WAIT_MS, STANDING_MS
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.resources.backlog import WaitingWrite, WriteBacklog
+from durable_streams_cluster.resources.load_shedding import MAX_WAIT_MS, STANDING_MS
 from durable_streams_cluster.streams.commands import Producer
 from tests.support.virtual_time_node import append
 

@@ -13,9 +13,10 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import _threads, sync
-from durable_streams_client._loop_thread import LoopThread
-from durable_streams_client._threads import ThreadFuture
+from durable_streams_client import sync
+from durable_streams_client._blocking import threads
+from durable_streams_client._blocking.loop_thread import LoopThread
+from durable_streams_client._blocking.threads import ThreadFuture
 from durable_streams_client.state import StateSchema
 from durable_streams_client.state import sync as state_sync
 from durable_streams_client.subscriptions.claim import Claim
@@ -110,7 +111,7 @@ def frozen(loop: LoopThread) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _check_for_interrupts_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_threads, "INTERRUPT_CHECK_INTERVAL_S", 0.001)
+    monkeypatch.setattr(threads, "INTERRUPT_CHECK_INTERVAL_S", 0.001)
 
 
 @pytest.fixture

@@ -11,8 +11,14 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from durable_streams_client._processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
-from durable_streams_client._threads import ThreadFuture, call_in_thread, create_hub, create_native_lock, start_thread
+from durable_streams_client._blocking.threads import (
+    ThreadFuture,
+    call_in_thread,
+    create_hub,
+    create_native_lock,
+    start_thread,
+)
+from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from importlib import import_module
 from typing import Any, TypeVar
 
-from durable_streams_client._processes import INHERITED_OBJECT, is_gevent_patched
+from durable_streams_client._internal.processes import INHERITED_OBJECT, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError
 
 T = TypeVar("T")

@@ -7,10 +7,10 @@ from itertools import count
 from typing import NamedTuple
 
 from durable_streams_cluster.api.future import ABANDONED, WriteFuture
-from durable_streams_cluster.api.load_shedding import MAX_WAIT_MS, LoadShedder, is_sheddable
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.work_queue import size_class
+from durable_streams_cluster.resources.load_shedding import MAX_WAIT_MS, LoadShedder, is_sheddable
 from durable_streams_cluster.streams.commands import WriteCommand, ordered_paths
 
 _OVERLOADED = "writes are arriving faster than they can be committed; nothing was stored"

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from durable_streams_client._loop_thread import LoopThread
+from durable_streams_client._blocking.loop_thread import LoopThread
 
 
 def test_discards_grpc_completion_that_arrives_after_close() -> None:

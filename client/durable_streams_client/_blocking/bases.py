@@ -12,8 +12,8 @@ from os import PathLike
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
-from durable_streams_client._loop_thread import Handoff, LoopThread
-from durable_streams_client._threads import ThreadFuture
+from durable_streams_client._blocking.loop_thread import Handoff, LoopThread
+from durable_streams_client._blocking.threads import ThreadFuture
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams import attempt, consumer, producer, stream
 from durable_streams_client.streams.process_group import ProcessGroup

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, TRANSFER_RESERVE_ALLOWANCES, Limits
+from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams.offsets import START
 from tests.cluster.http_server.harness import serving, wait_until
 from tests.support.principals import acting_as

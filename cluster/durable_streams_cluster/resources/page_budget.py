@@ -1,38 +1,27 @@
 """The memory budget of the pages that requests hold.
 
-A large page is charged to the task that has read it, whichever protocol or feature that task serves. A task holds one
-page at a time. Its hold ends when it reads another large page, when it calls ``release_page``, or when it ends for any
-reason. A request therefore needs no cleanup. A task that waits for a client or for new data after a read must drop the
-page and call ``release_page`` first.
+A large page is charged to the task that holds it (``api.page_hold``).
 
 Once a response is handed to a connection, it counts against ``backpressure.ResponseBudget`` instead.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from durable_streams_cluster.api.interface import Page, ReadRejected
-from durable_streams_cluster.api.page_memory import MAX_EXPANSION, SMALL_PAGE_BYTES, max_encoded_bytes
+from durable_streams_cluster.api.page_hold import PageHolder, reset_holder
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import MAX_SHARE, current_principal
 from durable_streams_cluster.common.named_limits import Limit, Usage, fullest
-from durable_streams_cluster.common.single_flight import SingleFlight, retrieve_exception
+from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, WorkQueue, size_class
+from durable_streams_cluster.resources.page_memory import MAX_EXPANSION, SMALL_PAGE_BYTES, max_encoded_bytes
 from durable_streams_cluster.streams.view import estimate_memory
 
 MAX_LOADS = 2
 """Maximum number of pages per size class that are loaded concurrently."""
-
-
-def release_page() -> None:
-    """End the current task's hold on its page, if it has one. The task must not keep a reference to the page."""
-    holder = _current_holder.get()
-    if holder is not None and holder.task is asyncio.current_task():
-        holder.release()
 
 
 class PageBudget:
@@ -73,7 +62,7 @@ class PageBudget:
         Raises:
             Overloaded: The memory did not become free within ``timeout_s``.
         """
-        holder = _reset_holder()
+        holder = reset_holder()
         try:
             charge = await self._acquire(holder, key, size, MAX_EXPANSION * size)
             if charge.page is None:
@@ -97,7 +86,7 @@ class PageBudget:
         result = await read()
         if not isinstance(result, Page) or (size := result.size) <= SMALL_PAGE_BYTES:
             return result
-        holder = _reset_holder()
+        holder = reset_holder()
         memory_bytes = _estimate_page_memory(result)
         if id(result) not in self._charges and not self._classes[size_class(size)].can_start(memory_bytes):
             del result
@@ -115,7 +104,7 @@ class PageBudget:
             holder.release()
         return result
 
-    async def _acquire(self, holder: "_Holder", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
+    async def _acquire(self, holder: "PageHolder", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
         """Make ``holder`` hold the charge of ``key``. A new charge waits until the principal has capacity for it."""
         request = _Request(holder, key, current_principal.get(), size, memory_bytes)
         pages = self._classes[size_class(size)]
@@ -236,48 +225,11 @@ class _Charge:
 class _Request:
     """A task's request to hold a page."""
 
-    holder: "_Holder"
+    holder: "PageHolder"
     key: Hashable
     principal: str | None
     size: int
     memory_bytes: int
-
-
-class _Holder:
-    """The hold of one task, in any budget."""
-
-    def __init__(self, task: asyncio.Task[Any]) -> None:
-        self.task: asyncio.Task[Any] | None = task
-        self.on_release: Callable[[], None] | None = None
-        task.add_done_callback(self._on_task_done)
-
-    def release(self) -> None:
-        on_release = self.on_release
-        if on_release is not None:
-            self.on_release = None
-            on_release()
-
-    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        self.task = None  # The task's context refers to this object.
-        self.release()
-        if task.cancelled():
-            retrieve_exception(task)  # Its traceback refers to the page, and is often part of a reference cycle.
-
-
-_current_holder: ContextVar[_Holder | None] = ContextVar("page_holder", default=None)
-"""Set by a task's first large read. A task inherits the value of its creator, which it must ignore."""
-
-
-def _reset_holder() -> _Holder:
-    """Return the holder of the current task, without a page. Otherwise the task could wait for its own memory."""
-    holder = _current_holder.get()
-    task = asyncio.current_task()
-    assert task is not None
-    if holder is None or holder.task is not task:
-        holder = _Holder(task)
-        _current_holder.set(holder)
-    holder.release()
-    return holder
 
 
 def _estimate_page_memory(page: Page) -> int:

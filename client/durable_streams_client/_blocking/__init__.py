@@ -1,0 +1,7 @@
+"""The hand-written part of the blocking API. ``tools/generate_sync.py`` generates the rest, which is ``sync``.
+
+Modules:
+    threads: Operating-system threads and interruptible waits, which also work under gevent.
+    loop_thread: The background event loop of a blocking client.
+    bases: The base classes of the generated classes.
+"""
