@@ -146,9 +146,11 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const before = { announcedId, lastMessage: chat.messages.at(-1) };
     const isCurrent = loaded?.announcedId === announcedId && loaded.lastMessage === before.lastMessage;
     if (isBusy() || (isCurrent && !loaded?.isLive)) return;
-    const { messages: stored, responseId } = await request("");
+    const { messages: stored, responseId, removedIds = [] } = await request("");
     if (signal.aborted || isBusy() || chat.messages.at(-1) !== before.lastMessage) return;
     for (const message of stored) storedIds.add(message.id);
+    // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
+    for (const id of removedIds) storedIds.add(id);
     const newest = stored.at(-1);
     keepUnsentAnswers(newest, before.lastMessage);
     rememberMessages();

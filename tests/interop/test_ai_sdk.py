@@ -103,6 +103,7 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
         "retry_after_refused_approval",
         "retry_while_own_answer_is_silent",
         "earlier_response_keeps_unsent_question",
+        "removal_drops_question_whose_response_was_lost",
         "token_expires_during_direct_read",
     ],
 )

@@ -52,6 +52,12 @@ class Transcript:
         return [message for message in versions if not is_same(message, current.get(message["id"]))]
 
     @property
+    def removed_ids(self) -> list[str]:
+        """The IDs of the messages that were stored, but are no longer in the conversation."""
+        current_ids = set(self._ids)
+        return [message_id for message_id in self._logged if message_id not in current_ids]
+
+    @property
     def extended_message(self) -> Message | None:
         """The message that the newest response extends, as it was at the start. It is None after an update."""
         if not self.response_ids or self.ids_since_update == self.response_ids[-1:]:

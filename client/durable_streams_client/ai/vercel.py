@@ -190,8 +190,9 @@ class UIMessageStreams(ChatBackend):
             tenant: The owner of the chat.
 
         Returns:
-            The JSON object ``{"messages": [...], "responseId": ID}``, with the ID as for ``changes_response``. A chat
-            that does not exist has no messages.
+            The JSON object ``{"messages": [...], "responseId": ID, "removedIds": [...]}``, with the ID as for
+            ``changes_response``. ``removedIds`` names the messages that are no longer in the conversation. A chat that
+            does not exist has no messages.
 
         Raises:
             DurableStreamError: The chat could not be read.
@@ -585,7 +586,8 @@ def _encode_history(chat: UIChatLog) -> bytes:
         messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_unfinished_tool(part)]
     response_ids = chat.transcript.response_ids
     response_id = response_ids[-1] if response_ids else ""
-    return b'{"messages":%b,"responseId":"%b"}' % (encode_chunks(messages), response_id.encode())
+    fields = encode_chunk({"responseId": response_id, "removedIds": chat.transcript.removed_ids})
+    return b'{"messages":%b,%b' % (encode_chunks(messages), fields.removeprefix(b"{"))
 
 
 def _encode_events(chunks: Sequence[Chunk]) -> bytes:

@@ -128,7 +128,8 @@ export function createChatHandler(options) {
       // With an unfinished tool call, the page would add the replay to the message.
       return { ...message, parts: message.parts.filter((part) => !isUnfinishedTool(part)) };
     });
-    return respond({ messages, responseId: transcript.newestId });
+    const removedIds = chat.isShared ? [] : transcript.removedIds;
+    return respond({ messages, responseId: transcript.newestId, removedIds });
   }
 
   /**

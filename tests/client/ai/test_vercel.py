@@ -505,6 +505,14 @@ async def test_lists_only_chats_of_tenant(server: Server) -> None:
         assert await chat.helper.messages(other.id, tenant=chat.tenant) == []
 
 
+async def test_history_names_removed_messages(server: Server) -> None:
+    async with open_chat(server) as chat:
+        _, answer = await chat.complete([user("a")])
+        assert (await chat.history())["removedIds"] == []
+        await chat.complete([user("b")])
+        assert (await chat.history())["removedIds"] == ["a", answer["id"]]
+
+
 async def test_changes_route_reports_next_response(server: Server) -> None:
     async with open_chat(server, ttl_s=600) as chat:
         await chat.complete([user("a")])

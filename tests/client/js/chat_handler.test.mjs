@@ -178,7 +178,8 @@ describe("createChatHandler", { concurrency: 4, timeout: 90_000 }, () => {
   it("keeps the chats of users apart", async () => {
     const app = new Application();
     await app.send("c");
-    assert.deepEqual(await (await app.call("GET", "/c", { user: "bob" })).json(), { messages: [], responseId: "" });
+    const history = await (await app.call("GET", "/c", { user: "bob" })).json();
+    assert.deepEqual(history, { messages: [], responseId: "", removedIds: [] });
     for (const path of ["", "/c", "/c/stream", "/c/changes"]) {
       assert.equal((await app.call("GET", path, { user: "" })).status, 401);
     }

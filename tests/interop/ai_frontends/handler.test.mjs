@@ -61,8 +61,9 @@ class Application {
     return this.request("POST", "/chat", { messages, lastResponseId: responseId, ...fields })
   }
 
-  async open(id = "chat", headers = {}) {
-    const fetch = (target, init) => this.chats(new Request(target, { ...init, headers: { ...init.headers, ...headers } }))
+  async open(id = "chat", headers = {}, network = (_, send) => send()) {
+    const fetch = (target, init) =>
+      network(init, () => this.chats(new Request(target, { ...init, headers: { ...init.headers, ...headers } })))
     const connection = chatConnection({ api: `${API}/${id}`, fetch, onRetry() {} })
     const tools = CLIENT_TOOLS.map((name) => ({
       __toolSide: "client",
@@ -313,6 +314,24 @@ test("a request is stored once if the reply to its append is lost", async (t) =>
   const page = await app.open()
   await page.sendMessage("text")
   await waitForText([page, await app.open()], ["text", "An answer"])
+})
+
+test("a page drops a question that was removed after the reply to its request was lost", async (t) => {
+  const app = new Application(t)
+  let isOffline = false
+  async function loseReply({ method }, send) {
+    if (isOffline) throw new TypeError("offline")
+    if (method !== "POST") return send()
+    isOffline = true
+    await send()
+    throw new TypeError("connection reset")
+  }
+  const page = await app.open("chat", {}, loseReply)
+  await page.sendMessage("text")
+  assert.deepEqual(textOf(page.getMessages()), ["text"])
+  await app.chats.updateMessages("chat", () => [], app)
+  isOffline = false
+  await waitForText([page], [])
 })
 
 test("invalid requests get status 400, and do not create a chat", async (t) => {

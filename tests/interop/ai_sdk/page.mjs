@@ -56,6 +56,8 @@ export class Page {
   shownIds = new Set()
   /** A promise that holds back the responses to `syncChat`. */
   connected
+  /** Whether the requests of `syncChat` fail. */
+  isOffline = false
   /** The number of histories that `syncChat` has received. */
   loadCount = 0
   #resumeCount = 0
@@ -129,6 +131,7 @@ export class Page {
 
   sync() {
     const fetch = async (path, init) => {
+      if (this.isOffline) throw new Error("offline")
       const response = await callBackend(path, init)
       const text = await response.text()
       await this.connected

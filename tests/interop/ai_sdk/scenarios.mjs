@@ -272,6 +272,38 @@ const scenarios = {
     }
   },
 
+  async removal_drops_question_whose_response_was_lost() {
+    for (const version of [6, 7]) {
+      for (const remover of ["other tab", "backend"]) {
+        const options = newChat({ version })
+        const page = new Page(options).sync()
+        const { chat } = page
+        await eventually(() => assert.ok(page.loadCount > 0))
+        await chat.sendMessage({ text: "text ends 0" })
+        const firstTurn = await storedMessages(chat.id)
+
+        // The page never loads a history that has the question.
+        page.isOffline = true
+        page.nextLoss = "response"
+        await chat.sendMessage({ text: "text ends 1" })
+        assert.equal(chat.status, "error")
+        if (remover === "backend") {
+          await updateMessages(chat.id, firstTurn)
+        } else {
+          const other = new Page(options)
+          other.chat.messages = firstTurn
+          await other.chat.sendMessage({ text: "text ends 2" })
+        }
+        const stored = await storedMessages(chat.id)
+        page.isOffline = false
+        await eventually(() => page.assertShows(stored))
+        await chat.sendMessage({ text: "text ends 3" })
+        assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 3")
+        page.close()
+      }
+    }
+  },
+
   async token_expires_during_direct_read() {
     tokens.ttlS = 1 // The server allows 10 more seconds for clock skew.
     const page = new Page(newChat({ transport: "direct" }))

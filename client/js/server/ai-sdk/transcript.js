@@ -56,6 +56,12 @@ export class Transcript {
     return [...this.#removed.values()].flat().filter((message) => !isSame(message, current.get(message.id)));
   }
 
+  /** The IDs of the messages that were stored, but are no longer in the conversation. */
+  get removedIds() {
+    const currentIds = new Set(this.#conversation.map(({ id }) => id));
+    return [...this.#logged.keys()].filter((id) => !currentIds.has(id));
+  }
+
   /**
    * Return the newest version of a message, even if it is not in the conversation.
    * @param {string} id

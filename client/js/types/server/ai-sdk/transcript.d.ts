@@ -60,6 +60,8 @@ export declare class Transcript {
     get messages(): Message[];
     /** The messages and versions that are no longer in the conversation. */
     get removedMessages(): Message[];
+    /** The IDs of the messages that were stored, but are no longer in the conversation. */
+    get removedIds(): string[];
     /**
      * Return the newest version of a message, even if it is not in the conversation.
      * @param {string} id
