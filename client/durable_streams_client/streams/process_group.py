@@ -10,7 +10,10 @@ from typing import Self
 
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_S = 0.05
-TERMINATION_GRACE_S = 2.0
+GRACE_PERIOD_S = 2.0
+"""The time that a command has after SIGTERM, and that its background processes have after it has exited."""
+MAX_LATE_BYTES = 4 * 1024 * 1024
+"""The most output that is read after the command has exited."""
 _GUARD_SCRIPT = "trap '' TERM; read -r _; kill -s KILL 0"
 """The leader of the group. Its input ends if this process dies, and it then kills the group."""
 
@@ -30,7 +33,8 @@ class ProcessGroup:
             reader, writer = os.pipe()
             os.set_blocking(reader, False)
             self._output = cleanup.enter_context(open(reader, "rb", buffering=0))
-            cleanup.callback(os.close, writer)  # While it is open, a command that closes its output causes no EOF.
+            # While this end is open, a command that closes its output causes no EOF.
+            self._writer = cleanup.enter_context(open(writer, "wb", buffering=0))
             guard_args = ["/bin/sh", "-c", _GUARD_SCRIPT]
             self._guard = cleanup.enter_context(subprocess.Popen(guard_args, stdin=subprocess.PIPE, process_group=0))  # noqa: S603
             self._process = subprocess.Popen(  # noqa: S603
@@ -54,7 +58,7 @@ class ProcessGroup:
             self._process.wait()
 
     async def forward_output(self, write: Callable[[bytes], Awaitable[None]]) -> None:
-        """Pass the output to ``write`` until the command exits. After a failure or a cancellation, terminate it.
+        """Pass the output to ``write`` until it ends. After a failure or a cancellation, terminate the command.
 
         Raises:
             subprocess.CalledProcessError: The exit status is not 0.
@@ -67,11 +71,28 @@ class ProcessGroup:
         except BaseException:
             await self._terminate()
             raise
-        self._signal(signal.SIGKILL)  # A background process could otherwise write forever.
-        while data := self._output.read(READ_BYTES):
-            await write(data)
+        data = await self._read_late_output()
+        self._signal(signal.SIGKILL)
+        await write(data)
         if self._process.returncode:
             raise subprocess.CalledProcessError(self._process.returncode, self._process.args)
+
+    async def _read_late_output(self) -> bytes:
+        """Read until the end of the output, because a filter such as ``tee`` may finish after the command.
+
+        A background process may never close the pipe, so the time and the size are limited. The output is held in
+        memory, so that a slow cluster does not use up the time.
+        """
+        self._writer.close()
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + GRACE_PERIOD_S
+        output = bytearray()
+        while (data := self._output.read(MAX_LATE_BYTES - len(output))) != b"":
+            output += data or b""  # None means that the pipe is empty, but still open.
+            if loop.time() >= deadline_s:
+                break
+            await self._wait_for_output()
+        return bytes(output)
 
     async def _wait_for_output(self) -> None:
         """Wait until the pipe has data, but at most for one poll interval."""
@@ -91,7 +112,7 @@ class ProcessGroup:
     async def _terminate(self) -> None:
         self._signal(signal.SIGTERM)
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + TERMINATION_GRACE_S
+        deadline_s = loop.time() + GRACE_PERIOD_S
         while self._process.poll() is None and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from durable_streams_client.streams import process_group
 from durable_streams_client.streams.process_group import ProcessGroup
 
 QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) & wait"]
@@ -24,12 +25,37 @@ def fifo(tmp_path: Path) -> Iterator[int]:
     os.close(descriptor)
 
 
-async def test_forwards_both_outputs_and_does_not_wait_for_background_processes() -> None:
+async def test_forwards_both_outputs_and_gives_up_on_background_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
     output: asyncio.Queue[bytes] = asyncio.Queue()
     command = ["sh", "-c", r"printf 'a\377'; printf b >&2; sleep 600 & exit 3"]
     with ProcessGroup(command, None, None) as group, pytest.raises(subprocess.CalledProcessError, match="status 3"):
         await group.forward_output(output.put)
     assert b"".join(output.get_nowait() for _ in range(output.qsize())) == b"a\xffb"
+
+
+async def test_forwards_what_a_filter_writes_after_the_command_has_exited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 600, raising=False)
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    # This is the worst case of `exec > >(tee build.log)`: the filter starts only when the shell has been reaped.
+    command = ["sh", "-c", "echo last line | (while kill -0 $$ 2>/dev/null; do :; done; cat) &"]
+    with ProcessGroup(command, None, None) as group:
+        await group.forward_output(output.put)
+    assert b"".join(output.get_nowait() for _ in range(output.qsize())) == b"last line\n"
+
+
+async def test_ends_although_a_process_outside_the_group_keeps_writing(tmp_path: Path) -> None:
+    sizes: list[int] = []
+
+    async def write(data: bytes) -> None:
+        sizes.append(len(data))
+        assert len(sizes) < 200
+        await asyncio.sleep(0.005)  # The pipe fills up meanwhile, as it does during an append.
+
+    # The escaped process ends with SIGPIPE when the block closes the pipe.
+    script = "import subprocess; subprocess.Popen(['yes'], start_new_session=True)"
+    with ProcessGroup([sys.executable, "-S", "-c", script], tmp_path, None) as group:
+        await group.forward_output(write)
 
 
 async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int) -> None:
