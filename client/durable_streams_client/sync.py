@@ -1200,8 +1200,9 @@ class Attempt(_blocking.Attempt):
     ) -> None:
         """Run a command, and write its standard output and standard error to the log. POSIX only.
 
-        If the attempt stops, the command's process group gets SIGTERM, and SIGKILL at most two seconds later. The
-        group is killed at once when the command exits, if the call is interrupted, and if this process dies.
+        When the command exits, its background processes may write for two more seconds, and up to 4 MiB. Its process
+        group is then killed. If the attempt stops, the group gets SIGTERM, and SIGKILL at most two seconds later. It is
+        killed at once if the call is interrupted or this process dies.
 
         Args:
             args: The program and its arguments. Its standard input is empty.

@@ -9,6 +9,8 @@ its lease, including the final message. Nothing of an earlier attempt can theref
 Several workers can acquire the same epoch, but the stream stores only one first batch per epoch. The worker whose
 marker is stored owns the epoch, and the others continue with the next one. They must not give up, because the owner
 may be a dead worker whose request was delayed.
+
+Epochs start again in a recreated stream, so every write of an attempt also carries the ID of its stream.
 """
 
 import asyncio
@@ -85,7 +87,8 @@ class Attempt:
         self.number: int = 0
         """The number of this attempt, which exceeds all earlier ones. It is 0 until the block is entered."""
         self._producer: Producer | None = None
-        self._stream_lease = LeaseKeeper(session, stream, lambda _holder: None, self._stop)
+        self._stream_id: int | None = None
+        self._stream_lease: LeaseKeeper | None = None
         self._tasks: set[asyncio.Future[Any]] = set()
         """The watchers and the caller's work, which are cancelled when the attempt stops."""
         self._failure: DurableStreamError | None = None
@@ -137,8 +140,9 @@ class Attempt:
     ) -> None:
         """Run a command, and write its standard output and standard error to the log. POSIX only.
 
-        If the attempt stops, the command's process group gets SIGTERM, and SIGKILL at most two seconds later. The
-        group is killed at once when the command exits, if the call is interrupted, and if this process dies.
+        When the command exits, its background processes may write for two more seconds, and up to 4 MiB. Its process
+        group is then killed. If the attempt stops, the group gets SIGTERM, and SIGKILL at most two seconds later. It is
+        killed at once if the call is interrupted or this process dies.
 
         Args:
             args: The program and its arguments. Its standard input is empty.
@@ -239,9 +243,13 @@ class Attempt:
                 "create it with content_type='application/json'"
             )
         self._stream.content_type = head.content_type
+        self._stream_id = head.stream_id
         self._producer, offset = await self._take_over()
         self.number = self._producer.epoch
         if head.lease_duration_s is not None:
+            self._stream_lease = LeaseKeeper(
+                self._session, self._stream, lambda _holder: None, self._stop, max_stream_id=self._stream_id
+            )
             self._stream_lease.keep(StreamLease(head.lease_duration_s))
         self._spawn(self._watch_producer(self._producer))
         self._spawn(self._watch_stream(offset))
@@ -284,15 +292,16 @@ class Attempt:
             auto_claim=False,
             config=ProducerConfig(batch_bytes=PAGE_BYTES),  # A viewer cannot fetch a part of a batch.
             lease=WriterLease(self._lease.duration_s, build_marker(number, self._status_after(None), "worker lost")),
+            max_stream_id=self._stream_id,
         )
 
     async def _complete(self) -> None:
         try:
             await self._check_running().close_stream(build_marker(self.number, "completed"))
         except DurableStreamError as error:
-            failure = self._stop(error)
-            await self._report_without_producer(self.number, failure)
-            raise failure from None
+            await self._report_without_producer(self.number, self._stop(error))
+            assert self._failure is not None
+            raise self._failure from None
 
     def _status_after(self, exc: BaseException | None) -> JobStatus:
         """Return the job's status after an exception, or after the death of the worker if ``exc`` is None.
@@ -337,10 +346,15 @@ class Attempt:
             self._stream.content_type,
             close=status == "failed",
             producer=ProducerBatch(PRODUCER_ID, number + 1, 0),
+            max_stream_id=self._stream_id,
             release_lease=status != "failed",
         )
-        with contextlib.suppress(DurableStreamError):
+        try:
             await self._session.transport.begin_append(request, self._lease.duration_s)
+        except DurableStreamError as error:
+            # A recreated stream rejects later batches as a sequence gap. Only a first batch reveals the cause.
+            if isinstance(_unwrap(error), StreamNotFoundError):
+                self._failure = _classify(error, self._stream.path)
 
     async def _watch_producer(self, producer: Producer) -> None:
         self._stop(await producer.wait_stopped())
@@ -375,7 +389,8 @@ class Attempt:
 
     async def _cancel_tasks(self) -> None:
         """Stop all background work except the producer, so that nothing mistakes the own close for a cancellation."""
-        self._stream_lease.stop()
+        if self._stream_lease is not None:
+            self._stream_lease.stop()
         if self._failure is None:  # Otherwise they are cancelled already, and must be left to clean up.
             for task in self._tasks:
                 task.cancel()
@@ -395,7 +410,8 @@ class Attempt:
             assert self._producer is not None
             self._failure = _classify(error, self._stream.path)
             self._producer.abort()
-            self._stream_lease.stop()
+            if self._stream_lease is not None:
+                self._stream_lease.stop()
             for task in self._tasks:
                 task.cancel()
         return self._failure

@@ -8,6 +8,7 @@ expired. It retries through an outage of any length, because the cluster does no
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -58,6 +59,8 @@ class LeaseKeeper:
         stream: StreamHandle,
         on_acquired: Callable[[LeaseHolder], None],
         on_rejected: Callable[[DurableStreamError], object],
+        *,
+        max_stream_id: int | None = None,
     ) -> None:
         """Initialize the keeper. Call ``keep`` or ``acquire`` to start it.
 
@@ -67,11 +70,13 @@ class LeaseKeeper:
             on_acquired: Called when a producer lease has been acquired.
             on_rejected: Called when the acquisition has failed, or a heartbeat was rejected. Heartbeats continue unless
                 it calls ``stop``.
+            max_stream_id: Treat a stream with a higher ID as missing.
         """
         self._session = session
         self._stream = stream
         self._on_acquired = on_acquired
         self._on_rejected = on_rejected
+        self._max_stream_id = max_stream_id
         self.holder: LeaseHolder | None = None
         self.is_held = False
         self._duration_s, self._renewed_at_s = StreamLease()
@@ -189,6 +194,7 @@ class LeaseKeeper:
         return encode_final_message(message, content_type), content_type
 
     async def _renew(self, request: RenewLeaseRequest, timeout_s: float) -> None:
+        request = replace(request, max_stream_id=self._max_stream_id)
         sent_at_s = loop_time()
         self._duration_s = await renew_lease(self._session, request, timeout_s)
         self.record_renewal(sent_at_s)

@@ -163,11 +163,12 @@ class Producer:
         auto_claim: bool,
         config: ProducerConfig,
         lease: WriterLease | StreamLease | None,
+        max_stream_id: int | None = None,
     ) -> None:
         """Initialize the producer.
 
         ``is_new_id`` means that the ID was just generated and has never been used. ``lease`` is the producer lease to
-        acquire, or the stream lease to renew.
+        acquire, or the stream lease to renew. A stream with a higher ID than ``max_stream_id`` counts as missing.
         """
         if not 0 <= epoch < 2**53:
             raise ValueError(f"epoch must be from 0 to 2**53 - 1, got {epoch}")
@@ -180,6 +181,7 @@ class Producer:
         self._is_new_id = is_new_id
         self._auto_claim = auto_claim
         self._config = config
+        self._max_stream_id = max_stream_id
         self._accumulator = Accumulator(config)
         self._acks: list[Acknowledgement] = []
         """The futures of the records in the accumulator."""
@@ -207,7 +209,9 @@ class Producer:
         """Set when the producer has failed, or is closed and has nothing left to send."""
         self._lease: LeaseKeeper | None = None
         if lease is not None:
-            self._lease = LeaseKeeper(session, stream, self._on_lease_acquired, self._on_lease_rejected)
+            self._lease = LeaseKeeper(
+                session, stream, self._on_lease_acquired, self._on_lease_rejected, max_stream_id=max_stream_id
+            )
             if isinstance(lease, StreamLease):
                 self._lease.keep(lease)
             else:
@@ -572,6 +576,7 @@ class Producer:
             self._stream.content_type if batch.body else None,
             batch.closes_stream,
             producer=ProducerBatch(self.id, self.epoch, batch.seq),
+            max_stream_id=self._max_stream_id,
             release_lease=batch.releases_lease,
         )
         if self._lease is not None:

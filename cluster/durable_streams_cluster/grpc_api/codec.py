@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo
+from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo, parse_numeric_id
 from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, BadRequest
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.limits import Limits
@@ -372,7 +372,11 @@ def _fill_append_response(response: pb.AppendResponse, outcome: Appended) -> pb.
 
 def encode_head(info: StreamInfo) -> pb.HeadResponse:
     """Convert stream metadata to a ``Head`` response (PROTOCOL 5.5)."""
-    return pb.HeadResponse(**_encode_info_fields(info), lease_duration_ms=info.lease_duration_ms)
+    return pb.HeadResponse(
+        **_encode_info_fields(info),
+        lease_duration_ms=info.lease_duration_ms,
+        stream_id=parse_numeric_id(info.stream_id),
+    )
 
 
 def encode_list(listing: Listing) -> pb.ListResponse:

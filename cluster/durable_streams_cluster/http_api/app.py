@@ -15,6 +15,7 @@ from durable_streams_cluster.api.interface import (
     StreamService,
     check_json_append,
     confirm_existing,
+    parse_numeric_id,
     resolve_fork_content_type,
 )
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
@@ -39,7 +40,7 @@ from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authen
 from durable_streams_cluster.http_api.bodies import BodyBudget, BodyDecompressor, BodyReservation
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
-from durable_streams_cluster.http_api.conditions import TAIL_CONDITIONS, Conditions
+from durable_streams_cluster.http_api.conditions import APPEND_CONDITIONS, Conditions
 from durable_streams_cluster.http_api.extensions import (
     HttpApi,
     HttpExtension,
@@ -191,12 +192,12 @@ class HttpApp:
         self._openapi = OpenApiDocument(descriptions, self.compressor, has_authentication=auth.is_enabled)
         self._stream_api = HttpApi(
             routes={
-                "stream.append": self._update_route("append", self._append, *TAIL_CONDITIONS.headers),
+                "stream.append": self._update_route("append", self._append, *APPEND_CONDITIONS.headers),
                 "stream.read": Route(_require("read"), self._read, is_multiplexable=True, allows_any_origin=True),
                 "stream.create": self._create_route(),
                 "stream.head": Route(_require("read"), self._head, allows_any_origin=True),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
-                "stream.renew_lease": self._update_route("append", self._renew_lease),
+                "stream.renew_lease": self._update_route("append", self._renew_lease, "Max-Stream-Id"),
                 "stream.trim": self._update_route("delete", self._trim, "Stream-Trim-Before"),
                 "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
@@ -635,6 +636,7 @@ class HttpApp:
         if info.closed:
             headers.append(responses.CLOSED)
         if with_user_metadata:
+            headers.append(responses.integer_header(b"stream-id", parse_numeric_id(info.stream_id)))
             headers.append(responses.metadata_version(info.metadata_version))
             if info.user_metadata != user_metadata.EMPTY:
                 headers.append((b"stream-metadata", info.user_metadata.encode()))

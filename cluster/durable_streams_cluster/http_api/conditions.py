@@ -85,5 +85,5 @@ class Conditions:
 
 
 NO_CONDITIONS = Conditions()
-TAIL_CONDITIONS = Conditions(("If-Match", "Stream-Expected-Offset"))
+APPEND_CONDITIONS = Conditions(("If-Match", "Max-Stream-Id", "Stream-Expected-Offset"))
 """The conditions that become part of an append command."""

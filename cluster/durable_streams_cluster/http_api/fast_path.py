@@ -28,7 +28,7 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
-from durable_streams_cluster.http_api.conditions import CONDITION_HEADERS, NO_CONDITIONS, TAIL_CONDITIONS
+from durable_streams_cluster.http_api.conditions import APPEND_CONDITIONS, CONDITION_HEADERS, NO_CONDITIONS
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.holding import should_hold
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
@@ -163,7 +163,7 @@ class FastPath:
             if request.query or not _CHECKED_HEADERS.isdisjoint(headers):
                 if h.is_body_gzipped(headers):
                     return False
-                TAIL_CONDITIONS.check("POST", request.query, headers)
+                APPEND_CONDITIONS.check("POST", request.query, headers)
             command = requests.decode_append(path, headers, bytes(body), self._limits)
             if self._auth.is_enabled:
                 self._auth.charge(principal, requests=1, append_bytes=len(body))

@@ -818,6 +818,7 @@ class HeadResponse(_message.Message):
     LEASE_DURATION_MS_FIELD_NUMBER: _builtins.int
     LEASE_EXPIRED_FIELD_NUMBER: _builtins.int
     JOB_MARKER_FIELD_NUMBER: _builtins.int
+    STREAM_ID_FIELD_NUMBER: _builtins.int
     content_type: _builtins.str
     first_offset: _builtins.str
     """The earliest retained offset."""
@@ -836,6 +837,8 @@ class HeadResponse(_message.Message):
     """Whether the expiry of its stream lease closed the stream."""
     job_marker: _builtins.str
     """The last marker of the stream's job, as the JSON object of the HTTP header Stream-Job-Marker. Empty if there is none."""
+    stream_id: _builtins.int
+    """The stream's ID, for AppendRequest.max_stream_id. A later stream at this path has a higher one."""
     def __init__(
         self,
         *,
@@ -850,10 +853,11 @@ class HeadResponse(_message.Message):
         lease_duration_ms: _builtins.int | None = ...,
         lease_expired: _builtins.bool = ...,
         job_marker: _builtins.str = ...,
+        stream_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "lease_duration_ms", b"lease_duration_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "job_marker", b"job_marker", "lease_duration_ms", b"lease_duration_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "job_marker", b"job_marker", "lease_duration_ms", b"lease_duration_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015

@@ -3,14 +3,22 @@
 import asyncio
 import contextlib
 import subprocess
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
 import pytest
 
 from durable_streams_client import JobEndedError, JobInfo, LeaseExpiredError, Stream, StreamNotFoundError, WriterLease
+from durable_streams_client.types import Page
 from tests.client.fake_transport import make_client
-from tests.client.streams.test_attempt import kill_attempt, new_job, with_faults, with_rejections, write
+from tests.client.streams.test_attempt import (
+    FaultyTransport,
+    kill_attempt,
+    new_job,
+    with_faults,
+    with_rejections,
+    write,
+)
 from tests.client.streams.test_lease import LONG_S, new_stream, on_every_route
 
 pytestmark = pytest.mark.loop("virtual")
@@ -24,6 +32,13 @@ SECRET = "password=hunter2"
 
 class TimeLimit(BaseException):
     pass
+
+
+class BlindTransport(FaultyTransport):
+    """A transport whose live reads report nothing, like those of a worker that has just resumed after a pause."""
+
+    async def follow(self, *_: object) -> AsyncIterator[Page]:
+        yield await asyncio.Future()
 
 
 async def throw(error: BaseException, retry_on: RetryOn, stream: Stream) -> None:
@@ -153,3 +168,36 @@ async def test_deletion_ends_viewers_and_leaves_no_status(route: str) -> None:
             await anext(updates)
         await stream.create()
         assert (await stream.head()).job == JobInfo()
+
+
+@on_every_route
+@pytest.mark.parametrize("is_rerun_started", [False, True])
+@pytest.mark.parametrize("ending", ["write", "complete", "raise", "wait"])
+async def test_attempt_of_a_deleted_job_leaves_a_recreated_job_alone(
+    route: str, ending: str, *, is_rerun_started: bool
+) -> None:
+    async with new_job(route) as stream, contextlib.AsyncExitStack() as rerun:
+        is_recreated = asyncio.Event()
+        transport = BlindTransport(stream, partial(asyncio.sleep, 0), loses_responses=False)
+
+        async def work() -> None:
+            async with make_client(transport).stream(stream.path).attempt(lease_s=30, retry_on=()) as attempt:
+                await is_recreated.wait()
+                if ending == "raise":
+                    raise ValueError
+                if ending == "write":
+                    await attempt.write("old")
+                if ending != "complete":
+                    await attempt.run(asyncio.sleep(60))
+
+        old = asyncio.create_task(work())
+        await asyncio.sleep(1)
+        await stream.delete()
+        await stream.create()
+        if is_rerun_started:
+            await rerun.enter_async_context(stream.attempt())
+        before = await stream.head()
+        is_recreated.set()
+        with pytest.raises(JobEndedError, match="deleted"):
+            await old
+        assert await stream.head() == before

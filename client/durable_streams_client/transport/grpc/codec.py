@@ -162,6 +162,7 @@ def decode_head(response: pb.HeadResponse) -> types.HeadResult:
         response.lease_duration_ms / 1000 if response.HasField("lease_duration_ms") else None,
         response.lease_expired,
         response.job_marker,
+        response.stream_id,
     )
 
 

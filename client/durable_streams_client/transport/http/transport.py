@@ -239,7 +239,7 @@ class HttpTransport:
     async def _find_first_batch(self, request: AppendRequest, deadline_s: float) -> AppendResult | None:
         """Return the result of a producer's first batch if the stream holds it, without storing anything.
 
-        The batch cannot be resent, because HTTP offers no way to keep it out of a recreated stream.
+        The batch cannot be resent, because without a stream ID nothing keeps it out of a recreated stream.
         """
         assert request.producer is not None
         headers = codec.append_headers(replace(request, producer=replace(request.producer, seq=PROBE_SEQ)))

@@ -281,6 +281,7 @@ _APPEND = Operation(
         Header("Producer-Epoch", "The producer's epoch. A higher one fences all lower ones.", COUNTER),
         Header("Producer-Seq", "The number of this request in its epoch, starting at 0.", COUNTER),
         Header("Stream-Lease", "Release the producer's lease atomically with this request.", one_of("release")),
+        Header("Max-Stream-Id", "Append only if the stream's `Stream-Id` is not higher.", COUNTER),
         Header("Stream-Expected-Offset", "Append only if this offset is still the tail, or respond with 409.", OFFSET),
         Header(
             "If-Match",
@@ -353,6 +354,7 @@ _HEAD = Operation(
                 _LEASE_DURATION,
                 Header("Stream-Lease-Expired", "The expiry of its stream lease closed the stream.", TRUE),
                 Header("Stream-Job-Marker", "The last marker of the stream's job, as a JSON object."),
+                Header("Stream-Id", "The stream's ID. A later stream at this path has a higher one.", COUNTER),
             ],
         )
     },
@@ -375,6 +377,7 @@ _UPDATE = Operation(
         Header("Stream-Lease", "Acquire a producer lease, or renew a lease.", one_of("acquire", "renew")),
         Header("Producer-Id", "The holder of a producer lease. Omit it for the stream lease.", _NOT_EMPTY),
         Header("Producer-Epoch", "The holder's epoch.", COUNTER),
+        Header("Max-Stream-Id", "With `Stream-Lease`, respond with 404 if the `Stream-Id` is higher.", COUNTER),
         Header("Stream-Lease-Duration", f"With `acquire`, the duration {_LEASE_RULE}", _SECONDS),
         _FINAL_MESSAGE,
         BODY_CODING,
