@@ -19,6 +19,8 @@ from durable_streams_cluster.streams.view import PutUserMetadata, StreamView, Wr
 
 PRODUCER_ID = "$attempt"
 MAX_MARKER_BYTES = 1024
+MAX_REASON_LENGTH = 200
+"""In characters. Even if all of them are escaped, the response to a HEAD request has less than 8 KiB of headers."""
 
 
 class Marker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -26,7 +28,7 @@ class Marker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     attempt: Annotated[int, msgspec.Meta(ge=0, lt=2**53)] = msgspec.field(name="$attempt")
     status: Literal["running", "interrupted", "completed", "failed"]
-    reason: str | None = None
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] | None = None
 
 
 _decode_marker = msgspec.json.Decoder(Marker).decode

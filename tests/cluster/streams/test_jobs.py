@@ -48,6 +48,7 @@ def test_markers_in_one_log_entry_keep_the_start_of_the_attempt() -> None:
         batch(0, b'{"$attempt":1,"status":"unknown"}'),
         batch(0, b'{"$attempt":1,"status":"failed","reason":"\\ud800"}'),
         batch(0, b'{"$attempt":1,"status":"failed","reason":"%b"}' % (b"x" * 1024)),
+        batch(0, b'{"$attempt":1,"status":"failed","reason":"%b"}' % (b"\x7f" * 900)),  # 5.4 kB in a header.
     ],
 )
 def test_other_appends_are_not_markers(command: c.Append) -> None:
