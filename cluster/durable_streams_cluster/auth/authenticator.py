@@ -30,13 +30,19 @@ from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, MAX_CLOCK
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
+from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage, fullest
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.scopes import GATEWAY_SUBJECT, OPERATOR_SUBJECT
 
-MAX_CACHED_PRINCIPALS = 10_000
-"""Size of the principal cache. An evicted principal is authenticated again, which takes about 100 µs."""
+MAX_CACHE_BYTES = 32 * MIB
+"""Maximum memory of the principal cache, which holds about 7,500 tokens with one scope each.
+
+An evicted principal is authenticated again, which takes about 100 µs.
+"""
+PRINCIPAL_BYTES = 3500
+"""The memory of a cached principal and its rate limiter, excluding its token and scopes."""
 
 MAX_SUBJECT_LENGTH = 255
 """Maximum length of a subject, in characters (OpenID Connect Core, section 2)."""
@@ -64,6 +70,7 @@ class Authenticator:
         self._subject_epochs = WeakValueDictionary[str, PolicyEpoch]()
         """The epochs of revocable tokens, by revocation key, so that a logout invalidates no other principal."""
         self._principals: dict[_CacheKey, Principal] = {}
+        self._cached_bytes = 0
         self._rate_limiters = WeakValueDictionary[str, RateLimiter]()
         """The rate limiters that a principal or ``_depleted_limiters`` still refers to, by principal name."""
         self._depleted_limiters: list[RateLimiter] = []
@@ -230,8 +237,10 @@ class Authenticator:
         return any(key.fingerprint == key_fingerprint and key.algorithm in issuer.algorithms for key in keys)
 
     def _cache(self, key: _CacheKey, principal: Principal) -> Principal:
-        if len(self._principals) >= MAX_CACHED_PRINCIPALS:
+        size = _estimate_entry_bytes(key, principal)
+        if self._cached_bytes + size > MAX_CACHE_BYTES:
             self._clear_cache()
+        self._cached_bytes += size
         self._principals[key] = principal
         return principal
 
@@ -240,6 +249,7 @@ class Authenticator:
         now_ms = self._clock.monotonic_ms()
         self._depleted_limiters = [limiter for limiter in self._rate_limiters.values() if not limiter.is_full(now_ms)]
         self._principals.clear()
+        self._cached_bytes = 0
 
     def _authenticate_certificate(self, names: tuple[str, ...]) -> Principal:
         entry = next((self._policy.certificates[name] for name in names if name in self._policy.certificates), None)
@@ -311,6 +321,16 @@ class Authenticator:
         if limiter is None or limiter.limits != limits:
             limiter = self._rate_limiters[name] = RateLimiter(limits, self._clock.monotonic_ms())
         return limiter
+
+
+def _estimate_entry_bytes(key: _CacheKey, principal: Principal) -> int:
+    """Return the approximate memory of an entry of the principal cache."""
+    size = PRINCIPAL_BYTES
+    if isinstance(key, Credentials) and key.token is not None:
+        size += len(key.token)
+    if not principal.is_delegated:  # The users of a backend share its scopes.
+        size += principal.scopes.estimate_memory()
+    return size
 
 
 def _is_revocable(issuer: Issuer, claims: VerifiedClaims) -> bool:

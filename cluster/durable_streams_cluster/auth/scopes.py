@@ -47,6 +47,11 @@ __all__ = [
     "filter_valid_scopes",
 ]
 
+_GRANT_BYTES = 256
+"""The memory that allowing one operation on one path takes, excluding the text of the path."""
+_NO_PATHS = frozenset[str]()
+"""Shared by all principals, because each empty set takes 216 bytes."""
+
 
 class Scopes:
     """The set of scopes of one principal. Anything that no scope allows is denied."""
@@ -81,10 +86,15 @@ class Scopes:
         self._prefixes = {
             operation: tuple(path for path in paths if path.endswith("/")) for operation, paths in granted.items()
         }
-        self._exact_paths = {operation: frozenset(paths) for operation, paths in granted.items()}
+        self._exact_paths = {operation: frozenset(paths) or _NO_PATHS for operation, paths in granted.items()}
 
     def __repr__(self) -> str:
         return f"Scopes({' '.join(self.texts)})"
+
+    def estimate_memory(self) -> int:
+        """Return the approximate memory of the scopes, in bytes. Each path is held as text and in decoded form."""
+        grant_count = sum(map(len, self._exact_paths.values()))
+        return grant_count * _GRANT_BYTES + 2 * sum(map(len, self.texts))
 
     def allows(self, operation: Operation, path: str) -> bool:
         """Return whether the operation is allowed on the stream at ``path``."""

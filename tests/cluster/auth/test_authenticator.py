@@ -1,6 +1,7 @@
 """Tests for authentication, principal expiry, and changes of the policy or of issuer keys."""
 
 import asyncio
+import tracemalloc
 
 import pytest
 
@@ -9,6 +10,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator, Credential
 from durable_streams_cluster.auth.jwks import MAX_AGE_MS, MAX_STALE_MS, MAX_WAITERS, MIN_REFRESH_INTERVAL_MS, JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.errors import Forbidden, Overloaded, Unauthenticated, Unavailable
+from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import (
@@ -231,8 +233,26 @@ async def test_slow_load_does_not_overwrite_newer_keys() -> None:
     assert len(await keys.get(issuer)) == 2
 
 
+@pytest.mark.parametrize(("scope_count", "token_count"), [(1, 600), (80, 40), (320, 10)])
+async def test_cache_memory_stays_within_limit(
+    monkeypatch: pytest.MonkeyPatch, scope_count: int, token_count: int
+) -> None:
+    monkeypatch.setattr(authenticator_module, "MAX_CACHE_BYTES", MIB)
+    world = World(POLICY + "[limits]\nappend-bytes-per-second = 1")
+    scope = " ".join(f"all:{number}/" for number in range(scope_count))
+    await world.authenticator.authenticate(Credentials(mint_token(scope)))
+    tracemalloc.start()
+    try:
+        for number in range(token_count):
+            await world.authenticator.authenticate(Credentials(mint_token(scope, sub=f"user-{number}")))
+            used_bytes, _ = tracemalloc.get_traced_memory()
+            assert used_bytes < MIB
+    finally:
+        tracemalloc.stop()
+
+
 async def test_rate_limit_debt_survives_cache_flood(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(authenticator_module, "MAX_CACHED_PRINCIPALS", 3)
+    monkeypatch.setattr(authenticator_module, "MAX_CACHE_BYTES", 4 * authenticator_module.PRINCIPAL_BYTES)
     world = World(POLICY + "[limits]\nappend-bytes-per-second = 1")
 
     async def append(subject: str, size: int) -> None:
