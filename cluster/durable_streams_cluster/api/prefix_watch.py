@@ -23,6 +23,7 @@ from durable_streams_cluster.common.fairness import FairCapacity, current_princi
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.single_flight import retrieve_exception
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 
 MAX_PREFIX_STREAMS = 10_000
 """Maximum number of streams that one watch remembers."""
@@ -146,6 +147,9 @@ class PrefixWatch:
                     tasks.create_task(self._watch_shard(shard, emit))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
+        except asyncio.CancelledError as error:
+            drop_tracebacks(error)
+            raise
         finally:
             for wait in self._memory_waits.values():
                 wait.cancel()

@@ -18,6 +18,7 @@ from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import Authorize, Principal
 from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 RECONNECT_JITTER_S = 2.0
@@ -76,9 +77,10 @@ class RevocationMonitor:
             async with asyncio.timeout(None) as scope:
                 with self.watch(principal, authorize, cancel):
                     return await operation
-        except TimeoutError:
+        except TimeoutError as error:
             if denial is None:
                 raise
+            drop_tracebacks(error)
             raise AccessRevoked(denial) from None
 
     @contextmanager
@@ -132,6 +134,7 @@ class RevocationMonitor:
         try:
             operation.authorize(await self._resolve(operation.principal.credential))
         except ClusterError as denial:  # Including Unavailable: a credential that cannot be verified is not trusted.
+            drop_tracebacks(denial)
             self._revoke(operation, denial)
         except Exception as error:
             self._supervisor.report("revocation-check", error)

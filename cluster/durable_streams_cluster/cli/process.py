@@ -150,7 +150,8 @@ def _tune_gc() -> None:
     """Make garbage collections rare, and exempt the objects created during startup from them.
 
     A full collection pauses all requests. Opening 1,500 connections caused five such pauses of up to 65 ms. A node
-    creates few reference cycles, and young-generation collections find those.
+    creates few reference cycles, and young-generation collections find those of short requests. The state of a
+    connection or a live read outlasts those collections, so it must not leave a cycle behind.
     """
     gc.collect()
     gc.freeze()

@@ -14,6 +14,8 @@ from typing import Any
 
 import grpc
 
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
+
 
 def is_disconnect(error: Exception) -> bool:
     """Return whether ``error`` is a failed gRPC operation, or a group that contains nothing else."""
@@ -21,20 +23,6 @@ def is_disconnect(error: Exception) -> bool:
         return all(is_disconnect(member) for member in error.exceptions)
     # InternalError is the public base class of ExecuteBatchError. The error of a stopped server has no public name.
     return isinstance(error, grpc.aio.InternalError) or type(error).__name__ == "_ServerStoppedError"
-
-
-def _drop_tracebacks(error: BaseException | None) -> None:
-    """Free the frames of an aborted or cancelled call, and with them its request.
-
-    gRPC stores the error in the call's state, to which the frames refer, and task groups and timeouts form similar
-    cycles. Only a full garbage collection, which is rare, would free them.
-    """
-    while error is not None:
-        error.__traceback__ = None
-        if isinstance(error, BaseExceptionGroup):
-            for member in error.exceptions:
-                _drop_tracebacks(member)
-        error = error.__context__
 
 
 class DisconnectGuard:
@@ -48,15 +36,15 @@ class DisconnectGuard:
         try:
             response = await behavior(context)
         except asyncio.CancelledError as error:
-            _drop_tracebacks(error)
+            drop_tracebacks(error)
             raise
         except Exception as error:
             if is_disconnect(error):
-                _drop_tracebacks(error)
+                drop_tracebacks(error)
                 # After a normal return, gRPC would try to send a status, which would fail too.
                 raise asyncio.CancelledError from error
             if isinstance(error, grpc.aio.AbortError):
-                _drop_tracebacks(error)
+                drop_tracebacks(error)
             raise
         if self.is_server_stopped:
             raise asyncio.CancelledError

@@ -240,6 +240,9 @@ class FollowCall:
                 self.end()
                 for task in (receiver, *self._workers):
                     task.cancel()
+                # A cancelled worker refers to this call through its traceback, which would form a cycle.
+                self._live_queue.worker = None
+                self._catch_up_queue.worker = None
                 self._budget.charge(self._principal_name, -sum(message.size for message in self._messages))
                 self._messages.clear()
                 del self._registry.calls[self]
@@ -359,7 +362,6 @@ class FollowCall:
     async def _read_loop(self, queue: _ReadQueue) -> None:
         """Serve a queue until a read stalls. Another worker then takes over, and this one only finishes that read."""
         loop = asyncio.get_running_loop()
-        worker = asyncio.current_task()
         while True:
             await queue.has_reads.wait()
             for _ in range(YIELD_INTERVAL):
@@ -373,7 +375,7 @@ class FollowCall:
                 finally:
                     takeover.cancel()
                 release_page()
-                if queue.worker is not worker:
+                if queue.worker is not asyncio.current_task():
                     return
             else:
                 await asyncio.sleep(0)

@@ -27,6 +27,7 @@ from tests.cluster.grpc_api.harness import grpc_node
 from tests.cluster.grpc_api.test_auth import fail_fetch
 from tests.cluster.http_api.test_auth import start_authenticated_app
 from tests.support import asgi
+from tests.support.garbage import count_instances
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import SimulatedClock, append, content, create, settle, start_node
 
@@ -171,3 +172,28 @@ async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, mo
         await started.wait()
         authenticator.set_policy(parse(REVOKED))
         assert await call.code() is grpc.StatusCode.UNAUTHENTICATED
+
+
+async def test_frees_revoked_operation_without_garbage_collection() -> None:
+    class LiveRead:
+        def authorize(self, principal: Principal) -> None:
+            principal.check("read", "billing/1")
+
+        async def run(self) -> None:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(asyncio.Event().wait())
+
+    async def serve() -> None:
+        read = LiveRead()
+        with pytest.raises(AccessRevoked):
+            await authenticator.revocations.cancel_on_revocation(principal, read.authorize, read.run())
+
+    authenticator = make_authenticator(SystemClock())
+    principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
+    with count_instances(LiveRead) as count_reads:
+        task = asyncio.create_task(serve())
+        await settle()
+        assert count_reads() == 1
+        authenticator.set_policy(parse(REVOKED))
+        await task
+        assert count_reads() == 0

@@ -18,6 +18,7 @@ from durable_streams_cluster.streams.commands import Create
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.cluster.grpc_api.harness import start_request
+from tests.support.garbage import count_instances
 from tests.support.virtual_time_node import World, append, create, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -41,6 +42,9 @@ class Call:
     async def send(self, *requests: pb.FollowRequest) -> None:
         self._requests.put_nowait(pb.FollowRequestBatch(requests=requests))
         await asyncio.sleep(0.01)
+
+    def end_input(self) -> None:
+        self._requests.put_nowait(None)
 
     async def append(self, path: str, body: bytes) -> None:
         await self.world.streams.submit(append(path, body))
@@ -66,6 +70,18 @@ async def follow_call() -> AsyncIterator[Call]:
     await asyncio.sleep(call.send_delay_s + 1)  # A send that is in progress is charged until it ends.
     assert (world.metrics.live_readers["follow"], world.app.budget.unsent_bytes) == (0, 0)
     assert (world.streams.watches.paths, call.handlers.follow_registry.calls) == ([], {})
+
+
+async def test_frees_ended_call_without_garbage_collection() -> None:
+    with count_instances(follow.FollowCall) as count_calls:
+        async with follow_call() as call:
+            await call.send(start_request(1, "s"))
+            await call.append("s", b"x")
+            assert count_calls() == 1
+            await call.send(pb.FollowRequest(read_id=1, cancel=True))
+            call.end_input()
+            await call.task
+        assert count_calls() == 0
 
 
 async def test_pushes_appends_of_many_streams_in_one_message_without_reading(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -239,6 +239,7 @@ class _Response:
     def _add_source(self, job: Coroutine[Any, Any, None]) -> None:
         task = self._group.create_task(job)
         self._sources.add(task)
+        task.add_done_callback(retrieve_exception)
         task.add_done_callback(self._sources.remove)
         task.add_done_callback(lambda _: self._end_if_complete())
 

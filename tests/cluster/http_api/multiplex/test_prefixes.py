@@ -15,6 +15,7 @@ from durable_streams_cluster.service import listing_changes
 from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, ReplaceMetadata
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
 from tests.cluster.http_api.test_auth import start_authenticated_app, token
+from tests.support.garbage import count_instances
 from tests.support.memory_shares import override_shares
 from tests.support.multiplex import MultiplexedRead
 from tests.support.sharded import running_shards
@@ -333,3 +334,16 @@ async def test_lists_again_after_a_snapshot_has_replaced_the_state(monkeypatch: 
     await asyncio.sleep(1)
     assert (read.text("p runs/1"), read.names("p")) == ("x", ["listed", "listed"])
     await read.close()
+
+
+@pytest.mark.parametrize("kind", [prefix_watch.PrefixWatch, response._Response])
+async def test_frees_ended_read_without_garbage_collection(kind: type) -> None:
+    world = await start_node()
+    await put(world.streams, "runs/a")
+    with count_instances(kind) as count:
+        read = MultiplexedRead(world.app, prefixes=[RUNS])
+        await asyncio.sleep(1)
+        assert count() == 1
+        await read.close()
+        await asyncio.sleep(1)
+        assert count() == 0
