@@ -92,7 +92,7 @@ nodes:
       # -- CPU request. There is deliberately no CPU limit, because a throttled node misses heartbeats and causes
       # elections.
       cpu: 500m
-      # -- Memory request. Allow `memory-budget` (512MiB) plus 90 MiB, plus 24 KiB per live reader (64 KiB with TLS).
+      # -- Memory request. Allow `memory-budget` (512MiB) plus 218 MiB, plus 24 KiB per live reader (64 KiB with TLS).
       memory: 1Gi
     limits:
       # -- Memory limit. It should cover the ceiling that `durable-streams config check` prints.
@@ -242,7 +242,7 @@ gateway:
     requests:
       # -- CPU request.
       cpu: 250m
-      # -- Memory request. Allow `memory-budget` (256MiB) plus 90 MiB, plus 24 KiB per live reader (64 KiB with TLS).
+      # -- Memory request. Allow `memory-budget` (256MiB) plus 218 MiB, plus 24 KiB per live reader (64 KiB with TLS).
       memory: 768Mi
     limits:
       # -- Memory limit. It should cover the ceiling that `durable-streams config check-gateway` prints.

@@ -21,7 +21,7 @@ from durable_streams_cluster.config.node import Config
 
 IDLE_PROCESS_BYTES = 90 * MIB
 """The interpreter, the libraries and the threads of one process."""
-FIXED_CACHE_BYTES = 96 * MIB
+FIXED_CACHE_BYTES = 128 * MIB
 """The caches and queues whose sizes do not depend on the budget: paths, principals, stream metadata, producer states,
 decoded blocks, notifications and messages to peers."""
 STATE_VIEW_BYTES = 142 * MIB
@@ -104,7 +104,7 @@ def plan_memory(config: Config | GatewayConfig) -> MemoryPlan:
     if isinstance(config, Config) or config.grpc is not None:
         shares |= _plan_grpc(limits, connection_bytes)
     shares = {name: process_count * size for name, size in shares.items()}
-    normal_bytes = process_count * (limits.memory_budget + IDLE_PROCESS_BYTES)
+    normal_bytes = process_count * (limits.memory_budget + IDLE_PROCESS_BYTES + FIXED_CACHE_BYTES)
     if process_count > 1:
         shares["Supervising process"] = IDLE_PROCESS_BYTES
     return MemoryPlan(normal_bytes, connection_bytes, shares)

@@ -5,6 +5,7 @@ from dataclasses import fields
 import pytest
 
 from durable_streams_cluster.api import watch
+from durable_streams_cluster.auth import authenticator
 from durable_streams_cluster.common.limits import MIB, MemoryShares, PeerLimits
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS
 from durable_streams_cluster.config import memory_plan
@@ -38,6 +39,7 @@ def test_allowances_cover_the_fixed_sizes() -> None:
     fixed_bytes = (
         stream_reader.MAX_PRODUCER_CACHE_BYTES
         + stream_reader.MAX_BLOCK_CACHE_BYTES
+        + authenticator.MAX_CACHE_BYTES
         + inherited.CACHE_BYTES
         + watch.MAX_QUEUED_BYTES
         + 2 * (peers.raft_queue_bytes + peers.bulk_queue_bytes)
@@ -50,7 +52,7 @@ def test_allowances_cover_the_fixed_sizes() -> None:
 
 def test_ceiling_shrinks_with_the_limits() -> None:
     small = plan_node('memory-budget = "64MiB"\nmax-append-bytes = "4MiB"\nmax-connections = 100')
-    assert small.normal_bytes == (64 + 90) * MIB
+    assert small.normal_bytes == (64 + 218) * MIB
     assert small.ceiling_bytes < plan_node().ceiling_bytes / 2
 
 
