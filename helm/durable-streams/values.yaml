@@ -96,7 +96,7 @@ nodes:
       memory: 1Gi
     limits:
       # -- Memory limit. It should cover the ceiling that `durable-streams config check` prints.
-      memory: 5Gi
+      memory: 6Gi
   persistence:
     # -- Size of each node's volume. An upgrade cannot change it; see docs/operations/kubernetes.md.
     size: 20Gi

@@ -402,7 +402,7 @@ spec:
         name: backup
         resources:
           limits:
-            memory: 5Gi
+            memory: 6Gi
           requests:
             cpu: 500m
             memory: 1Gi
@@ -490,7 +490,7 @@ spec:
         name: backup
         resources:
           limits:
-            memory: 5Gi
+            memory: 6Gi
           requests:
             cpu: 500m
             memory: 1Gi
@@ -1048,7 +1048,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 5Gi
+            memory: 6Gi
           requests:
             cpu: 500m
             memory: 1Gi
@@ -1289,7 +1289,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 5Gi
+            memory: 6Gi
           requests:
             cpu: 500m
             memory: 1Gi

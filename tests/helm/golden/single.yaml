@@ -196,7 +196,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 5Gi
+            memory: 6Gi
           requests:
             cpu: 500m
             memory: 1Gi
