@@ -133,6 +133,9 @@ nightly-crash: dev ## kill -9 and power loss on one node
 	@$(REQUIRE) $(COMPILER)
 	$(NIGHTLY) -n 2
 
+nightly-upgrade: dev ## Rolling upgrades and rollbacks between builds with different formats
+	$(NIGHTLY)
+
 nightly-disk-faults: dev ## Corrupt files, I/O errors, full and hung disks
 	@$(REQUIRE) $(COMPILER)
 	$(NIGHTLY) -n 2

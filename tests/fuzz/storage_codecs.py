@@ -1,4 +1,4 @@
-"""Fuzz targets for stored values and keys: valid ones round-trip, and invalid bytes raise ``CorruptData``."""
+"""Fuzz targets for stored values and keys: valid ones round-trip, and invalid bytes raise a storage error."""
 
 import struct
 import sys
@@ -9,7 +9,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.errors import CorruptData, NewerBuildRequired
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Membership, entry_crc
 from durable_streams_cluster.storage import codecs, keys
@@ -51,10 +51,10 @@ CODECS: tuple[tuple[Callable[[Any], bytes], Decode], ...] = (
 
 
 def try_decode(decode: Callable[[bytes], T], data: bytes) -> T | None:
-    """Return the decoded value, or ``None`` if decoding raises ``CorruptData``. Any other exception is a failure."""
+    """Return the decoded value, or ``None`` if the decoder rejects the data. Any other exception is a failure."""
     try:
         return decode(data)
-    except CorruptData as error:
+    except (CorruptData, NewerBuildRequired) as error:
         assert_error_message(error)
         return None
 
@@ -72,7 +72,7 @@ def check_values(data: bytes) -> None:
 
 
 def check_corruption(data: bytes) -> None:
-    """Check that a truncated or extended value is rejected, and that a bit flip raises only ``CorruptData``."""
+    """Check that a truncated or extended value is rejected, and that a bit flip raises only a storage error."""
     provider = DataProvider(data)
     codec_index = provider.byte() % len(CODECS)
     encode, decode = CODECS[codec_index]

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import Create, WriteCommand
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
@@ -36,7 +37,7 @@ class OffsetSentinel(Enum):
     NOW = "now"
 
 
-class Tail(msgspec.Struct, frozen=True):
+class Tail(EncodedStruct, frozen=True):
     """A start position ``count`` messages before the end of the stream, or before the offset ``before``.
 
     In a stream that is not in JSON mode, each append counts as one message. Only ``max_bytes`` splits an append, so
@@ -50,13 +51,13 @@ class Tail(msgspec.Struct, frozen=True):
     """The most data to reach back over. A larger newest append is cut, unless the stream is in JSON mode."""
 
 
-class Since(msgspec.Struct, frozen=True):
+class Since(EncodedStruct, frozen=True):
     """A start position at the first append that was committed at or after a time, or at the tail if there is none."""
 
     unix_ms: int
 
 
-class BytePosition(msgspec.Struct, frozen=True):
+class BytePosition(EncodedStruct, frozen=True):
     """A start position at the end of the append that holds a byte, or at the tail. Clients cannot request it.
 
     The page is empty: the read only finds the next offset after the byte, or after the head if the byte is trimmed.
@@ -69,11 +70,11 @@ ReadStart = Offset | OffsetSentinel | Tail | Since | BytePosition
 """The position at which a read starts. ``Page.start`` is the offset to which the node resolved it."""
 
 
-class BadOffset(msgspec.Struct, frozen=True):
+class BadOffset(EncodedStruct, frozen=True):
     """Rejection: the offset is not at an append boundary of this stream, so the server never issued it."""
 
 
-class OffsetGone(msgspec.Struct, frozen=True):
+class OffsetGone(EncodedStruct, frozen=True):
     """Rejection: the offset belongs to an earlier stream at this path, or to data that is no longer retained."""
 
     first: Offset
@@ -96,7 +97,7 @@ def parse_numeric_id(stream_id: str) -> int:
     return int(stream_id.split("-")[1], 16)
 
 
-class Page(msgspec.Struct):
+class Page(msgspec.Struct, forbid_unknown_fields=True):
     """The result of one read: complete appends, in order.
 
     Readers of the same range share one page, so callers must not modify it.
@@ -186,7 +187,7 @@ class Page(msgspec.Struct):
         return replace(self, start=at, records=records, encoded={}, after_cr=after_cr, at_start=False)
 
 
-class StreamInfo(msgspec.Struct, frozen=True):
+class StreamInfo(EncodedStruct, frozen=True):
     """The public metadata of a stream (PROTOCOL 5.5)."""
 
     path: str
@@ -238,7 +239,7 @@ class ListedStream(StreamInfo, frozen=True, kw_only=True):
     """The shard that stores the stream, or None if the deployment has only one."""
 
 
-class Listing(msgspec.Struct, frozen=True):
+class Listing(EncodedStruct, frozen=True):
     """One page of a stream listing."""
 
     streams: list[ListedStream]
@@ -254,7 +255,7 @@ class Listing(msgspec.Struct, frozen=True):
         return Listing(streams, self.next)
 
 
-class ListingChanges(msgspec.Struct, frozen=True):
+class ListingChanges(EncodedStruct, frozen=True):
     """The paths that one shard has created, deleted, closed or given new metadata or a marker, up to a log index."""
 
     index: int

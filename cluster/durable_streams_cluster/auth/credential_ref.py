@@ -6,10 +6,10 @@ each action. The result follows the current policy, so revocation reaches everyt
 
 from hashlib import sha256
 
-import msgspec
+from durable_streams_cluster.common.formats import EncodedStruct
 
 
-class CredentialRef(msgspec.Struct, frozen=True, omit_defaults=True):
+class CredentialRef(EncodedStruct, frozen=True, omit_defaults=True):
     """The facts about a credential that the policy needs to evaluate it again.
 
     A reference proves nothing, so accept one only from the store, from a gateway or under a signature. The field names

@@ -2,6 +2,7 @@
 
 - ``ids``: typed identifiers, such as ``NodeId``, ``Term`` and ``Index``.
 - ``errors``: the exception hierarchy.
+- ``formats``: the rules for encoded values, and the additions of each feature level.
 - ``limits``: resource limits, and the memory, disk and file descriptor budgets.
 - ``clock``: injectable monotonic and wall clocks.
 - ``write_once``: a write-once holder for a dependency that is created after its consumers.
@@ -15,5 +16,5 @@
 - ``text``: truncation of client-supplied text for errors and logs.
 - ``version``: the server's version.
 
-This is the bottom layer: it imports only the standard library.
+This is the bottom layer: it imports only the standard library and msgspec.
 """

@@ -8,6 +8,7 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
     │   ├── Overtaken                      a router cannot resend the write without reordering it
+    │   ├── UnknownFormat                  a newer build sent or stored something that this one does not know
     │   └── WrongShard                     the stream belongs to another shard
     ├── DataLoss                           data is missing from the bucket, or damaged
     ├── ShuttingDown      retryable        this node is draining
@@ -90,6 +91,15 @@ class Overtaken(Unavailable):
     """A router cannot resend a write, because a later write to its stream has an outcome. Nothing was stored."""
 
 
+class UnknownFormat(Unavailable):
+    """A message or a record from a newer build has a field, a tag or a value that this build does not know."""
+
+    @classmethod
+    def describe(cls, subject: str, cause: object) -> "UnknownFormat":
+        """Return the error for ``subject``, which a decoder has rejected because of ``cause``."""
+        return cls(f"{subject} has the format of a newer version ({cause}): upgrade all nodes and gateways")
+
+
 class WrongShard(Unavailable):
     """The request reached a shard that does not own the stream's slot. Nothing was stored."""
 
@@ -154,6 +164,13 @@ class CorruptData(StorageError):
 
 class NewerBuildRequired(StorageError):
     """The data can only be applied by a newer build. The store itself is intact."""
+
+    @classmethod
+    def describe(cls, subject: str, cause: object) -> "NewerBuildRequired":
+        """Return the error for stored data, which a decoder has rejected because of ``cause``."""
+        return cls(
+            f"cannot decode {subject}: a newer version wrote it ({cause}). Next step: run that version on this node"
+        )
 
 
 class DiskUnresponsive(StorageError):

@@ -20,6 +20,7 @@ from durable_streams_cluster.common.errors import (
     OverQuota,
     StorageFull,
     Unavailable,
+    UnknownFormat,
     WrongShard,
 )
 from durable_streams_cluster.common.fairness import current_principal
@@ -73,6 +74,7 @@ _REJECTIONS: Final[Mapping[RejectReason, Callable[[], ClusterError]]] = {
     RejectReason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
     RejectReason.OVERLOADED: lambda: Overloaded(Limit.LEADER_WRITE_BYTES),
     RejectReason.FULL: lambda: StorageFull(DISK_FULL_MESSAGE),
+    RejectReason.UNKNOWN_FORMAT: lambda: UnknownFormat.describe("the write", "the leader has not stored it"),
 }
 
 
@@ -131,8 +133,12 @@ class Admission:
             Overloaded: Too much is in flight.
             StorageFull: The disk is almost full and the command would consume space.
             StorageError: The store cannot be read.
-            Unavailable: The shard is read-only, or has not finished its unsafe recovery.
+            Unavailable: The shard is read-only, has not finished its unsafe recovery, or has not reached the feature
+                level that the command needs.
         """
+        levels = self._replica.levels
+        if levels.applied < levels.supported:
+            levels.check_command(command)
         state = self._replica.store.committed.applied.group
         if state.write_mode is not WRITABLE and (rejection := check_writable(state, command)):
             raise refusal_to_error(rejection)

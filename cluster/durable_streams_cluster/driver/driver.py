@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import CorruptData, Unavailable
+from durable_streams_cluster.common.errors import CorruptData, Unavailable, UnknownFormat
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.admission import SHUTTING_DOWN, TIMED_OUT, Admission, NodeReplica
@@ -214,7 +214,7 @@ class Driver:
             return
         try:
             packet = codec.unpack(payload)
-        except CorruptData as error:
+        except (CorruptData, UnknownFormat) as error:
             log.warning("dropping undecodable peer payload", extra={"fields": {"peer": sender, "error": str(error)}})
             return
         self._ready_loop.deliver(sender, instance_id, packet.messages)

@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from durable_streams_cluster.common.errors import NewerBuildRequired
+from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack, is_from_newer_build
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.common.limits import MAX_MEMBERS
 
@@ -18,7 +20,7 @@ MAX_REMOVED_IDS = 64
 _FORMAT = 1
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True):
+class Member(EncodedStruct, frozen=True, array_like=True):
     """One member of a group."""
 
     node: NodeId
@@ -42,7 +44,7 @@ class ReplicaId(NamedTuple):
     """A member with the same name but another instance ID is not this replica."""
 
 
-class Membership(msgspec.Struct, frozen=True, array_like=True):
+class Membership(EncodedStruct, frozen=True, array_like=True):
     """The voters and learners of a group.
 
     Invariants: members are sorted by name, names are unique, and no member's instance ID is in ``removed``.
@@ -182,13 +184,12 @@ def count_voter_changes(one: Membership, other: Membership) -> int:
 
 # ---------------------------------------------------------------------------------------------------- in the log
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(tuple[int, Membership])
 
 
 def encode(membership: Membership) -> bytes:
     """Encode a membership as the data of a log entry."""
-    return _encoder.encode((_FORMAT, membership))
+    return encode_msgpack((_FORMAT, membership))
 
 
 def decode(data: bytes) -> Membership:
@@ -196,8 +197,14 @@ def decode(data: bytes) -> Membership:
 
     Raises:
         ValueError: The data is malformed (``msgspec.DecodeError``) or has an unsupported format.
+        NewerBuildRequired: The membership has an unknown field.
     """
-    format_, membership = _decoder.decode(data)
+    try:
+        format_, membership = _decoder.decode(data)
+    except msgspec.ValidationError as error:
+        if is_from_newer_build(error):
+            raise NewerBuildRequired.describe("membership", error) from error
+        raise
     if format_ != _FORMAT:
         raise ValueError(f"unsupported membership format {format_}; this build supports format {_FORMAT}")
     return membership

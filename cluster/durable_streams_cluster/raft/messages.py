@@ -11,6 +11,7 @@ from zlib import crc32
 
 import msgspec
 
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.raft.membership import Membership
@@ -26,7 +27,7 @@ class EntryKind(IntEnum):
     """A configuration change. The data is the encoded membership that is in effect from this entry on."""
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class Entry(EncodedStruct, frozen=True, array_like=True):
     """A log entry. The core interprets ``data`` only for membership entries.
 
     The leader computes the checksum once, and every hop verifies it.
@@ -60,7 +61,7 @@ def consumes_disk_space(entry: Entry) -> bool:
     return entry.kind is EntryKind.COMMANDS
 
 
-class EntryId(msgspec.Struct, frozen=True, array_like=True):
+class EntryId(EncodedStruct, frozen=True, array_like=True):
     """The term and index of an entry. Two logs with the same ID are identical up to it (thesis 3.5, log matching)."""
 
     term: Term
@@ -71,14 +72,14 @@ ZERO_ENTRY_ID = EntryId(Term(0), Index(0))
 """The position before the first entry of any log."""
 
 
-class HardState(msgspec.Struct, frozen=True, array_like=True):
+class HardState(EncodedStruct, frozen=True, array_like=True):
     """The state that must be durable before any reply that depends on it is sent (thesis 3.3)."""
 
     term: Term = Term(0)
     vote: NodeId | None = None
 
 
-class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotMeta(EncodedStruct, frozen=True, array_like=True):
     """The last entry that a snapshot includes, and the membership at that entry."""
 
     last: EntryId
@@ -109,7 +110,7 @@ class DiskPressure(IntEnum):
 # --------------------------------------------------------------------------------------------------------- messages
 
 
-class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class RequestVote(EncodedStruct, frozen=True, array_like=True, tag=1):
     """A request for a vote (thesis 3.4) or a pre-vote (thesis 9.6)."""
 
     term: Term
@@ -122,7 +123,7 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether this election is a leadership transfer, which overrides the leader lease (thesis 4.2.3)."""
 
 
-class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class VoteReply(EncodedStruct, frozen=True, array_like=True, tag=2):
     """The reply to ``RequestVote``."""
 
     term: Term
@@ -133,7 +134,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     pre_vote: bool = False
 
 
-class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class AppendEntries(EncodedStruct, frozen=True, array_like=True, tag=3):
     """A request to replicate entries (thesis 3.5). If empty, it probes for ``previous`` and sends the commit index."""
 
     term: Term
@@ -148,7 +149,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """
 
 
-class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class AppendReply(EncodedStruct, frozen=True, array_like=True, tag=4):
     """The reply to ``AppendEntries``, sent once the acknowledged entries are durable."""
 
     term: Term
@@ -159,7 +160,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """In a rejection, the follower's last entry that may match the leader's log."""
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class Heartbeat(EncodedStruct, frozen=True, array_like=True, tag=5):
     """The leader's periodic liveness message. ``commit`` never exceeds the follower's match index."""
 
     term: Term
@@ -175,7 +176,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """
 
 
-class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class HeartbeatReply(EncodedStruct, frozen=True, array_like=True, tag=6):
     """The reply to ``Heartbeat``. With round 0, also the reply to entries dropped because the disk is full."""
 
     term: Term
@@ -188,14 +189,14 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """The delay of the follower's storage (see ``storage_health``)."""
 
 
-class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=7):
+class InstallSnapshot(EncodedStruct, frozen=True, array_like=True, tag=7):
     """A snapshot that has been fully received and verified (thesis 5.3; chunks are handled outside the core)."""
 
     term: Term
     meta: SnapshotMeta
 
 
-class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8):
+class TimeoutNow(EncodedStruct, frozen=True, array_like=True, tag=8):
     """A request to campaign immediately, which completes a leadership transfer (thesis 3.10)."""
 
     term: Term

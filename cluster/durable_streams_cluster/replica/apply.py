@@ -3,6 +3,8 @@
 from collections.abc import Iterator, Sequence
 from typing import Generic
 
+from durable_streams_cluster.common.errors import StorageError
+from durable_streams_cluster.common.formats import find_addition
 from durable_streams_cluster.raft import Entry, EntryKind
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.replica.effects import CountReady, Effects
@@ -61,6 +63,7 @@ class Applier(Generic[W]):
         Raises:
             CorruptData: An entry cannot be decoded.
             NewerBuildRequired: An entry needs a newer build.
+            StorageError: The result of an entry needs a higher feature level than the entry has.
         """
         applied_count = expensive_count = 0
         for entry in entries:
@@ -109,7 +112,7 @@ class Applier(Generic[W]):
         """Apply an entry's commands, and return how many of them may have walked a fork chain."""
         expensive_count = 0
         store = self._store
-        stamp = Stamp(entry.cluster_ms, entry.wall_ms)
+        stamp = Stamp(entry.cluster_ms, entry.wall_ms, entry.feature_level)
         proposals = self.sessions.deduplicate(proposals, entry.index)
         proposals, fenced = self.sessions.fence(proposals)
         outcomes: list[Outcome | RetryableRejection] = []
@@ -138,6 +141,8 @@ class Applier(Generic[W]):
         for proposal, rejection in fenced:
             proposals.append(proposal)
             outcomes.append(rejection)
+        if entry.feature_level < self._levels.supported:
+            _check_results(entry, outcomes, entry_writes)
         self.hashes.update(outcomes, entry_writes)
         local = self._proposals
         for proposal, outcome in zip(proposals, outcomes, strict=True):
@@ -145,6 +150,15 @@ class Applier(Generic[W]):
             if origin.run_id == local.run_id and (pending := local.on_applied(origin.sequence)) is not None:
                 effects.completions.append((pending.token, outcome))
         return expensive_count
+
+
+def _check_results(entry: Entry, outcomes: list[Outcome | RetryableRejection], writes: list[Write]) -> None:
+    """Stop the node before it stores something that would prevent a rollback to a build of the entry's level."""
+    if (name := find_addition((outcomes, writes), entry.feature_level)) is not None:
+        raise StorageError(
+            f"log entry {entry.index} has feature level {entry.feature_level}, but its result uses {name}, which needs "
+            "a higher level. Next step: run the previous version on this node, and report this bug"
+        )
 
 
 def _find_listing_changes(command: Command, writes: Sequence[Write]) -> Iterator[str]:

@@ -8,20 +8,21 @@ at the highest level its members support.
 The level never decreases. Once a level has been applied, the data directory is marked with it (``storage.data_dir``)
 and older builds refuse to open it: they would silently diverge by rewriting state that they do not understand.
 
-To add a level, increment ``raft.FEATURE_LEVEL``, propose the new commands only if ``FeatureLevels.active`` has reached
-it, and add a fixture to ``tests/compat``. A change to how an existing command is applied must depend on the entry's
-level.
+A node proposes a command only if it has applied an entry of the level that the command needs (``common.formats``).
+Every later leader writes at least that level. This one check covers writes from clients, gateways and other shards.
+
+To add a level, follow "Change a format" in CONTRIBUTING.md.
 """
 
 from collections.abc import Iterable
 
 import msgspec
 
-from durable_streams_cluster.common.errors import NewerBuildRequired
+from durable_streams_cluster.common.errors import NewerBuildRequired, Unavailable
+from durable_streams_cluster.common.formats import ADDED_AT_LEVEL, find_addition
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.streams.commands import Command
 
-MIN_FEATURE_LEVEL = 1
-"""The level that every build supports."""
 ROLLBACK_WINDOW_MS = 3_600_000
 """The rollback window: how long all members must support a higher level before the leader uses it."""
 
@@ -52,6 +53,14 @@ class FeatureLevels:
             advice = "run the newer build on this node"
             raise NewerBuildRequired(
                 f"{subject} needs feature level {level}, but this build supports {self.supported}: {advice}"
+            )
+
+    def check_command(self, command: Command) -> None:
+        """Raise ``Unavailable`` if a command uses something that the shard's level does not allow yet."""
+        if (name := find_addition(command, self.applied)) is not None:
+            raise Unavailable(
+                f"the write needs feature level {ADDED_AT_LEVEL[name]} ({name}), but the shard is at level "
+                f"{self.applied}: the level rises one hour after the last node is upgraded; nothing was stored"
             )
 
     def record_peer_level(self, node: NodeId, level: int) -> None:

@@ -23,6 +23,7 @@ from durable_streams_cluster.replica.messages import (
     ReadIndexRequest,
     ReadIndexResponse,
     RejectReason,
+    UnknownProposal,
 )
 from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.replica.read_barrier import R, ReadBarrierQueue
@@ -119,7 +120,7 @@ class ProposalForwarder(Generic[W, R]):
         """Process a rejection, and return the tokens of the writes that certainly were not stored."""
         if rejection.run_id != self._proposals.run_id:
             return []  # The writes belong to an earlier run of this node.
-        is_final = rejection.reason in (RejectReason.OVERLOADED, RejectReason.FULL)
+        is_final = rejection.reason in (RejectReason.OVERLOADED, RejectReason.FULL, RejectReason.UNKNOWN_FORMAT)
         failed = self._proposals.on_rejected(rejection.sequences, rejection.attempt, is_final=is_final)
         if rejection.attempt == self._proposals.attempt:  # The rest of an older attempt has been requeued already.
             if rejection.resend_from:
@@ -210,6 +211,10 @@ class ForwardSequencer:
         attempt.last_sequence = forward.proposals[-1].origin.sequence
         rejected: dict[RejectReason, list[int]] = {}
         for proposal in forward.proposals:
+            if isinstance(proposal, UnknownProposal):
+                rejected.setdefault(RejectReason.UNKNOWN_FORMAT, []).append(proposal.origin.sequence)
+                attempt.reason = RejectReason.GAP  # The sender resends the later writes, once it has dropped this one.
+                continue
             # A write that follows a rejected one is rejected for the same reason, however small it is.
             is_blocked = _is_blocked_by(attempt.reason, proposal.command)
             reason = attempt.reason if is_blocked else admit(proposal)
@@ -227,8 +232,10 @@ class ForwardSequencer:
 def _is_blocked_by(reason: RejectReason | None, command: Command) -> bool:
     """Return whether the rejection of an earlier write also applies to a command.
 
-    Heartbeats, lease expiries and revocations need no order, and must get through.
+    Heartbeats, lease expiries and revocations need no order, and must get through under load.
     """
+    if reason is RejectReason.GAP:
+        return True
     if reason is RejectReason.OVERLOADED:
         return not may_use_headroom(command)
     return reason is RejectReason.FULL and consumes_disk_space(command)

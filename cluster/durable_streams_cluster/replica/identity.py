@@ -15,7 +15,6 @@ class ReplicaIdentity:
         initial_membership: Used only if the store holds no membership yet.
         run_id: Random 63-bit ID, generated at every start. It distinguishes this run's proposals and reads from those
             of earlier runs and of other nodes.
-        version: Server version.
         instance_id: ID of the data directory, as recorded in the membership. It survives restarts and changes when the
             directory is wiped.
         max_feature_level: Highest feature level this build can apply.
@@ -24,6 +23,5 @@ class ReplicaIdentity:
     node: NodeId
     initial_membership: Membership
     run_id: int
-    version: str = ""
     instance_id: int = 0
     max_feature_level: int = FEATURE_LEVEL

@@ -4,14 +4,22 @@ from enum import IntEnum
 
 import msgspec
 
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import AppendReply, EntryId, HeartbeatReply, Message, VoteReply
 from durable_streams_cluster.replica.state_hash import WindowHash
 from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.storage.snapshot import Pair
+from durable_streams_cluster.streams.commands import Command, Purge
 
 
-class ForwardedBatch(msgspec.Struct, frozen=True, array_like=True, tag=20):
+class UnknownProposal(Proposal, frozen=True):
+    """The receiver's placeholder for a forwarded write that it cannot decode. It is always rejected."""
+
+    command: Command = Purge()
+
+
+class ForwardedBatch(EncodedStruct, frozen=True, array_like=True, tag=20):
     """A batch of writes for the leader, ordered by sequence number. The sender learns their outcomes from the log."""
 
     proposals: tuple[Proposal, ...]
@@ -34,10 +42,12 @@ class RejectReason(IntEnum):
     OVERLOADED = 2
     FULL = 3
     GAP = 4
-    """An earlier batch from the same sender did not arrive."""
+    """An earlier batch from the same sender did not arrive, or an earlier write had an unknown format."""
+    UNKNOWN_FORMAT = 5
+    """The leader's build cannot decode the command."""
 
 
-class ForwardRejection(msgspec.Struct, frozen=True, array_like=True, tag=21):
+class ForwardRejection(EncodedStruct, frozen=True, array_like=True, tag=21):
     """The sequence numbers of forwarded writes that the leader did not propose."""
 
     reason: RejectReason
@@ -50,7 +60,7 @@ class ForwardRejection(msgspec.Struct, frozen=True, array_like=True, tag=21):
     """The sequence number from which the sender must start a new attempt; 0 to continue the current attempt."""
 
 
-class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
+class ReadIndexRequest(EncodedStruct, frozen=True, array_like=True, tag=22):
     """A follower's request for the index that it must apply before a read is linearizable (the read index)."""
 
     request_id: int
@@ -61,14 +71,14 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
     """Streams with a deadline that the read does not renew. The leader expires those that are due."""
 
 
-class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag=23):
+class ReadIndexResponse(EncodedStruct, frozen=True, array_like=True, tag=23):
     """The response to a read index request. ``index`` is None if the responder is not the leader."""
 
     request_id: int
     index: Index | None
 
 
-class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=24):
+class SnapshotChunk(EncodedStruct, frozen=True, array_like=True, tag=24):
     """One chunk of the leader's state, for a follower that needs entries that were compacted (thesis 5.3)."""
 
     term: Term
@@ -84,7 +94,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=24):
     final: bool = False
 
 
-class SnapshotChunkAck(msgspec.Struct, frozen=True, array_like=True, tag=25):
+class SnapshotChunkAck(EncodedStruct, frozen=True, array_like=True, tag=25):
     """Acknowledgement that a chunk is written.
 
     The final chunk is acknowledged once the snapshot is installed or turns out to be unnecessary. A ``number`` of -1
@@ -95,11 +105,9 @@ class SnapshotChunkAck(msgspec.Struct, frozen=True, array_like=True, tag=25):
     number: int
 
 
-class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=26):
+class StateHash(EncodedStruct, frozen=True, array_like=True, tag=26):
     """The sender's hash of the results of one window of log entries (``state_hash``)."""
 
-    build: str
-    """The sender's version and hash encoding. Hashes from different builds are not compared."""
     window_hash: WindowHash
 
 

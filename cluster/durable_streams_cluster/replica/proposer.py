@@ -4,12 +4,13 @@ from collections import deque
 from functools import partial
 from typing import Generic
 
+from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES, URGENT_HEADROOM
 from durable_streams_cluster.raft import EntryKind, RaftCore
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.effects import CountReady
-from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, FeatureLevels
+from durable_streams_cluster.replica.feature_level import FeatureLevels
 from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
 from durable_streams_cluster.replica.messages import ForwardedBatch, ForwardRejection, RejectReason
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare

@@ -31,7 +31,7 @@ from durable_streams_cluster.raft.storage_health import NO_DELAY
 from durable_streams_cluster.replica.apply import Applier
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.conf_change import ConfChangeQueue, MembershipApplied
-from durable_streams_cluster.replica.consistency_check import ConsistencyChecker
+from durable_streams_cluster.replica.consistency_check import check_consistency
 from durable_streams_cluster.replica.durability_gate import DurabilityGate
 from durable_streams_cluster.replica.effects import Abandoned, CountReady, Effects, RemoteRead
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied, FeatureLevels
@@ -114,7 +114,6 @@ class Replica(Generic[W, R]):
         self._forwarder = ProposalForwarder(self._proposals, self._barriers)
         self._follower_admission = FollowerAdmission()
         self._applier = Applier(self.store, self._proposals, self.levels)
-        self._consistency = ConsistencyChecker(self.core, identity.version)
         self._snapshots = SnapshotTransfer(kv=kv, view=self.store.committed, core=self.core, levels=self.levels)
         self._retention = LogRetention(self.log.estimate_sizes())
         self._compact_before = Index(0)
@@ -279,10 +278,12 @@ class Replica(Generic[W, R]):
     def record_time(self, now: Now, *, required: bool) -> bool:
         """Request an entry that only records cluster time, and return whether the next step will append one.
 
-        The entry is needed only if time has advanced, and either ``required`` is set or a stream has a TTL.
+        The entry is needed only if time has advanced, and either ``required`` is set or a stream has a TTL. It is also
+        needed after the feature level has risen, because the members learn the level from the log.
         """
         if self.is_active_leader and self.time.at(now) > self.store.applied.cluster_ms:
-            self._must_record_time = required or self.store.committed.has_ttl_streams()
+            has_level_risen = self.levels.active > self.levels.applied
+            self._must_record_time = required or has_level_risen or self.store.committed.has_ttl_streams()
         return self._must_record_time
 
     def compact_log(self, keep_from: Index) -> None:
@@ -370,7 +371,7 @@ class Replica(Generic[W, R]):
         if (is_read_only := self.store.applied.group.write_mode is not WRITABLE) != self.time.is_paused:
             self.time.set_paused(is_read_only, now)
         if self._applier.hashes.has_pending:
-            self._consistency.check(self._applier.hashes, effects)
+            check_consistency(core, self._applier.hashes, effects)
         if self.conf_changes.completions:
             effects.conf_changes = self.conf_changes.completions
             self.conf_changes.completions = []
@@ -440,7 +441,7 @@ class Replica(Generic[W, R]):
             case SnapshotChunkAck():
                 self._snapshots.on_ack(effects, sender, message)
             case StateHash():
-                self._consistency.on_hash(self._applier.hashes, sender, message)
+                self._applier.hashes.on_peer_hash(sender, message.window_hash)
             case InstallSnapshot():
                 pass  # Only ``step`` passes this to the core, once all chunks are stored.
             case _:

@@ -4,6 +4,9 @@ The log guarantees that all replicas apply the same commands. Identical results 
 depends on no clock, configuration or set order. A bug there, or a bit flip in memory, would make nodes serve different
 data permanently. Each replica therefore hashes the outcomes and writes of every window of log entries.
 
+Hashes are also compared between versions. Every build that can apply an entry must reach the same results, in the same
+encoding, so any change to them needs a new feature level.
+
 A majority decides which replica is corrupt. A replica that receives a different hash broadcasts its own, and a replica
 that finds a majority of the voters agreeing on a different hash stops. This applies to the leader too. If the leader
 were presumed correct, one bit flip in its memory would stop all followers and replace their data with its own.
@@ -16,6 +19,7 @@ from zlib import crc32
 import msgspec
 
 from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
@@ -23,29 +27,17 @@ from durable_streams_cluster.streams.view import Write
 
 WINDOW_ENTRIES = 64
 """Number of entries per hash."""
-ENCODING_VERSION = 16
-"""Version of the hashed data. Increment it whenever the writes of a command change.
-
-2: consecutive appends are one write. 3: streams have owners. 4: streams have a compacted prefix. 5: the extent of forks
-is tracked. 6: a majority decides which replica is corrupt. 7: the state machine enforces quotas.
-8: the results of an entry form two flat lists. 9: a producer state holds distances instead of positions.
-10: records have a wall time, and streams have a creation time and user metadata. 11: streams have writer leases.
-12: the group state counts streams. 13: a group is a shard that owns slots, and forks may span shards.
-14: records may be packed. 15: data may be in a bucket. 16: routers have sessions.
-"""
 MAX_RETAINED_HASHES = 64
 """Number of recent hashes retained for comparison. A follower rarely lags by more windows than this."""
 
-_encode = msgspec.msgpack.Encoder().encode
 
-
-class WindowHash(msgspec.Struct, frozen=True, array_like=True):
+class WindowHash(EncodedStruct, frozen=True, array_like=True):
     """The hash of one window of log entries."""
 
     last_index: Index
     """Index of the window's last entry."""
     crc: int
-    """CRC-32 of the outcomes and writes, in the encoding of the build that computed it."""
+    """CRC-32 of the outcomes and writes."""
 
 
 class HashMismatch(msgspec.Struct, frozen=True):
@@ -74,7 +66,7 @@ class StateHasher:
     def update(self, outcomes: Sequence[Outcome | RetryableRejection], writes: Sequence[Write]) -> None:
         """Add the results of the entry being applied to the current window's hash."""
         if self._crc is not None:
-            self._crc = crc32(_encode((outcomes, writes)), self._crc)
+            self._crc = crc32(encode_msgpack((outcomes, writes)), self._crc)
 
     def finish_entry(self, index: Index) -> None:
         """Mark an entry as applied, and finish the window if this was its last entry."""

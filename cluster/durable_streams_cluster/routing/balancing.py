@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-import msgspec
+from durable_streams_cluster.common.formats import EncodedStruct
 
 STABLE_MS = 60_000
 """Time for which a leader must have seen a voter in sync before that voter may take over."""
@@ -16,7 +16,7 @@ TRANSFER_COOLDOWN_MS = 15 * 60_000
 """Time for which the balancer leaves the result of any leadership transfer alone, unless a voter recovers."""
 
 
-class LeaderReport(msgspec.Struct, frozen=True):
+class LeaderReport(EncodedStruct, frozen=True):
     """The machine of a shard's leader, and the voters that may take over now, with their machines."""
 
     machine: str

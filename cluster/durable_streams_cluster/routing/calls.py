@@ -10,6 +10,7 @@ import msgspec
 from durable_streams_cluster.api.shards import Method, Request, Response
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.common.formats import decode_msgpack
 from durable_streams_cluster.common.text import quote_value
 from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
@@ -110,6 +111,6 @@ class NoStreams:
 
 def _decode(request: bytes, request_type: type) -> Any:
     try:
-        return msgspec.msgpack.decode(request, type=request_type)
+        return decode_msgpack(request, request_type, "the request")
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadRequest("request", f"cannot be decoded: {error}") from None

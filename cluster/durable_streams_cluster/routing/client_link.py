@@ -11,7 +11,7 @@ import msgspec
 from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
-from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable, UnknownFormat
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.endpoint import FRAME_BYTES, MAX_MESSAGE_BYTES, TICK_S, Endpoint
 from durable_streams_cluster.routing.messages import (
@@ -34,7 +34,9 @@ from durable_streams_cluster.routing.messages import (
     WritesEnded,
     decode_result,
     encode,
+    has_tag,
 )
+from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.streams.offsets import Offset
 
 SUSPECT_AFTER_S = 1.5
@@ -218,21 +220,61 @@ class ClientLink(Endpoint[ServerMessage]):
                 if isinstance(message, AppendedReply):
                     self._observer.on_write_result(message.id, message.outcome)
                 else:
-                    self._observer.on_write_result(message.id, decode_result(message.kind, message.body))
+                    self._on_write_reply(message)
             elif type(message) is FollowPage or type(message) is Item:
                 request = self._requests.get(message.id)
                 if request is not None and request.on_item is not None:
                     request.on_item(message.page if isinstance(message, FollowPage) else message.body)
             elif type(message) is Reply:
-                result = decode_result(message.kind, message.body)
-                if (request := self._requests.pop(message.id, None)) is not None:
-                    request.on_reply(result)
+                self._on_reply(message)
             else:
                 self.status = message if isinstance(message, ShardStatus) else self.status
                 self.is_draining |= isinstance(message, Draining)
                 self.have_writes_ended |= isinstance(message, WritesEnded)
                 self._handshake_ended.set()
                 self._observer.on_link_changed(self)
+
+    def _on_write_reply(self, reply: WriteReply) -> None:
+        try:
+            result = decode_result(reply.kind, reply.body)
+        except UnknownFormat as error:
+            self._fail_write(reply.id, error)
+        else:
+            self._observer.on_write_result(reply.id, result)
+
+    def _on_reply(self, reply: Reply) -> None:
+        try:
+            result = decode_result(reply.kind, reply.body)
+        except UnknownFormat as error:
+            if reply.kind != Session.__name__:
+                self._fail_request(reply.id, error)
+                return
+            result = None  # The session is closed, but its outcomes are unknown. A retry would block all writes.
+        if (request := self._requests.pop(reply.id, None)) is not None:
+            request.on_reply(result)
+
+    def on_unknown_message(self, tag: int, request_id: int, error: UnknownFormat) -> bool:
+        """Fail the write or the request whose response comes from a newer node. The link stays open for the others."""
+        if has_tag(AppendedReply, tag) or has_tag(WriteReply, tag):
+            self._fail_write(request_id, error)
+        elif any(has_tag(message_type, tag) for message_type in (Reply, FollowPage, Item)):
+            self._fail_request(request_id, error)
+        else:
+            return False
+        return True
+
+    def _fail_write(self, write_id: int, error: UnknownFormat) -> None:
+        self._observer.on_write_result(write_id, OutcomeUnknown(f"{error}; the write may or may not have been stored"))
+
+    def _fail_request(self, request_id: int, error: UnknownFormat) -> None:
+        request = self._requests.get(request_id)
+        if request is None:
+            return
+        self._cancel(request_id)
+        if request.call is None:
+            request.on_reply(error)
+        else:
+            request.on_reply(OutcomeUnknown(f"{error}; the call may or may not have taken effect"))
 
     def on_flushed(self, backlog_bytes: int) -> None:
         """Note that a batch of appends was sent, and let the waiting writes follow."""

@@ -3,14 +3,14 @@
 The field names are the JSON keys in the directory stream and in each node's copy, and must not change.
 """
 
-import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import SPLIT_ADVICE, ConfigError, Unavailable
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_proto.slots import SlotMap, SlotRange
 
 
-class ShardMember(msgspec.Struct, frozen=True):
+class ShardMember(EncodedStruct, frozen=True):
     """A member of a shard, with the ``HOST:PORT`` of its listeners. An address is empty until it is known."""
 
     node: str
@@ -21,7 +21,7 @@ class ShardMember(msgspec.Struct, frozen=True):
     """If empty, the node name identifies the machine."""
 
 
-class ShardEntry(msgspec.Struct, frozen=True):
+class ShardEntry(EncodedStruct, frozen=True):
     """The cluster that serves a shard.
 
     Attributes:
@@ -40,7 +40,7 @@ class ShardEntry(msgspec.Struct, frozen=True):
         return [member.peer_address for member in self.members if member.peer_address]
 
 
-class Directory(msgspec.Struct, frozen=True):
+class Directory(EncodedStruct, frozen=True):
     """The shards of a deployment, by number, and their slots.
 
     Attributes:
@@ -54,7 +54,7 @@ class Directory(msgspec.Struct, frozen=True):
     restored_from: str = ""
 
 
-class Registration(msgspec.Struct, frozen=True):
+class Registration(EncodedStruct, frozen=True):
     """A cluster's claim to serve as ``shard`` of ``shard_count``.
 
     Attributes:

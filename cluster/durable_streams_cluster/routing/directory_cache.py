@@ -6,6 +6,7 @@ from typing import Protocol
 
 import msgspec
 
+from durable_streams_cluster.common.formats import encode_json
 from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, BlockingRunner
 from durable_streams_cluster.routing.directory import Directory
 from durable_streams_cluster.storage.data_dir import write_file_atomic
@@ -45,4 +46,4 @@ class DirectoryFile:
 
     async def store(self, directory: Directory) -> None:
         """Replace the file atomically and durably. Raises OSError."""
-        await self._writes.run(write_file_atomic, self._path, msgspec.json.encode(directory) + b"\n")
+        await self._writes.run(write_file_atomic, self._path, encode_json(directory) + b"\n")

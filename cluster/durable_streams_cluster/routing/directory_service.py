@@ -8,12 +8,11 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import compress
 
-import msgspec
-
 from durable_streams_cluster.api.interface import Page, Tail
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.common.formats import decode_json, encode_json
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.routing.directory import (
     Directory,
@@ -116,14 +115,14 @@ class DirectoryService:
         release_page()  # The page is decoded at once, and the task may run for long.
         if not isinstance(page, Page):
             return None, None
-        return msgspec.json.decode(page.bodies[-1], type=Directory) if page.records else None, page.next
+        return decode_json(page.bodies[-1], Directory, "the directory of shards") if page.records else None, page.next
 
     async def _write(self, directory: Directory, tail: Offset | None) -> bool:
         """Append a version after ``tail``. Return False if the caller must read the stream again."""
         if tail is None:
             await self._streams.submit(Create(DIRECTORY_STREAM, CONTENT_TYPE, None, None, False, b"", None))
             return False
-        body = msgspec.json.encode(directory)
+        body = encode_json(directory)
         outcome = await self._streams.submit(Append(DIRECTORY_STREAM, CONTENT_TYPE, body, False, None, None, tail))
         if not isinstance(outcome, Appended | OffsetMismatch):
             raise Unavailable(f"cannot append to the directory: {type(outcome).__name__}")

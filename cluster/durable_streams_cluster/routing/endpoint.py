@@ -25,6 +25,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from durable_streams_cluster.common.errors import UnknownFormat
+from durable_streams_cluster.common.formats import is_from_newer_build
 from durable_streams_cluster.common.limits import KIB, MAX_COMMAND_BYTES, MIB
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS
 from durable_streams_cluster.routing.channel import Channel
@@ -98,6 +100,13 @@ def call_at_next_tick(callback: Callable[[], None]) -> asyncio.TimerHandle:
     return loop.call_at((round(loop.time() / TICK_S) + 1) * TICK_S, callback)
 
 
+class _MessageHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first items of a message that cannot be decoded. The others are skipped."""
+
+    tag: int
+    id: object = None
+
+
 class Endpoint(Generic[MessageT]):
     """Base class of both ends of a link. Subclasses handle the messages, and send them already encoded.
 
@@ -112,7 +121,8 @@ class Endpoint(Generic[MessageT]):
         The link closes if the other end sends nothing, or acknowledges none of the queued messages, for ``timeout_s``.
         """
         self._channel = channel
-        self._decode = decoder.decode
+        self._decoder = decoder
+        self._has_logged_unknown_format = False
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
         self._timer = call_at_next_tick(self._tick)
@@ -140,6 +150,10 @@ class Endpoint(Generic[MessageT]):
     def on_messages(self, messages: list[MessageT]) -> None:
         """Handle received messages. An exception closes the link."""
         raise NotImplementedError
+
+    def on_unknown_message(self, tag: int, request_id: int, error: UnknownFormat) -> bool:
+        """Fail the request to which an undecodable message belongs. Return False if the link must close instead."""
+        return False
 
     def on_tick(self) -> None:
         """Do periodic work, every ``TICK_S`` seconds."""
@@ -317,6 +331,31 @@ class Endpoint(Generic[MessageT]):
         """Handle the end of the channel."""
         self.close(reason)
 
+    def _decode(self, batch: bytes | memoryview) -> list[MessageT]:
+        """Return the messages of a batch, after refusing those that have the format of a newer build."""
+        messages: list[MessageT] = []
+        try:
+            messages = self._decoder.decode(batch)
+        except msgspec.ValidationError:
+            for encoded in msgspec.msgpack.decode(batch, type=list[msgspec.Raw]):
+                try:
+                    messages += self._decoder.decode(_ARRAY_HEADER.pack(_MSGPACK_ARRAY16, 1) + encoded)
+                except msgspec.ValidationError as error:
+                    if not is_from_newer_build(error):
+                        raise
+                    self._refuse(encoded, error)
+        return messages
+
+    def _refuse(self, encoded: msgspec.Raw, cause: msgspec.ValidationError) -> None:
+        """Fail the request to which a message belongs. Raises ValueError, which closes the link, if there is none."""
+        error = UnknownFormat.describe("a message on the link", cause)
+        if not self._has_logged_unknown_format:
+            self._has_logged_unknown_format = True
+            log.warning("refusing link messages from a newer version", extra={"fields": {"error": str(error)}})
+        header = msgspec.msgpack.decode(encoded, type=_MessageHeader)
+        if not (isinstance(header.id, int) and self.on_unknown_message(header.tag, header.id, error)):
+            raise ValueError(str(error))
+
     def _reassemble(self, kind: int, payload: memoryview) -> list[MessageT]:
         """Return the message that a frame other than a batch completes, if any."""
         if kind == _ACKNOWLEDGEMENT:
@@ -332,8 +371,7 @@ class Endpoint(Generic[MessageT]):
             return []
         data = b"".join([_ARRAY_HEADER.pack(_MSGPACK_ARRAY16, 1), *fragments])
         fragments.clear()
-        messages: list[MessageT] = self._decode(data)
-        return messages
+        return self._decode(data)
 
     def _tick(self) -> None:
         self._timer = call_at_next_tick(self._tick)

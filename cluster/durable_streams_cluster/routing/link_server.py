@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import msgspec
 
+from durable_streams_cluster.common.errors import Unavailable, UnknownFormat
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.resources.backpressure import ResponseBudget
@@ -17,7 +18,20 @@ from durable_streams_cluster.routing.link_calls import CallExecutor
 from durable_streams_cluster.routing.link_replies import ReplyThrottle
 from durable_streams_cluster.routing.link_requests import MAX_SMALL_REPLY_BYTES, RequestExecutor
 from durable_streams_cluster.routing.link_writes import UseTraceParent, WriteSubmitter
-from durable_streams_cluster.routing.messages import Cancel, ClientMessage, Credit, Hello, Request, ShardStatus, encode
+from durable_streams_cluster.routing.messages import (
+    Cancel,
+    ClientMessage,
+    Credit,
+    Hello,
+    Request,
+    ShardStatus,
+    Write,
+    WriteReply,
+    encode,
+    encode_reply,
+    encode_result,
+    has_tag,
+)
 from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -113,6 +127,18 @@ class ServerLink(Endpoint[ClientMessage]):
     def on_messages(self, messages: list[ClientMessage]) -> None:
         """Submit the writes in order, and dispatch the other messages."""
         self._writes.submit_batch(messages, self._dispatch)
+
+    def on_unknown_message(self, tag: int, request_id: int, error: UnknownFormat) -> bool:
+        """Reject a write or a request from a newer client. The link stays open for the others."""
+        if any(has_tag(message_type, tag) for message_type in (Hello, Credit, Cancel)):
+            return False
+        if has_tag(Write, tag):
+            self.send_urgent(
+                encode(WriteReply(request_id, *encode_result(Unavailable(f"{error}; nothing was stored"))))
+            )
+        else:
+            self.send_urgent(encode_reply(request_id, error))
+        return True
 
     def on_tick(self) -> None:
         """Send the shard's status if it has changed."""

@@ -4,7 +4,8 @@ The client sends ``Hello`` first, and the server answers with its ``ShardStatus`
 and, separately, its other requests. Responses carry those numbers and may arrive in any order. Each write
 and request records the ``current_principal`` of its creator, so that the server can apply shares and turns.
 
-Tags and field order are the wire format: never reuse a tag, and add fields only at the end and with a default.
+Tags and field order are the wire format (``common.formats``). The ID is the first field of every request and response,
+so that a build can fail a single request whose message it cannot decode.
 """
 
 from typing import Any, get_args
@@ -35,8 +36,10 @@ from durable_streams_cluster.common.errors import (
     StorageFull,
     Unauthenticated,
     Unavailable,
+    UnknownFormat,
 )
 from durable_streams_cluster.common.fairness import current_principal
+from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack, is_from_newer_build
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.storage.codecs import Session
@@ -52,7 +55,7 @@ ANY_SHARD = -1
 """The shard number of a gateway's control link, which any node serves. That link carries only calls."""
 
 
-class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _Message(EncodedStruct, frozen=True, array_like=True, gc=False):
     """Base class that sets the encoding options."""
 
 
@@ -249,6 +252,12 @@ class WritesEnded(_Message, frozen=True, tag=38):
 
 ServerMessage = ShardStatus | WriteReply | AppendedReply | Reply | FollowPage | Item | Draining | WritesEnded
 
+
+def has_tag(message_type: type[_Message], tag: int) -> bool:
+    """Return whether ``tag`` identifies ``message_type``."""
+    return message_type.__struct_config__.tag == tag
+
+
 # ------------------------------------------------------------------------------------------------------------- results
 
 
@@ -259,7 +268,7 @@ class _Failure(_Message, frozen=True):
     arguments: tuple[str | int, ...]
 
 
-encode = msgspec.msgpack.Encoder().encode
+encode = encode_msgpack
 
 _READ_RESULT_TYPES = (*get_args(ReadRejected), Page, StreamInfo, Listing, ListingChanges, int)
 _RESULT_TYPES = (*get_args(Outcome), SessionEnded, *_READ_RESULT_TYPES, Session, bytes, type(None), _Failure)
@@ -297,8 +306,20 @@ def encode_reply(request_id: int, result: object) -> bytes:
 
 
 def decode_result(kind: str, body: bytes) -> Any:
-    """Return the value or the exception that ``encode_result`` encoded. Raises if the encoding is invalid."""
-    result = _RESULT_DECODERS[kind](body)
+    """Return the value or the exception that ``encode_result`` encoded.
+
+    Raises:
+        UnknownFormat: The result has the format of a newer build.
+        msgspec.DecodeError: The encoding is invalid.
+    """
+    if kind not in _RESULT_DECODERS:
+        raise UnknownFormat.describe("the node's response", f"unknown class {kind!r}")
+    try:
+        result = _RESULT_DECODERS[kind](body)
+    except msgspec.ValidationError as error:
+        if is_from_newer_build(error):
+            raise UnknownFormat.describe("the node's response", error) from error
+        raise
     if type(result) is not _Failure:
         return result
     if result.name == Unauthenticated.__name__:
@@ -308,6 +329,8 @@ def decode_result(kind: str, body: bytes) -> Any:
         # A newer build may name a limit that this one does not know.
         limit = Limit.__members__.get(str(limit_name), Limit.LINK_REQUESTS)
         return Overloaded(limit, str(problem), int(retry_after_s))
+    if result.name not in _ERROR_TYPES:
+        raise UnknownFormat.describe("the node's response", f"unknown error {result.name!r}")
     return _ERROR_TYPES[result.name](*result.arguments)
 
 

@@ -15,8 +15,6 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import Any, TypeVar
 
-import msgspec
-
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.incarnation import IncarnationBinder
 from durable_streams_cluster.api.interface import (
@@ -31,7 +29,8 @@ from durable_streams_cluster.api.interface import (
 )
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.watch import PathWatch
-from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable
+from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable, UnknownFormat
+from durable_streams_cluster.common.formats import decode_msgpack
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.resources.page_budget import PageBudget
@@ -303,14 +302,17 @@ class ShardClient:
                 response: bytes = await link.request(lambda new: Call(new, method.name, body, False))
         except TimeoutError:
             raise OutcomeUnknown(f"{self._name} did not answer {method.name} within {timeout_s:g} s") from None
-        return msgspec.msgpack.decode(response, type=method.response_type)
+        try:
+            return decode_msgpack(response, method.response_type, f"the response to {method.name}")
+        except UnknownFormat as error:
+            raise OutcomeUnknown(f"{error}; the call may or may not have taken effect") from error
 
     async def stream(self, method: Method[RequestT, ResponseT], request: RequestT) -> AsyncGenerator[ResponseT, None]:
         """Yield the responses to a streaming call. See ``ShardCalls.stream`` for the errors."""
         link = await self._wait_for_link(_now_s() + QUEUE_TIMEOUT_S)
         async with aclosing(link.stream(method.name, encode(request))) as responses:
             async for response in responses:
-                yield msgspec.msgpack.decode(response, type=method.response_type)
+                yield decode_msgpack(response, method.response_type, f"the response to {method.name}")
 
     # ----------------------------------------------------------------------------------------------------------- links
 

@@ -31,6 +31,7 @@ from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, valida
 from durable_streams_cluster.common.errors import (
     ClusterError,
     CorruptData,
+    NewerBuildRequired,
     OutcomeUnknown,
     Overloaded,
     Overtaken,
@@ -497,8 +498,8 @@ class WriteQueue:
         write = self._sent[write_id]
         try:
             outcome = decode_outcome(recorded) if isinstance(recorded, bytes) else recorded
-        except CorruptData as error:  # A newer build may have recorded it.
-            self._fail_sent(write_id, str(error))
+        except (CorruptData, NewerBuildRequired) as error:
+            self._fail_sent(write_id, error.diagnosis)
             return
         if isinstance(outcome, ForkStarted):
             write.command = replace(write.command, intent_id=outcome.intent_id)

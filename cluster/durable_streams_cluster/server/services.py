@@ -24,7 +24,6 @@ from durable_streams_cluster.cold_tier.tier import READ_ONLY_TASKS, ColdTier
 from durable_streams_cluster.common.errors import DiskUnresponsive
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.threads import run_store_call
-from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
@@ -199,7 +198,6 @@ class NodeServices(Generic[F]):
             node=self._stored_identity.node,
             initial_membership=self._stored_identity.initial_membership,
             run_id=run_id,
-            version=__version__,
             instance_id=self._stored_identity.instance_id,
         )
         now = Now(self._clock.monotonic_ms(), self._clock.wall_ms())

@@ -8,10 +8,9 @@ from collections.abc import Awaitable, Callable
 from enum import StrEnum
 from typing import TypeVar
 
-import msgspec
-
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import Pin, Unpin
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.outcomes import (
@@ -31,13 +30,13 @@ SWEEP_PAUSE_S = 0.01
 PinOutcome = Pinned | ForkRefusal
 
 
-class PinResponse(msgspec.Struct, frozen=True, array_like=True):
+class PinResponse(EncodedStruct, frozen=True, array_like=True):
     """The outcome of a ``Pin``."""
 
     outcome: PinOutcome
 
 
-class AuditRequest(msgspec.Struct, frozen=True, array_like=True):
+class AuditRequest(EncodedStruct, frozen=True, array_like=True):
     """The fork that a pin belongs to."""
 
     ref: StreamRef

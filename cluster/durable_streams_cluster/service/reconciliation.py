@@ -10,10 +10,9 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterable
 
-import msgspec
-
 from durable_streams_cluster.api.shards import Method, Request, Response, ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, StorageError, Unavailable
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S
 from durable_streams_cluster.storage.prefetch import plan_listing, plan_stream
@@ -27,14 +26,14 @@ PAGE_SIZE = 200
 """The number of streams or pins that one step reads, and thus the maximum number of its concurrent proposals."""
 
 
-class ListForks(msgspec.Struct, frozen=True, array_like=True):
+class ListForks(EncodedStruct, frozen=True, array_like=True):
     """A request for the next forks that cross to or from ``recovered_shard``, in the order of their paths."""
 
     recovered_shard: int
     after: str
 
 
-class ForkPage(msgspec.Struct, frozen=True, array_like=True):
+class ForkPage(EncodedStruct, frozen=True, array_like=True):
     """The matching forks among one page of streams, and the generation floor of their shard."""
 
     forks: tuple[RestorePin, ...]
@@ -43,20 +42,20 @@ class ForkPage(msgspec.Struct, frozen=True, array_like=True):
     generation_floor: int
 
 
-class RestorePins(msgspec.Struct, frozen=True, array_like=True):
+class RestorePins(EncodedStruct, frozen=True, array_like=True):
     """A request to pin the sources of these forks, where necessary."""
 
     forks: tuple[RestorePin, ...]
 
 
-class ReauditPins(msgspec.Struct, frozen=True, array_like=True):
+class ReauditPins(EncodedStruct, frozen=True, array_like=True):
     """A request for another audit of one page of pins, if their source or fork is on ``recovered_shard``."""
 
     recovered_shard: int
     after: ForkPin | None
 
 
-class PinPage(msgspec.Struct, frozen=True, array_like=True):
+class PinPage(EncodedStruct, frozen=True, array_like=True):
     """The progress of ``ReauditPins``."""
 
     after: ForkPin | None

@@ -10,10 +10,9 @@ import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
-import msgspec
-
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, StorageError
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 
@@ -24,11 +23,11 @@ INTERVAL_S = 1.0
 OWNERS_PER_REPORT = 100
 
 
-class UsageRequest(msgspec.Struct, frozen=True):
+class UsageRequest(EncodedStruct, frozen=True):
     """A subscription to a shard's usage reports."""
 
 
-class UsageReport(msgspec.Struct, frozen=True):
+class UsageReport(EncodedStruct, frozen=True):
     """The current usage of some owners on one shard."""
 
     owners: list[tuple[str, OwnerUsage]]

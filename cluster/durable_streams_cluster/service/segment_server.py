@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable, Generator
 from functools import partial
 from typing import assert_never
 
-import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import StorageError
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -29,7 +29,7 @@ MAX_RUNNING = 2
 """Maximum number of queries per size class that run at the same time."""
 
 
-class ReadRecords(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class ReadRecords(EncodedStruct, frozen=True, array_like=True, tag=1):
     """Read from byte ``start`` to ``end``, or until a limit is reached.
 
     If the first append exceeds ``max_bytes``, the answer has no records, and its ``size`` is that of the append.
@@ -41,13 +41,13 @@ class ReadRecords(msgspec.Struct, frozen=True, array_like=True, tag=1):
     max_appends: int
 
 
-class FindBoundary(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class FindBoundary(EncodedStruct, frozen=True, array_like=True, tag=2):
     """Find the last append boundary at or before byte ``position``."""
 
     position: int
 
 
-class FindByCount(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class FindByCount(EncodedStruct, frozen=True, array_like=True, tag=3):
     """Run ``seek.find_by_count``."""
 
     end: int
@@ -56,20 +56,20 @@ class FindByCount(msgspec.Struct, frozen=True, array_like=True, tag=3):
     size: int
 
 
-class FindByTime(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class FindByTime(EncodedStruct, frozen=True, array_like=True, tag=4):
     """Run ``seek.find_by_time``."""
 
     unix_ms: int
 
 
-class FindForkPoint(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class FindForkPoint(EncodedStruct, frozen=True, array_like=True, tag=5):
     """Run ``forks.find_fork_point``."""
 
     start: int
     sub_offset: int
 
 
-class FindTimes(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class FindTimes(EncodedStruct, frozen=True, array_like=True, tag=6):
     """Run ``seek.find_times``."""
 
     positions: tuple[int, ...]
@@ -78,7 +78,7 @@ class FindTimes(msgspec.Struct, frozen=True, array_like=True, tag=6):
 Operation = ReadRecords | FindBoundary | FindByCount | FindByTime | FindForkPoint | FindTimes
 
 
-class Query(msgspec.Struct, frozen=True, array_like=True):
+class Query(EncodedStruct, frozen=True, array_like=True):
     """An operation on one inherited segment."""
 
     segment: InheritedSegment
@@ -102,7 +102,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
                 return 0
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True):
+class Answer(EncodedStruct, frozen=True, array_like=True):
     """The result of a query."""
 
     position: int = 0

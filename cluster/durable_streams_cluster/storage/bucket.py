@@ -2,11 +2,11 @@
 
 from typing import Protocol
 
-import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.formats import encode_msgpack
 from durable_streams_cluster.streams.objects import BlockId, ColdExtent
 
 KEY_BYTES = 32
@@ -53,7 +53,7 @@ async def check_access(bucket: Bucket) -> None:
 
 def encrypt_block(key: bytes, block: BlockId, encoded: bytes) -> bytes:
     """Encrypt an encoded block with AES-GCM. The tag also covers the block's stream and range."""
-    return AESGCM(key).encrypt(_NONCE, encoded, msgspec.msgpack.encode(block))
+    return AESGCM(key).encrypt(_NONCE, encoded, encode_msgpack(block))
 
 
 def decrypt_block(extent: ColdExtent, content: bytes, content_offset: int = 0) -> bytes | None:
@@ -63,6 +63,6 @@ def decrypt_block(extent: ColdExtent, content: bytes, content_offset: int = 0) -
     """
     encrypted = memoryview(content)[extent.object_offset - content_offset :][: extent.size]
     try:
-        return AESGCM(extent.key).decrypt(_NONCE, encrypted, msgspec.msgpack.encode(extent.block))
+        return AESGCM(extent.key).decrypt(_NONCE, encrypted, encode_msgpack(extent.block))
     except InvalidTag:
         return None

@@ -1,8 +1,9 @@
 """Encoding of stored values. Every value starts with a format byte, and old formats always stay readable.
 
 Most values are frozen structs, encoded as msgpack arrays with their fields in order and an integer tag for unions. A
-command takes 0.1 µs to encode and 0.3 µs to decode. New fields must be added at the end and have a default. An unknown
-tag or format raises ``CorruptData``, because a node must never skip data that it cannot apply.
+command takes 0.1 µs to encode and 0.3 µs to decode. A node must never skip data that it cannot apply
+(``common.formats``). An unknown field, tag or enum value raises ``NewerBuildRequired``, and any other invalid value
+raises ``CorruptData``.
 """
 
 from collections.abc import Callable, Iterator
@@ -13,7 +14,8 @@ from zlib import crc32
 
 import msgspec
 
-from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.errors import CorruptData, NewerBuildRequired, StorageError
+from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack, is_from_newer_build
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import RECORD_CHUNK_BYTES
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership, entry_crc
@@ -32,10 +34,8 @@ _UNKNOWN_RECORD_FORMAT = "cannot decode record: unknown format; another build wr
 
 T = TypeVar("T")
 
-_encoder = msgspec.msgpack.Encoder()
 
-
-class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Origin(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The unique ID of a proposal: the run ID of the original proposer and a sequence number.
 
     ``(0, 0)`` marks a command that is never retried and therefore needs no deduplication.
@@ -45,14 +45,14 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sequence: int = 0
 
 
-class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Proposal(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A command in a log entry, with its origin."""
 
     origin: Origin
     command: Command
 
 
-class Session(msgspec.Struct, frozen=True, array_like=True):
+class Session(EncodedStruct, frozen=True, array_like=True):
     """The deduplication state of a router or a node (``replica.sessions``)."""
 
     index: Index
@@ -61,13 +61,13 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The highest sequence number of a node's applied proposals."""
     missing: tuple[int, ...] = ()
     """Lower sequence numbers that have not been applied."""
-    outcomes: dict[int, Appended | bytes] = {}
+    outcomes: dict[int, Appended | bytes] = msgspec.field(default_factory=dict)
     """The unacknowledged outcomes of a router's writes, by write ID. Bytes are the result of ``encode_outcome``."""
     is_closed: bool = False
     """Whether the router has closed the session."""
 
 
-class AppliedState(msgspec.Struct, frozen=True, array_like=True):
+class AppliedState(EncodedStruct, frozen=True, array_like=True):
     """The progress of a group's state machine, stored in the same batch as the writes that it covers."""
 
     index: int = 0
@@ -81,7 +81,7 @@ class AppliedState(msgspec.Struct, frozen=True, array_like=True):
     """The highest ``Session.index`` of any evicted session."""
 
 
-class InstallEpochs(msgspec.Struct, frozen=True, array_like=True):
+class InstallEpochs(EncodedStruct, frozen=True, array_like=True):
     """The install epochs of a group's state on this node. Each incoming snapshot is assigned a new epoch."""
 
     current: int = 0
@@ -93,7 +93,14 @@ class InstallEpochs(msgspec.Struct, frozen=True, array_like=True):
 
 
 def _encode(value: object) -> bytes:
-    return _FORMAT_BYTE + _encoder.encode(value)
+    return _FORMAT_BYTE + encode_msgpack(value)
+
+
+def _to_storage_error(description: str, error: Exception) -> StorageError:
+    # A corrupt store is discarded and copied from a peer, which must not happen to an intact one.
+    if is_from_newer_build(error):
+        return NewerBuildRequired.describe(description, error)
+    return CorruptData(f"cannot decode {description}: {error}")
 
 
 def _make_decoder(value_type: type[T], description: str) -> Callable[[bytes], T]:
@@ -108,7 +115,7 @@ def _make_decoder(value_type: type[T], description: str) -> Callable[[bytes], T]
         try:
             return decoder.decode(memoryview(data)[1:])
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise CorruptData(f"cannot decode {description}: {error}") from error
+            raise _to_storage_error(description, error) from error
 
     return decode
 
@@ -153,19 +160,19 @@ _OUTCOME_TYPES: tuple[type[Outcome], ...] = (*get_args(Outcome), ForkStarted)
 
 def encode_outcome(outcome: Outcome) -> bytes:
     """Encode an outcome with the name of its class. The format byte is that of the session that contains it."""
-    return _encoder.encode((type(outcome).__name__, outcome))
+    return encode_msgpack((type(outcome).__name__, outcome))
 
 
 def decode_outcome(data: bytes) -> Outcome:
-    """Decode the result of ``encode_outcome``, or raise ``CorruptData``."""
+    """Decode the result of ``encode_outcome``, or raise ``CorruptData`` or ``NewerBuildRequired``."""
     try:
         name, fields = msgspec.msgpack.decode(data, type=tuple[str, msgspec.Raw])
         for outcome_type in _OUTCOME_TYPES:
             if outcome_type.__name__ == name:
                 return msgspec.msgpack.decode(fields, type=outcome_type)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptData(f"cannot decode the outcome of a write: {error}") from error
-    raise CorruptData(f"cannot decode the outcome of a write: unknown class {name!r}")
+        raise _to_storage_error("the outcome of a write", error) from error
+    raise NewerBuildRequired.describe("the outcome of a write", f"unknown class {name!r}")
 
 
 # ----------------------------------------------------------------------------------------------------------- records
@@ -325,7 +332,7 @@ def decode_entry(index: int, value: bytes) -> Entry:
 
 def encode_hard_state(state: HardState) -> bytes:
     """Encode the term and vote with a CRC, so that a corrupt value is never read as "term 0, no vote"."""
-    body = _encoder.encode(state)
+    body = encode_msgpack(state)
     return _HARD_STATE.pack(FORMAT, len(body), crc32(body)) + body
 
 
@@ -348,4 +355,4 @@ def decode_hard_state(value: bytes) -> HardState:
     try:
         return _hard_state_decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptData(f"cannot decode hard state (term and vote): {error}") from error
+        raise _to_storage_error("hard state (term and vote)", error) from error

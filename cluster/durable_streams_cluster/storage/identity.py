@@ -17,7 +17,8 @@ from typing import Final
 
 import msgspec
 
-from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError
+from durable_streams_cluster.common.errors import ConfigError, CorruptData, NewerBuildRequired, StorageError
+from durable_streams_cluster.common.formats import EncodedStruct, is_from_newer_build, omit_unused_fields
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.storage import keys
@@ -27,7 +28,7 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 _COMMENT: Final = "Node identity and cluster membership. Do not edit."
 
 
-class StoredIdentity(msgspec.Struct, frozen=True):
+class StoredIdentity(EncodedStruct, frozen=True):
     """The content of the ``identity`` file. The field names are the JSON keys on disk and must not change."""
 
     node: NodeId
@@ -43,6 +44,7 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     """The last known names and addresses of the other members. The node contacts them if its store is corrupt."""
     address: str = ""
     """The peer address at which the directory last ran (``membership.relocation``). Empty before its first run."""
+    comment: str = _COMMENT
 
     @property
     def initial_membership(self) -> Membership:
@@ -55,7 +57,7 @@ _decoder = msgspec.json.Decoder(StoredIdentity)
 
 def encode(identity: StoredIdentity) -> bytes:
     """Return the JSON line of the ``identity`` file."""
-    return json.dumps(msgspec.to_builtins(identity) | {"comment": _COMMENT}).encode()
+    return json.dumps(msgspec.to_builtins(omit_unused_fields(identity))).encode()
 
 
 def _decode(content: bytes) -> StoredIdentity:
@@ -64,8 +66,14 @@ def _decode(content: bytes) -> StoredIdentity:
     Raises:
         ValueError: The content is invalid (``msgspec.DecodeError`` is a subclass).
         RecursionError: The JSON is nested too deeply.
+        NewerBuildRequired: The content has an unknown field.
     """
-    identity = _decoder.decode(content)
+    try:
+        identity = _decoder.decode(content)
+    except msgspec.ValidationError as error:
+        if is_from_newer_build(error):
+            raise NewerBuildRequired.describe("the node's identity", error) from error
+        raise
     for instance_id in (identity.instance_id, *(member.instance_id for member in identity.initial_members)):
         if not 0 < instance_id < 2**63:
             # Omit the value: in a corrupt file it can have thousands of digits.
@@ -121,7 +129,7 @@ class IdentityFile:
 
         Raises:
             CorruptData: The file is corrupt.
-            StorageError: The file cannot be read or has no checksum.
+            StorageError: The file cannot be read, has no checksum, or has the format of a newer build.
         """
         try:
             content = self._path.read_bytes()
@@ -131,8 +139,11 @@ class IdentityFile:
             raise StorageError(f"cannot read {self._path}: {error}") from error
         text, _, checksum = content.partition(b"\n")
         try:
-            identity = _decode(text)
             _verify_checksum(text, checksum)
+            identity = _decode(text)
+        except NewerBuildRequired:
+            if checksum:
+                raise
         except (ValueError, RecursionError) as error:
             raise CorruptData(
                 f"{self._path} is corrupt: {error}. Nothing was changed. Next step: restore the file or, in a cluster, "

@@ -1,10 +1,9 @@
 """The commands of the replicated log, and the table of their properties.
 
 A command carries the request but not the time. The leader assigns the time once (``Stamp``), so that every replica
-reaches the same result. Tags and field order are the stored format (``storage.codecs``): never reuse a tag, and add
-fields only at the end and with a default.
+reaches the same result. Tags and field order are the stored format (``storage.codecs``).
 
-To add a command, follow "Add a write command" in CONTRIBUTING.md.
+To add a command or a field, follow "Add a write command" and "Change a format" in CONTRIBUTING.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +13,7 @@ from typing import Annotated, Any, ClassVar, Final, Generic, TypeGuard, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL, EncodedStruct, encode_msgpack
 from durable_streams_cluster.common.limits import CLIENT_DATA_PREFIXES, RESERVED_PREFIX
 from durable_streams_cluster.streams.metadata import Fork as Fork  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
@@ -24,15 +24,17 @@ from durable_streams_proto.slots import REVOCATION_STREAM, SlotRange
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """The timestamps that the leader assigned to a log entry."""
+    """The timestamps and the feature level that the leader assigned to a log entry."""
 
     cluster_ms: int
     """Cluster time in milliseconds; monotonic."""
     wall_ms: int
     """Unix milliseconds."""
+    feature_level: int = MIN_FEATURE_LEVEL
+    """Any change to the results of an existing command must depend on this level, so that all builds agree."""
 
 
-class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
+class ResolvedFork(EncodedStruct, frozen=True, array_like=True):
     """The result of looking up a fork point in the source's records, which the proposing node does."""
 
     source_id: int
@@ -43,7 +45,7 @@ class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
     """The byte position up to which the source must keep its data: the fork point, or the end of a large append."""
 
 
-class Producer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Producer(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The three producer headers (PROTOCOL 5.2.1)."""
 
     id: str
@@ -51,7 +53,7 @@ class Producer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seq: int
 
 
-class Quota(msgspec.Struct, frozen=True, array_like=True):
+class Quota(EncodedStruct, frozen=True, array_like=True):
     """The quota of one owner (see ``usage``). None means unlimited."""
 
     max_streams: int | None
@@ -67,7 +69,7 @@ class Quota(msgspec.Struct, frozen=True, array_like=True):
         return None if self.max_bytes is None else max(0, self.max_bytes - self.remote_bytes)
 
 
-class AppendQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AppendQuota(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The storage quota of a stream's owner, as the proposing node looked it up."""
 
     stream_id: int
@@ -77,7 +79,7 @@ class AppendQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Same meaning as ``Quota.remote_bytes``."""
 
 
-class LeaseTerms(msgspec.Struct, frozen=True, array_like=True):
+class LeaseTerms(EncodedStruct, frozen=True, array_like=True):
     """The terms of a stream lease (see ``leases``)."""
 
     duration_ms: int
@@ -89,7 +91,7 @@ SessionId = Annotated[int, msgspec.Meta(ge=0)]
 """The random ID of a router's session. It is part of a storage key, so decoders reject a negative one."""
 
 
-class SessionTag(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
+class SessionTag(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The identity of a write in the session of the router that has sent it (see ``replica.sessions``)."""
 
     session_id: SessionId
@@ -103,7 +105,7 @@ class SessionTag(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     unacknowledged: tuple[int, ...] = ()
 
 
-class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class Create(EncodedStruct, frozen=True, array_like=True, tag=1):
     """Create a stream or a fork, or confirm that it exists with the same configuration.
 
     If the fork's source is on another shard, the command only stores an intent (see ``intents``).
@@ -142,7 +144,7 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The ID of the intent that an earlier copy of the command has stored. The node then only finishes that intent."""
 
 
-class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+class Append(EncodedStruct, frozen=True, array_like=True, tag=2, gc=False):
     """Append, close, or both at once. An empty ``body`` only closes."""
 
     path: str
@@ -169,7 +171,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Whether the server makes the append on behalf of a subscription (see ``wake_events``)."""
 
 
-class RenewLease(msgspec.Struct, frozen=True, array_like=True, tag=27):
+class RenewLease(EncodedStruct, frozen=True, array_like=True, tag=27):
     """Renew a writer lease, or acquire a producer lease (see ``leases``). The command is idempotent."""
 
     path: str
@@ -194,7 +196,7 @@ class RenewLease(msgspec.Struct, frozen=True, array_like=True, tag=27):
         return self.duration_ms is None and self.final_message is None
 
 
-class ExpireLease(msgspec.Struct, frozen=True, array_like=True, tag=28):
+class ExpireLease(EncodedStruct, frozen=True, array_like=True, tag=28):
     """Expire a writer lease, unless it was renewed after the leader observed ``renewed_at``."""
 
     path: str
@@ -203,7 +205,7 @@ class ExpireLease(msgspec.Struct, frozen=True, array_like=True, tag=28):
     renewed_at: int
 
 
-class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class Delete(EncodedStruct, frozen=True, array_like=True, tag=3):
     """Delete a stream, or soft-delete it if it has forks."""
 
     path: str
@@ -213,7 +215,7 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Same meaning as ``Append.session``."""
 
 
-class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
+class ReplaceMetadata(EncodedStruct, frozen=True, array_like=True, tag=26):
     """Replace a stream's user metadata, even if the stream is closed."""
 
     path: str
@@ -229,14 +231,14 @@ class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
     """Same meaning as ``Append.session``."""
 
 
-class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class Touch(EncodedStruct, frozen=True, array_like=True, tag=4):
     """Record that a read renewed the stream's TTL."""
 
     path: str
     stream_id: int
 
 
-class Expire(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class Expire(EncodedStruct, frozen=True, array_like=True, tag=5):
     """Delete an expired stream, unless its TTL was renewed after the leader observed ``touched_at``."""
 
     path: str
@@ -244,14 +246,14 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=5):
     touched_at: int
 
 
-class RescheduleExpiry(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class RescheduleExpiry(EncodedStruct, frozen=True, array_like=True, tag=6):
     """Move the stream's entry in the expiry index to its current deadline."""
 
     path: str
     stream_id: int
 
 
-class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
+class Trim(EncodedStruct, frozen=True, array_like=True, tag=23):
     """Discard the data before byte position ``before``, which must be an append boundary."""
 
     path: str
@@ -266,7 +268,7 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """Same meaning as ``Append.session``."""
 
 
-class CompactedRecord(msgspec.Struct, frozen=True, array_like=True):
+class CompactedRecord(EncodedStruct, frozen=True, array_like=True):
     """The part of an append that survives compaction."""
 
     end: int
@@ -276,7 +278,7 @@ class CompactedRecord(msgspec.Struct, frozen=True, array_like=True):
     """Wall time of the original append in Unix ms. 0 for the merged records of internal streams."""
 
 
-class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
+class Compact(EncodedStruct, frozen=True, array_like=True, tag=24):
     """Add the next part to the draft of a compacted stream prefix (see ``compaction``)."""
 
     path: str
@@ -300,7 +302,7 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""
 
 
-class Pack(msgspec.Struct, frozen=True, array_like=True, tag=60):
+class Pack(EncodedStruct, frozen=True, array_like=True, tag=60):
     """Replace the records between the byte positions ``start`` and ``end`` with a block (see ``packing``)."""
 
     path: str
@@ -311,7 +313,7 @@ class Pack(msgspec.Struct, frozen=True, array_like=True, tag=60):
     """The encoded block. If it is empty, the records stay as they are, and packing continues after them."""
 
 
-class ClaimPrefix(msgspec.Struct, frozen=True, array_like=True, tag=61):
+class ClaimPrefix(EncodedStruct, frozen=True, array_like=True, tag=61):
     """Replace the group's claim to a bucket prefix, if it is still ``previous`` (see ``offloading``)."""
 
     previous: PrefixClaim
@@ -319,7 +321,7 @@ class ClaimPrefix(msgspec.Struct, frozen=True, array_like=True, tag=61):
     path: ClassVar[str] = ""
 
 
-class AddObject(msgspec.Struct, frozen=True, array_like=True, tag=62):
+class AddObject(EncodedStruct, frozen=True, array_like=True, tag=62):
     """Record an object that is about to be uploaded, if it has the next number and the claimed prefix."""
 
     row: ObjectRow
@@ -329,7 +331,7 @@ class AddObject(msgspec.Struct, frozen=True, array_like=True, tag=62):
     path: ClassVar[str] = ""
 
 
-class Offload(msgspec.Struct, frozen=True, array_like=True, tag=63):
+class Offload(EncodedStruct, frozen=True, array_like=True, tag=63):
     """Replace a stream's local data, or an older block in the bucket, with a block of the newest object."""
 
     extent: ColdExtent
@@ -338,14 +340,14 @@ class Offload(msgspec.Struct, frozen=True, array_like=True, tag=63):
     path: ClassVar[str] = ""
 
 
-class RetireObject(msgspec.Struct, frozen=True, array_like=True, tag=64):
+class RetireObject(EncodedStruct, frozen=True, array_like=True, tag=64):
     """Mark an object as garbage. The proposer must have seen that it is not the newest, and then that it is unused."""
 
     number: int
     path: ClassVar[str] = ""
 
 
-class MarkObject(msgspec.Struct, frozen=True, array_like=True, tag=67):
+class MarkObject(EncodedStruct, frozen=True, array_like=True, tag=67):
     """Mark a live object as lost, which means missing or damaged, or as intact again."""
 
     number: int
@@ -353,14 +355,14 @@ class MarkObject(msgspec.Struct, frozen=True, array_like=True, tag=67):
     path: ClassVar[str] = ""
 
 
-class ForgetObject(msgspec.Struct, frozen=True, array_like=True, tag=65):
+class ForgetObject(EncodedStruct, frozen=True, array_like=True, tag=65):
     """Delete the row of a retired object."""
 
     number: int
     path: ClassVar[str] = ""
 
 
-class FinishSweep(msgspec.Struct, frozen=True, array_like=True, tag=66):
+class FinishSweep(EncodedStruct, frozen=True, array_like=True, tag=66):
     """Record the progress of a sweep or a purge in the ``BucketState``. A value of 0 changes nothing."""
 
     started_wall_ms: int = 0
@@ -369,7 +371,7 @@ class FinishSweep(msgspec.Struct, frozen=True, array_like=True, tag=66):
     path: ClassVar[str] = ""
 
 
-class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
+class AssignSlots(EncodedStruct, frozen=True, array_like=True, tag=29):
     """Make an empty group one shard of a deployment. Repeating the same assignment has no effect."""
 
     shard: int
@@ -391,7 +393,7 @@ class WriteMode(Enum):
     """Read-only since a final backup, from which another deployment may have continued."""
 
 
-class SetWriteMode(msgspec.Struct, frozen=True, array_like=True, tag=71):
+class SetWriteMode(EncodedStruct, frozen=True, array_like=True, tag=71):
     """Change the shard's write mode. A sealed shard ignores the command unless ``unseal`` is set."""
 
     mode: WriteMode
@@ -401,14 +403,14 @@ class SetWriteMode(msgspec.Struct, frozen=True, array_like=True, tag=71):
     path: ClassVar[str] = ""
 
 
-class Unpin(msgspec.Struct, frozen=True, array_like=True, tag=40):
+class Unpin(EncodedStruct, frozen=True, array_like=True, tag=40):
     """Remove the pin that the fork ``fork_ref`` has on the source at ``path``."""
 
     path: str
     fork_ref: StreamRef
 
 
-class Pin(msgspec.Struct, frozen=True, array_like=True, tag=41):
+class Pin(EncodedStruct, frozen=True, array_like=True, tag=41):
     """Pin a source for a fork on another shard (see ``pins``). The last four fields are those of its ``Create``."""
 
     fork_ref: StreamRef
@@ -429,7 +431,7 @@ class Pin(msgspec.Struct, frozen=True, array_like=True, tag=41):
         return Unpin(self.path, self.fork_ref)
 
 
-class ConfirmPin(msgspec.Struct, frozen=True, array_like=True, tag=42):
+class ConfirmPin(EncodedStruct, frozen=True, array_like=True, tag=42):
     """Mark a pin on the source at ``path`` as audited, if it is still the one that was stored at ``pinned_ms``."""
 
     path: str
@@ -437,14 +439,14 @@ class ConfirmPin(msgspec.Struct, frozen=True, array_like=True, tag=42):
     pinned_ms: int
 
 
-class ConfirmUnpin(msgspec.Struct, frozen=True, array_like=True, tag=43):
+class ConfirmUnpin(EncodedStruct, frozen=True, array_like=True, tag=43):
     """Remove an ``Unpin`` from the outbox, because the source's shard has applied it."""
 
     fork_ref: StreamRef
     path: ClassVar[str] = ""
 
 
-class CompleteFork(msgspec.Struct, frozen=True, array_like=True, tag=44):
+class CompleteFork(EncodedStruct, frozen=True, array_like=True, tag=44):
     """Turn an intent into the fork, if the intent still exists. ``origin`` is the answer to its ``Pin``."""
 
     path: str
@@ -452,21 +454,21 @@ class CompleteFork(msgspec.Struct, frozen=True, array_like=True, tag=44):
     origin: ForkOrigin
 
 
-class AbortFork(msgspec.Struct, frozen=True, array_like=True, tag=45):
+class AbortFork(EncodedStruct, frozen=True, array_like=True, tag=45):
     """Remove an intent if it still exists, and queue its ``Unpin``."""
 
     path: str
     fork_id: int
 
 
-class Hold(msgspec.Struct, frozen=True, array_like=True, tag=46):
+class Hold(EncodedStruct, frozen=True, array_like=True, tag=46):
     """Defer ``Pin`` and ``Unpin`` for a backup (see ``holds``)."""
 
     backup_id: str
     path: ClassVar[str] = ""
 
 
-class Release(msgspec.Struct, frozen=True, array_like=True, tag=47):
+class Release(EncodedStruct, frozen=True, array_like=True, tag=47):
     """End a backup's hold."""
 
     backup_id: str
@@ -475,14 +477,14 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=47):
     path: ClassVar[str] = ""
 
 
-class Purge(msgspec.Struct, frozen=True, array_like=True, tag=70):
+class Purge(EncodedStruct, frozen=True, array_like=True, tag=70):
     """Raise ``GroupState.last_purge`` to ``number``. With the default, the command only adds an entry to the log."""
 
     number: int = 0
     path: ClassVar[str] = ""
 
 
-class RestorePin(msgspec.Struct, frozen=True, array_like=True, tag=48):
+class RestorePin(EncodedStruct, frozen=True, array_like=True, tag=48):
     """Pin the source of an existing fork again, after an unsafe recovery of either shard (see ``recovery``)."""
 
     fork_ref: StreamRef
@@ -495,21 +497,21 @@ class RestorePin(msgspec.Struct, frozen=True, array_like=True, tag=48):
         return self.origin.parent.path
 
 
-class ReauditPin(msgspec.Struct, frozen=True, array_like=True, tag=49):
+class ReauditPin(EncodedStruct, frozen=True, array_like=True, tag=49):
     """Schedule another audit of a pin on the source at ``path``, because a recovery may have lost its ``Unpin``."""
 
     path: str
     fork_ref: StreamRef
 
 
-class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
+class FinishRecovery(EncodedStruct, frozen=True, array_like=True, tag=50):
     """End a shard's reconciliation, and treat all generations up to ``generation_floor`` as lost."""
 
     generation_floor: int
     path: ClassVar[str] = ""
 
 
-class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=72):
+class CloseSession(EncodedStruct, frozen=True, array_like=True, tag=72):
     """Close a router's session. The fields are those of its ``SessionTag``. The command changes no stream."""
 
     session_id: SessionId
@@ -610,7 +612,7 @@ def _holder_bytes(command: RenewLease | ExpireLease) -> int:
 
 
 def _encoded_bytes(command: Command) -> int:
-    return len(msgspec.msgpack.encode(command))
+    return len(encode_msgpack(command))
 
 
 COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {

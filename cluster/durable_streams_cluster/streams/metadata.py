@@ -7,28 +7,27 @@ from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
 
-import msgspec
-
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.offsets import START, Offset
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 
 
-class StreamRef(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, gc=False):
+class StreamRef(EncodedStruct, frozen=True, array_like=True, cache_hash=True, gc=False):
     """The identity of a stream: its slot and ID. A stream that is recreated at the same path gets a new ID."""
 
     slot: int
     id: int
 
 
-class Generation(msgspec.Struct, frozen=True, array_like=True):
+class Generation(EncodedStruct, frozen=True, array_like=True):
     """An offset generation. Offsets carry its number from byte position ``start`` until the next generation starts."""
 
     number: int
     start: int
 
 
-class Fork(msgspec.Struct, frozen=True, array_like=True):
+class Fork(EncodedStruct, frozen=True, array_like=True):
     """The fork headers of a PUT (PROTOCOL 4.2)."""
 
     source: str
@@ -39,7 +38,7 @@ class Fork(msgspec.Struct, frozen=True, array_like=True):
     """Number of messages (JSON mode) or bytes to inherit after ``offset``."""
 
 
-class ForkParent(msgspec.Struct, frozen=True, array_like=True):
+class ForkParent(EncodedStruct, frozen=True, array_like=True):
     """A fork's reference to its source. The fork inherits the content of ``ref`` before byte position ``at``."""
 
     ref: StreamRef
@@ -53,7 +52,7 @@ class ForkParent(msgspec.Struct, frozen=True, array_like=True):
     """The most data that all ancestors together may have to keep because of this fork (see ``usage``)."""
 
 
-class RequestedConfig(msgspec.Struct, frozen=True, array_like=True):
+class RequestedConfig(EncodedStruct, frozen=True, array_like=True):
     """The original PUT's parameters. A repeated PUT is compared with these, not the resolved values (PROTOCOL 5.1)."""
 
     content_type: str | None
@@ -62,7 +61,7 @@ class RequestedConfig(msgspec.Struct, frozen=True, array_like=True):
     fork: Fork | None
 
 
-class ClosingBatch(msgspec.Struct, frozen=True, array_like=True):
+class ClosingBatch(EncodedStruct, frozen=True, array_like=True):
     """The producer batch that closed the stream. Its retry is a duplicate, not a conflict (PROTOCOL 5.2.1)."""
 
     producer_id: str
@@ -70,7 +69,7 @@ class ClosingBatch(msgspec.Struct, frozen=True, array_like=True):
     seq: int
 
 
-class PrefixDraft(msgspec.Struct, frozen=True, array_like=True):
+class PrefixDraft(EncodedStruct, frozen=True, array_like=True):
     """A compacted prefix that is still being written (see ``compaction``)."""
 
     id: int
@@ -79,7 +78,7 @@ class PrefixDraft(msgspec.Struct, frozen=True, array_like=True):
     """Bytes written so far."""
 
 
-class CompactedPrefix(msgspec.Struct, frozen=True, array_like=True):
+class CompactedPrefix(EncodedStruct, frozen=True, array_like=True):
     """The installed compacted prefix of a stream (see ``compaction``)."""
 
     id: int
@@ -99,7 +98,7 @@ class CompactedPrefix(msgspec.Struct, frozen=True, array_like=True):
     """The cluster time (ms) from which the age of the tombstones before ``tombstones_upto`` is measured."""
 
 
-class InheritedSegment(msgspec.Struct, frozen=True, array_like=True):
+class InheritedSegment(EncodedStruct, frozen=True, array_like=True):
     """The byte range ``lo`` to ``hi`` of a fork, which the ancestor ``ref`` stores. A pin keeps it immutable."""
 
     ref: StreamRef
@@ -109,7 +108,7 @@ class InheritedSegment(msgspec.Struct, frozen=True, array_like=True):
     """Set if the range is the ancestor's compacted prefix, and not its own records."""
 
 
-class ForkOrigin(msgspec.Struct, frozen=True, array_like=True):
+class ForkOrigin(EncodedStruct, frozen=True, array_like=True):
     """Everything that a new fork takes from its source. The fields have the same meaning as in ``StreamMeta``."""
 
     parent: ForkParent
@@ -122,7 +121,7 @@ class ForkOrigin(msgspec.Struct, frozen=True, array_like=True):
     appended_wall_ms: int
 
 
-class Gap(msgspec.Struct, frozen=True, array_like=True):
+class Gap(EncodedStruct, frozen=True, array_like=True):
     """A range of freed records that follows data which forks still need.
 
     It covers the stream's own records whose end position in bytes is in ``(after, upto]``.
@@ -132,21 +131,21 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
     upto: int
 
 
-class PackedRange(msgspec.Struct, frozen=True, array_like=True):
+class PackedRange(EncodedStruct, frozen=True, array_like=True):
     """The byte range from ``after`` to ``upto``, whose records have been replaced with blocks (see ``packing``)."""
 
     after: int
     upto: int
 
 
-class LeaseHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LeaseHolder(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The producer that holds a producer lease (see ``leases``)."""
 
     producer_id: str
     epoch: int
 
 
-class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Lease(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A writer lease (see ``leases``)."""
 
     holder: LeaseHolder | None
@@ -162,21 +161,21 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.holder.producer_id if self.holder is not None else ""
 
 
-class WakeEventRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class WakeEventRun(EncodedStruct, frozen=True, array_like=True, gc=False):
     """Consecutive wake events, from byte position ``start`` to ``end`` (see ``wake_events``)."""
 
     start: int
     end: int
 
 
-class QuotaExemption(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class QuotaExemption(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The charge for a stream's data up to byte position ``end``, some of which is exempt from its owner's quota."""
 
     end: int
     charged_bytes: int
 
 
-class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StreamMeta(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The metadata of one stream.
 
     A stream's *own* records are those stored under its ID, as opposed to inherited or compacted ones.

@@ -4,12 +4,11 @@ An *object* in the bucket holds the encrypted blocks of many streams. A *cold ex
 one of those blocks. Field order is the stored format: add fields only at the end and with a default.
 """
 
-import msgspec
-
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.metadata import StreamRef
 
 
-class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class BlockId(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The stream of a block, and the byte positions between which the block holds that stream's data."""
 
     ref: StreamRef
@@ -17,7 +16,7 @@ class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     end: int
 
 
-class ColdExtent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ColdExtent(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The location and the key of the block that holds a stream's data from byte position ``start`` to ``end``.
 
     The times and ``ends_with_cr`` describe the whole block. They let retention and reads of newer data proceed without
@@ -44,7 +43,7 @@ class ColdExtent(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (self.start, self.end) != (self.block.start, self.block.end)
 
 
-class ObjectRow(msgspec.Struct, frozen=True, array_like=True):
+class ObjectRow(EncodedStruct, frozen=True, array_like=True):
     """The record of one object. It is stored before the upload, so a cluster knows every object that it wrote."""
 
     number: int
@@ -73,7 +72,7 @@ class ObjectRow(msgspec.Struct, frozen=True, array_like=True):
         return self.is_used and self.retired_ms is None
 
 
-class PrefixClaim(msgspec.Struct, frozen=True, array_like=True):
+class PrefixClaim(EncodedStruct, frozen=True, array_like=True):
     """A Raft group's claim to the prefix under which it writes and deletes objects (see ``cold_tier.ownership``)."""
 
     prefix: str = ""
@@ -83,7 +82,7 @@ class PrefixClaim(msgspec.Struct, frozen=True, array_like=True):
     """The locations of the members at the last update of the claim. Empty if they are unknown, as after a restore."""
 
 
-class BucketState(msgspec.Struct, frozen=True, array_like=True):
+class BucketState(EncodedStruct, frozen=True, array_like=True):
     """A Raft group's use of the bucket."""
 
     claim: PrefixClaim = PrefixClaim()

@@ -7,14 +7,14 @@ of its predecessor. Clients store offsets, so the format must never change.
 
 import re
 
-import msgspec
+from durable_streams_cluster.common.formats import EncodedStruct
 
 MAX_OFFSET_PART = 10**16 - 1
 FORMAT_HINT = "an offset is two groups of 16 digits joined by '_', as returned in an earlier response"
 _PATTERN = re.compile(r"([0-9]{16})_([0-9]{16})")
 
 
-class Offset(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Offset(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A position in bytes from the start of the stream, and the generation that it belongs to."""
 
     generation: int

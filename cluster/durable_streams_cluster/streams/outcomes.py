@@ -5,14 +5,13 @@ A rejection is an outcome rather than an exception, because the rejected command
 
 from typing import Literal
 
-import msgspec
-
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import Pin, Unpin, WriteMode
 from durable_streams_cluster.streams.metadata import ForkOrigin
 from durable_streams_cluster.streams.offsets import Offset
 
 
-class Created(msgspec.Struct, frozen=True):
+class Created(EncodedStruct, frozen=True):
     """The stream exists as requested. ``existed`` is true if it did so before the command (PROTOCOL 5.1)."""
 
     existed: bool
@@ -23,7 +22,7 @@ class Created(msgspec.Struct, frozen=True):
     expires_at_ms: int | None
 
 
-class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Appended(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The append or close succeeded. ``duplicate`` marks a producer batch that was already stored (PROTOCOL 5.2.1)."""
 
     next_offset: Offset
@@ -33,7 +32,7 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duplicate: bool = False
 
 
-class Deleted(msgspec.Struct, frozen=True):
+class Deleted(EncodedStruct, frozen=True):
     """The stream was deleted. ``soft`` is true if its data is retained for forks."""
 
     soft: bool
@@ -45,25 +44,25 @@ class UnpinQueued(Deleted, frozen=True):
     unpin: Unpin
 
 
-class Trimmed(msgspec.Struct, frozen=True):
+class Trimmed(EncodedStruct, frozen=True):
     """The trim was applied, and the stream now starts at ``first_offset``."""
 
     first_offset: Offset
 
 
-class MetadataReplaced(msgspec.Struct, frozen=True):
+class MetadataReplaced(EncodedStruct, frozen=True):
     """The user metadata was replaced, and now has this version."""
 
     version: str
 
 
-class LeaseRenewed(msgspec.Struct, frozen=True):
+class LeaseRenewed(EncodedStruct, frozen=True):
     """The writer lease was acquired or renewed, and lasts for at least ``duration_ms`` from now."""
 
     duration_ms: int
 
 
-class Updated(msgspec.Struct, frozen=True):
+class Updated(EncodedStruct, frozen=True):
     """An internal command, such as a touch or compaction, was applied and has deleted no stream.
 
     Its subclasses carry the results that only nodes and routers use. No client receives one.
@@ -118,118 +117,118 @@ class WriteModeSet(Updated, frozen=True):
     mode: WriteMode
 
 
-class SlotsAssigned(msgspec.Struct, frozen=True):
+class SlotsAssigned(EncodedStruct, frozen=True):
     """The group has the requested slots."""
 
 
-class SlotsConflict(msgspec.Struct, frozen=True):
+class SlotsConflict(EncodedStruct, frozen=True):
     """The group has a different assignment, which it keeps: it is shard number ``shard`` of ``shard_count``."""
 
     shard: int
     shard_count: int
 
 
-class NotFound(msgspec.Struct, frozen=True):
+class NotFound(EncodedStruct, frozen=True):
     """No stream exists at this path."""
 
 
-class SoftDeleted(msgspec.Struct, frozen=True):
+class SoftDeleted(EncodedStruct, frozen=True):
     """The stream was deleted and its data is kept for its forks (PROTOCOL 4.2)."""
 
 
-class ConfigMismatch(msgspec.Struct, frozen=True):
+class ConfigMismatch(EncodedStruct, frozen=True):
     """The stream exists with a different configuration. ``field`` names the first difference."""
 
     field: str
 
 
-class StreamClosed(msgspec.Struct, frozen=True):
+class StreamClosed(EncodedStruct, frozen=True):
     """The stream is closed and permanently rejects appends."""
 
     next_offset: Offset
 
 
-class TypeMismatch(msgspec.Struct, frozen=True, tag=True):
+class TypeMismatch(EncodedStruct, frozen=True, tag=True):
     """The body's content type does not match the stream's."""
 
     expected: str
 
 
-class SeqRegression(msgspec.Struct, frozen=True):
+class SeqRegression(EncodedStruct, frozen=True):
     """Stream-Seq did not increase. ``last`` is the last accepted value."""
 
     last: bytes
 
 
-class OffsetMismatch(msgspec.Struct, frozen=True):
+class OffsetMismatch(EncodedStruct, frozen=True):
     """The expected offset is not the stream's tail."""
 
     next_offset: Offset
 
 
-class MetadataVersionMismatch(msgspec.Struct, frozen=True):
+class MetadataVersionMismatch(EncodedStruct, frozen=True):
     """The precondition of a replacement is not the current version of the user metadata."""
 
 
-class StreamFull(msgspec.Struct, frozen=True):
+class StreamFull(EncodedStruct, frozen=True, tag=True):
     """The append would exceed the stream's size limit."""
 
     max_bytes: int
 
 
-class ProducerFenced(msgspec.Struct, frozen=True):
+class ProducerFenced(EncodedStruct, frozen=True):
     """The producer has been fenced by a newer epoch, which is ``epoch``."""
 
     epoch: int
 
 
-class ProducerBadStart(msgspec.Struct, frozen=True):
+class ProducerBadStart(EncodedStruct, frozen=True):
     """The first batch of a new epoch does not have sequence 0."""
 
     epoch: int
     seq: int
 
 
-class ProducerGap(msgspec.Struct, frozen=True):
+class ProducerGap(EncodedStruct, frozen=True):
     """The producer skipped a sequence number."""
 
     expected: int
     received: int
 
 
-class LeaseExpired(msgspec.Struct, frozen=True):
+class LeaseExpired(EncodedStruct, frozen=True):
     """The writer lease has expired, and its holder is permanently fenced. ``closed`` is true for a stream lease."""
 
     next_offset: Offset
     closed: bool
 
 
-class LeaseNotHeld(msgspec.Struct, frozen=True):
+class LeaseNotHeld(EncodedStruct, frozen=True):
     """There is no such writer lease: it was never acquired, or its holder has released it."""
 
 
-class TooManyLeases(msgspec.Struct, frozen=True):
+class TooManyLeases(EncodedStruct, frozen=True):
     """The stream already has ``limit`` producer leases."""
 
     limit: int
 
 
-class ForkSourceMissing(msgspec.Struct, frozen=True, tag=True):
+class ForkSourceMissing(EncodedStruct, frozen=True, tag=True):
     """No stream exists at the source's path."""
 
 
-class ForkSourceDeleted(msgspec.Struct, frozen=True, tag=True):
+class ForkSourceDeleted(EncodedStruct, frozen=True, tag=True):
     """The source is soft-deleted."""
 
 
-class ForkRejected(msgspec.Struct, frozen=True, tag=True):
+class ForkRejected(EncodedStruct, frozen=True, tag=True):
     """The fork point is invalid or the fork is too deep. ``rule`` describes the problem with ``field``."""
 
     field: str
     rule: str
 
 
-class RetryableRejection(msgspec.Struct, frozen=True):
+class RetryableRejection(EncodedStruct, frozen=True, tag=True):
     """Base class of the results that are not final: nothing was stored, and the same request may succeed later.
 
     The driver reports each as a ``ClusterError``, so the APIs never see one.

@@ -7,6 +7,7 @@ from enum import IntEnum
 
 import msgspec
 
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.limits import PRODUCER_WINDOW
 from durable_streams_cluster.streams.commands import Producer
 from durable_streams_cluster.streams.outcomes import ProducerBadStart, ProducerFenced, ProducerGap
@@ -22,7 +23,7 @@ class LeaseEnd(IntEnum):
     EXPIRED = 2
 
 
-class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ProducerState(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A stream's record of one producer: its epoch, its last sequence number and its recent batches."""
 
     epoch: int

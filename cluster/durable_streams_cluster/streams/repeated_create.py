@@ -1,7 +1,6 @@
 """Comparison of a create command with the stream that already exists at its path (PROTOCOL 5.1)."""
 
-import msgspec
-
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.leases import find_lease
 from durable_streams_cluster.streams.metadata import (
@@ -16,7 +15,7 @@ from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import StreamView, current_user_metadata
 
 
-class StreamConfig(msgspec.Struct, frozen=True):
+class StreamConfig(EncodedStruct, frozen=True):
     """The properties of a stream that a repeated create must match."""
 
     requested: RequestedConfig

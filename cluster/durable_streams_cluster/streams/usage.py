@@ -12,9 +12,9 @@ still charged to some owner.
 
 from collections.abc import Callable
 
-import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import AppendQuota, Quota
 from durable_streams_cluster.streams.metadata import Lease, QuotaExemption, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
@@ -23,7 +23,7 @@ LEASE_OVERHEAD_BYTES = 64
 """Nominal size of a stored writer lease, excluding its final message."""
 
 
-class OwnerUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OwnerUsage(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The usage of one owner. Field order is the stored format: add fields only at the end and with a default."""
 
     streams: int = 0

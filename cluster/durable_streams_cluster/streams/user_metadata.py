@@ -10,8 +10,7 @@ The server interprets one key, ``compact-state`` (docs/guides/state.md#compact-o
 from hashlib import blake2b
 from json import loads
 
-import msgspec
-
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.metadata import StreamRef
 
@@ -19,7 +18,7 @@ EMPTY = "{}"
 COMPACT_STATE = "compact-state"
 
 
-class JobMarker(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class JobMarker(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The stored copy of a job's last marker (see ``jobs``). Field order is the stored format."""
 
     attempt: int
@@ -29,7 +28,7 @@ class JobMarker(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The byte position of the last ``running`` marker, or of the first marker if no attempt has started."""
 
 
-class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class UserMetadata(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A stream's user metadata. Field order is the stored format: add fields only at the end and with a default."""
 
     json: str

@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.streams.commands import Create, Pin, Unpin, WriteMode
 from durable_streams_cluster.streams.metadata import ForkOrigin, ForkParent, StreamMeta, StreamRef
@@ -27,14 +28,14 @@ WRITABLE = WriteMode.WRITABLE
 """The append path compares with this constant, because enum members and properties are slow to look up."""
 
 
-class BackupHold(msgspec.Struct, frozen=True, array_like=True):
+class BackupHold(EncodedStruct, frozen=True, array_like=True):
     """A backup's hold on the shard, which began at cluster time ``since_ms`` (see ``holds``)."""
 
     backup_id: str
     since_ms: int
 
 
-class ForkIntent(msgspec.Struct, frozen=True, array_like=True):
+class ForkIntent(EncodedStruct, frozen=True, array_like=True):
     """The reservation of a path for a fork whose source is on another shard (see ``intents``)."""
 
     pin: Pin
@@ -42,7 +43,7 @@ class ForkIntent(msgspec.Struct, frozen=True, array_like=True):
     """Cluster time, ms."""
 
 
-class ForkPin(msgspec.Struct, frozen=True, array_like=True):
+class ForkPin(EncodedStruct, frozen=True, array_like=True):
     """A source's record of a fork on another shard (see ``pins``)."""
 
     fork_ref: StreamRef
@@ -53,7 +54,7 @@ class ForkPin(msgspec.Struct, frozen=True, array_like=True):
     is_audited: bool = False
 
 
-class GroupState(msgspec.Struct, frozen=True, array_like=True):
+class GroupState(EncodedStruct, frozen=True, array_like=True):
     """A Raft group's counters and slots.
 
     Field order is the stored format: add fields only at the end and with a default.
@@ -129,7 +130,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
         return replace(self, streams=self.streams + change)
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Record(EncodedStruct, frozen=True, array_like=True, gc=False):
     """One or more consecutive appends that are stored together and end at byte position ``end``."""
 
     end: int
@@ -385,20 +386,20 @@ class PackingView(Protocol):
         ...
 
 
-class PutGroup(msgspec.Struct, frozen=True):
+class PutGroup(EncodedStruct, frozen=True):
     """Set the group's counters."""
 
     state: GroupState
 
 
-class PutPath(msgspec.Struct, frozen=True):
+class PutPath(EncodedStruct, frozen=True):
     """Bind a path to a stream."""
 
     path: str
     ref: StreamRef
 
 
-class PutMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PutMeta(EncodedStruct, frozen=True, array_like=True, gc=False):
     """Set a stream's metadata."""
 
     ref: StreamRef
@@ -407,14 +408,14 @@ class PutMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The growth of an existing stream's usage, if known. Otherwise the store computes it from the metadata."""
 
 
-class PutUserMetadata(msgspec.Struct, frozen=True):
+class PutUserMetadata(EncodedStruct, frozen=True):
     """Set a stream's user metadata, or delete it if ``value`` is None."""
 
     ref: StreamRef
     value: UserMetadata | None
 
 
-class PutRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PutRecord(EncodedStruct, frozen=True, array_like=True, gc=False):
     """Store a record. ``at`` is its cluster time in milliseconds."""
 
     ref: StreamRef
@@ -424,7 +425,7 @@ class PutRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record's wall time in Unix milliseconds. It never decreases within a stream."""
 
 
-class PutBlock(msgspec.Struct, frozen=True):
+class PutBlock(EncodedStruct, frozen=True):
     """Store an encoded block, and delete the records whose end position in bytes is in ``(start, end]``."""
 
     ref: StreamRef
@@ -433,38 +434,38 @@ class PutBlock(msgspec.Struct, frozen=True):
     block: bytes
 
 
-class MoveToBucket(msgspec.Struct, frozen=True):
+class MoveToBucket(EncodedStruct, frozen=True):
     """Store a new cold extent, and delete the records and local blocks in its range."""
 
     extent: ColdExtent
 
 
-class PutExtent(msgspec.Struct, frozen=True):
+class PutExtent(EncodedStruct, frozen=True):
     """Replace the cold extent that has the same range."""
 
     extent: ColdExtent
 
 
-class PutBucketState(msgspec.Struct, frozen=True):
+class PutBucketState(EncodedStruct, frozen=True):
     """Set the group's use of the bucket."""
 
     state: BucketState
 
 
-class PutObject(msgspec.Struct, frozen=True):
+class PutObject(EncodedStruct, frozen=True):
     """Store an object's row. Unless ``blocks`` is None, also replace the list of its blocks."""
 
     row: ObjectRow
     blocks: tuple[BlockId, ...] | None = None
 
 
-class DropObject(msgspec.Struct, frozen=True):
+class DropObject(EncodedStruct, frozen=True):
     """Delete the row of a retired object."""
 
     number: int
 
 
-class DropRecords(msgspec.Struct, frozen=True):
+class DropRecords(EncodedStruct, frozen=True):
     """Delete exactly the stream's own data between the byte positions ``after`` and ``upto``.
 
     The store rewrites a record or block that straddles either position, so that no deleted byte stays in a live key.
@@ -476,7 +477,7 @@ class DropRecords(msgspec.Struct, frozen=True):
     upto: int
 
 
-class DropPrefix(msgspec.Struct, frozen=True):
+class DropPrefix(EncodedStruct, frozen=True):
     """Delete all records of a compacted prefix, or of one that is still being written (``PrefixDraft``)."""
 
     ref: StreamRef
@@ -484,7 +485,7 @@ class DropPrefix(msgspec.Struct, frozen=True):
     """Their total size in bytes."""
 
 
-class PutProducer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PutProducer(EncodedStruct, frozen=True, array_like=True, gc=False):
     """Set a producer's state."""
 
     ref: StreamRef
@@ -492,13 +493,13 @@ class PutProducer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: ProducerState
 
 
-class DropProducers(msgspec.Struct, frozen=True):
+class DropProducers(EncodedStruct, frozen=True):
     """Delete all producer states of a stream."""
 
     ref: StreamRef
 
 
-class PutLease(msgspec.Struct, frozen=True):
+class PutLease(EncodedStruct, frozen=True):
     """Store a lease's final message and index entry, because the lease is new or its terms have changed."""
 
     ref: StreamRef
@@ -507,14 +508,14 @@ class PutLease(msgspec.Struct, frozen=True):
     final_message: bytes
 
 
-class DropLease(msgspec.Struct, frozen=True):
+class DropLease(EncodedStruct, frozen=True):
     """Delete a lease's final message and index entry."""
 
     ref: StreamRef
     producer_id: str
 
 
-class MoveExpiry(msgspec.Struct, frozen=True):
+class MoveExpiry(EncodedStruct, frozen=True):
     """Move a stream's entry in the wall-time or cluster-time expiry index. A deadline of None means no entry."""
 
     ref: StreamRef
@@ -524,60 +525,60 @@ class MoveExpiry(msgspec.Struct, frozen=True):
     new_due: int | None
 
 
-class DropStream(msgspec.Struct, frozen=True):
+class DropStream(EncodedStruct, frozen=True):
     """Delete a stream's path, metadata, user metadata, producers and records."""
 
     ref: StreamRef
     meta: StreamMeta
 
 
-class PutIntent(msgspec.Struct, frozen=True):
+class PutIntent(EncodedStruct, frozen=True):
     """Store an intent and its request."""
 
     intent: ForkIntent
     request: Create
 
 
-class DropIntent(msgspec.Struct, frozen=True):
+class DropIntent(EncodedStruct, frozen=True):
     """Delete an intent and its request."""
 
     ref: StreamRef
     path: str
 
 
-class PutPin(msgspec.Struct, frozen=True):
+class PutPin(EncodedStruct, frozen=True):
     """Store a pin, and keep it in the audit index unless it is audited."""
 
     pin: ForkPin
 
 
-class DropPin(msgspec.Struct, frozen=True):
+class DropPin(EncodedStruct, frozen=True):
     """Delete a pin and its entry in the audit index."""
 
     pin: ForkPin
 
 
-class PutForkPoint(msgspec.Struct, frozen=True):
+class PutForkPoint(EncodedStruct, frozen=True):
     """Add a fork to its source's index of fork points."""
 
     parent: ForkParent
     fork_id: int
 
 
-class DropForkPoint(msgspec.Struct, frozen=True):
+class DropForkPoint(EncodedStruct, frozen=True):
     """Remove a fork from its source's index of fork points."""
 
     parent: ForkParent
     fork_id: int
 
 
-class QueueUnpin(msgspec.Struct, frozen=True):
+class QueueUnpin(EncodedStruct, frozen=True):
     """Add an ``Unpin`` to the outbox."""
 
     unpin: Unpin
 
 
-class DequeueUnpin(msgspec.Struct, frozen=True):
+class DequeueUnpin(EncodedStruct, frozen=True):
     """Delete a fork's ``Unpin`` from the outbox, if it is there."""
 
     fork_ref: StreamRef

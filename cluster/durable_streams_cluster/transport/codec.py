@@ -1,16 +1,17 @@
 """Encoding and decoding of replica messages. This module performs no I/O.
 
-A payload is a msgpack array of the format version and the messages. A new field must be added at the end of a message
-and have a default. One message of an unknown type makes the whole payload undecodable, so a node must not send a
-message type that its peers do not support.
+A payload is a msgpack array of the format version and the messages. An unknown field or message makes the whole
+payload undecodable, so a node must not send one before the shard has reached its feature level. Only a forwarded write
+is rejected individually.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
-from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.errors import CorruptData, UnknownFormat
+from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack, is_from_newer_build
+from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft import (
     AppendEntries,
@@ -29,8 +30,11 @@ from durable_streams_cluster.replica.messages import (
     PeerMessage,
     ReadIndexRequest,
     SnapshotChunk,
+    UnknownProposal,
 )
+from durable_streams_cluster.storage.codecs import Origin, Proposal
 from durable_streams_cluster.storage.snapshot import pairs_crc
+from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.commands import estimate_size as command_size
 from durable_streams_cluster.transport.send_queue import Lane
 
@@ -49,15 +53,25 @@ _FIXED_LANES: Mapping[type[PeerMessage], Lane] = {
 }
 
 
-class Packet(msgspec.Struct, frozen=True, array_like=True):
+class Packet(EncodedStruct, frozen=True, array_like=True):
     """The decoded content of a payload."""
 
     format: int
     messages: list[PeerMessage]
 
 
-_encoder = msgspec.msgpack.Encoder()
+class _RawBatch(EncodedStruct, frozen=True, array_like=True, tag=ForwardedBatch.__struct_config__.tag):
+    """A ``ForwardedBatch`` whose commands are still encoded."""
+
+    proposals: tuple[tuple[Origin, msgspec.Raw], ...]
+    term: Term
+    attempt: int
+    number: int
+
+
 _decoder = msgspec.msgpack.Decoder(Packet)
+_message_decoder = msgspec.msgpack.Decoder(PeerMessage)
+_command_decoder = msgspec.msgpack.Decoder(Command)
 
 
 def pack(outbox: Iterable[Envelope]) -> Iterator[tuple[NodeId, Lane, bytes]]:
@@ -71,7 +85,7 @@ def pack(outbox: Iterable[Envelope]) -> Iterator[tuple[NodeId, Lane, bytes]]:
         # The leader usually sends the same entries to every follower. Share the payload, which may be many megabytes.
         if messages != encoded_messages:
             encoded_messages = messages
-            payload = _encoder.encode(Packet(FORMAT, messages))
+            payload = encode_msgpack(Packet(FORMAT, messages))
         yield to, lane, payload
 
 
@@ -97,10 +111,16 @@ def unpack(payload: bytes) -> Packet:
 
     Raises:
         CorruptData: The payload is malformed, has an unsupported format, or was corrupted in transit.
+        UnknownFormat: A message other than a forwarded write has the format of a newer build.
     """
     try:
-        packet = _decoder.decode(payload)
+        try:
+            packet = _decoder.decode(payload)
+        except msgspec.ValidationError:
+            packet = _decode_individually(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        if is_from_newer_build(error):
+            raise UnknownFormat.describe("a peer message", error) from error
         raise CorruptData(f"cannot decode peer message: {error}") from error
     if packet.format != FORMAT:
         raise CorruptData(f"peer message has unsupported format {packet.format}; expected {FORMAT}")
@@ -112,6 +132,32 @@ def unpack(payload: bytes) -> Packet:
         if isinstance(message, SnapshotChunk) and pairs_crc(message.pairs) != message.crc:
             raise CorruptData(f"snapshot chunk {message.number} from a peer does not match its checksum")
     return packet
+
+
+def _decode_individually(payload: bytes) -> Packet:
+    """Decode a payload, and replace each forwarded write that has an unknown format with a placeholder."""
+    packet_format, encoded_messages = msgspec.msgpack.decode(payload, type=tuple[int, list[msgspec.Raw]])
+    messages: list[PeerMessage] = []
+    for encoded in encoded_messages:
+        try:
+            messages.append(_message_decoder.decode(encoded))
+        except msgspec.ValidationError as error:
+            try:
+                batch = msgspec.msgpack.decode(encoded, type=_RawBatch)
+            except msgspec.ValidationError:
+                raise error from None
+            proposals = tuple(_decode_proposal(origin, command) for origin, command in batch.proposals)
+            messages.append(ForwardedBatch(proposals, batch.term, batch.attempt, batch.number))
+    return Packet(packet_format, messages)
+
+
+def _decode_proposal(origin: Origin, command: msgspec.Raw) -> Proposal:
+    try:
+        return Proposal(origin, _command_decoder.decode(command))
+    except msgspec.ValidationError as error:
+        if is_from_newer_build(error):
+            return UnknownProposal(origin)
+        raise
 
 
 def classify(message: PeerMessage, size: int) -> Lane:

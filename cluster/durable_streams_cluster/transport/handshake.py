@@ -14,10 +14,10 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.raft import StartupState
-from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL
 from durable_streams_cluster.transport.send_queue import Lane
 
 HelloT = TypeVar("HelloT", bound=msgspec.Struct)
@@ -52,7 +52,11 @@ class PeerIdentity(msgspec.Struct, frozen=True):
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The body of a ``HELLO`` frame. The receiver ignores unknown fields, so a new field needs only a default."""
+    """The body of a ``HELLO`` frame.
+
+    Unlike other messages, a handshake may have unknown fields, because it precedes the exchange of feature levels. A
+    new field needs a default, and must be safe to ignore.
+    """
 
     identity: PeerIdentity
     target: NodeId | None = None

@@ -94,6 +94,7 @@ CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
         errors.OverQuota,
         errors.DataLoss,
         errors.ShuttingDown,
+        errors.UnknownFormat,
         errors.WrongShard,
         errors.OutcomeUnknown,
         errors.StorageError,

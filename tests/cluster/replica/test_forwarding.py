@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import msgspec
 import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
@@ -11,7 +12,7 @@ from durable_streams_cluster.raft.messages import AppendEntries, Heartbeat, Time
 from durable_streams_cluster.replica import proposer
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Effects
-from durable_streams_cluster.replica.forwarding import BYTES_PER_TICK, RETRANSMIT_TICKS
+from durable_streams_cluster.replica.forwarding import BYTES_PER_TICK, RETRANSMIT_TICKS, ForwardSequencer
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import (
     ForwardedBatch,
@@ -33,6 +34,7 @@ from durable_streams_cluster.streams.commands import (
     consumes_disk_space,
     estimate_size,
 )
+from durable_streams_cluster.transport import codec
 from durable_streams_proto.slots import REVOCATION_STREAM
 from tests.cluster.replica.harness import Policy, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
@@ -393,3 +395,29 @@ def test_abandoned_reads_on_lagging_node_do_not_leak() -> None:
         barriers.on_response(request[0], Index(10))
         barriers.abandon(now_ms + 1)
     assert not barriers._awaiting_apply
+
+
+def test_leader_rejects_only_the_write_that_it_cannot_decode() -> None:
+    """Later writes wait for a new attempt. Otherwise a newer leader could store the rejected write after them."""
+    follower = Follower()
+    for path in ("before", "newer", "after"):
+        follower.propose(Delete(path), path)
+    sequencer = ForwardSequencer()
+    accepted: list[str] = []
+    failed: list[tuple[object, RejectReason]] = []
+    effects = follower.step()
+    for _ in range(2):
+        ((_, _, payload),) = codec.pack(each for each in effects.outbox if isinstance(each.message, ForwardedBatch))
+        packet = msgspec.msgpack.decode(payload)
+        for _, command in packet[1][0][1]:
+            if "newer" in command:
+                command.append("unknown field")
+        (batch,) = codec.unpack(msgspec.msgpack.encode(packet)).messages
+        assert isinstance(batch, ForwardedBatch)
+        rejections = sequencer.accept(batch, lambda proposal: accepted.append(proposal.command.path))
+        assert ("after" in accepted) == (not rejections)
+        follower.replica.deliver(LEADER, [*rejections])
+        failed += follower.step().rejections
+        effects = follower.tick()
+    assert accepted == ["before", "after"]
+    assert failed == [("newer", RejectReason.UNKNOWN_FORMAT)]

@@ -491,9 +491,9 @@ async def test_streaming_call_has_backpressure_and_survives_a_leader_change(endi
         b"\x02\0\0\0\0short fragment",
         b"\x03\0\0\0\0\xc1",
         b"\x01\0\0\0\0\x91\x93\x04\x01\xa1\xff",
-        b"\x01\0\0\0\0\x91\x93\x02\x01\x93\x04\xa1s\x01",
+        b"\x01\0\0\0\0\x91\x93\x01\x01\x01",
     ],
-    ids=["empty", "unknown kind", "false ack", "short fragment", "not msgpack", "invalid UTF-8", "internal command"],
+    ids=["empty", "unknown kind", "false ack", "short fragment", "not msgpack", "invalid UTF-8", "newer hello"],
 )
 async def test_invalid_frame_closes_only_its_link(frame: bytes) -> None:
     async with running_link() as link:

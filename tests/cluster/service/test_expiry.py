@@ -10,6 +10,7 @@ import pytest
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.driver.driver import RECORD_TIME_INTERVAL_S
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS
 from durable_streams_cluster.replica.messages import ReadIndexRequest, ReadIndexResponse
 from durable_streams_cluster.routing.calls import SingleShardCalls
@@ -237,8 +238,8 @@ async def test_single_node_raises_feature_level() -> None:
     levels = world.driver.replica.levels
     levels.supported += 1
     running = asyncio.ensure_future(world.services.background.run())
-    await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
-    assert levels.active == levels.supported
+    await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + RECORD_TIME_INTERVAL_S + 5)
+    assert levels.active == levels.applied == levels.supported
     running.cancel()
 
 

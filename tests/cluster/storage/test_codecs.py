@@ -1,15 +1,16 @@
-"""Stored values round-trip, their encoding is stable, and decoding errors always raise ``CorruptData``."""
+"""Stored values round-trip, their encoding is stable, and decoding errors always raise a ``StorageError``."""
 
 import struct
 from collections.abc import Callable
 from typing import Any
 from zlib import crc32
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.errors import CorruptData, NewerBuildRequired
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Membership, entry_crc
 from durable_streams_cluster.storage import codecs
@@ -299,7 +300,7 @@ def test_round_trip(name: str) -> None:
 
 @pytest.mark.parametrize("name", STORED)
 def test_encoding_matches_golden_bytes(name: str) -> None:
-    """These bytes exist on disks. Add new fields at the end with a default, and keep the old bytes readable."""
+    """These bytes exist on disks. To change them, follow "Change a format" in CONTRIBUTING.md."""
     _, stored, _ = STORED[name]
     assert stored.hex() == GOLDEN.get(name), name
 
@@ -333,7 +334,7 @@ def test_rejects_malformed_hard_state_with_valid_checksum(body: bytes) -> None:
 
 
 @given(st.sampled_from(sorted(STORED)), st.data())
-def test_mutated_bytes_decode_or_raise_corrupt_data(name: str, data: st.DataObject) -> None:
+def test_mutated_bytes_decode_or_raise_storage_error(name: str, data: st.DataObject) -> None:
     """No other exception is allowed. Entries and the hard state have a checksum, so they never decode differently."""
     value, stored, decode = STORED[name]
     offset = data.draw(st.integers(0, len(stored) - 1))
@@ -345,17 +346,17 @@ def test_mutated_bytes_decode_or_raise_corrupt_data(name: str, data: st.DataObje
     )
     try:
         decoded = decode(corrupt)
-    except CorruptData:
+    except (CorruptData, NewerBuildRequired):
         return
     assert name not in {"entry", "hard state"} or decoded == value
 
 
 @given(st.sampled_from(sorted(STORED)), st.binary(max_size=60), st.booleans())
-def test_random_bytes_decode_or_raise_corrupt_data(name: str, noise: bytes, with_format: bool) -> None:
+def test_random_bytes_decode_or_raise_storage_error(name: str, noise: bytes, with_format: bool) -> None:
     _, _, decode = STORED[name]
     try:
         decode(bytes([codecs.FORMAT]) + noise if with_format else noise)
-    except CorruptData:
+    except (CorruptData, NewerBuildRequired):
         return
 
 
@@ -370,7 +371,7 @@ def test_rejects_unknown_format(name: str, first: bytes) -> None:
 def test_rejects_unknown_command() -> None:
     stored = codecs.encode_proposals([Proposal(Origin(), c.Delete("a"))])
     assert stored.count(b"\x94\x03") == 1
-    with pytest.raises(CorruptData, match="cannot decode commands"):
+    with pytest.raises(NewerBuildRequired, match="cannot decode commands"):
         codecs.decode_proposals(stored.replace(b"\x94\x03", b"\x94\x63"))
 
 
@@ -388,3 +389,10 @@ def test_rejects_entry_with_any_bit_flipped() -> None:
         corrupt[bit // 8] ^= 1 << bit % 8
         with pytest.raises(CorruptData):
             codecs.decode_entry(7, bytes(corrupt))
+
+
+def test_unknown_field_needs_newer_build_and_is_not_corruption() -> None:
+    """A node discards a corrupt store, which it must not do to an intact one."""
+    stored = codecs.encode_usage(OwnerUsage(3, 1_234))
+    with pytest.raises(NewerBuildRequired, match="run that version on this node"):
+        codecs.decode_usage(stored[:1] + msgspec.msgpack.encode([3, 1_234, None]))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError
+from durable_streams_cluster.common.errors import ConfigError, CorruptData, NewerBuildRequired, StorageError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
@@ -81,7 +81,7 @@ CORRUPT_CONTENTS = {
     "member with ID zero": b'{"node":"n1","instance_id":7,"initial_members":[["n1",0,"host:1",true,false]]}',
     "invalid member": b'{"node":"n1","instance_id":7,"cluster":"c","initial_members":[{}]}',
     "invalid UTF-8": b'{"node":"\xff","instance_id":7}',
-    "deep": b'{"node":"n1","instance_id":7,"more":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
+    "deep": b'{"node":"n1","instance_id":7,"peers":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
 }
 
 
@@ -121,9 +121,10 @@ def test_rejects_file_without_checksum(tmp_path: Path) -> None:
         IdentityFile(tmp_path).open(N1, forbid_random_bits)
 
 
-def test_ignores_unknown_fields(tmp_path: Path) -> None:
+def test_rejects_unknown_fields(tmp_path: Path) -> None:
     (tmp_path / "identity").write_bytes(with_checksum(json.dumps({"node": "n1", "instance_id": 7, "more": [1]})))
-    assert IdentityFile(tmp_path).read() == StoredIdentity(N1, 7)
+    with pytest.raises(NewerBuildRequired, match="unknown field `more`"):
+        IdentityFile(tmp_path).read()
 
 
 def test_reports_read_and_write_errors(tmp_path: Path) -> None:

@@ -8,11 +8,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-import msgspec
-
 from durable_streams_cluster.api.interface import Page, StreamService
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.http_api import responses
@@ -29,14 +28,14 @@ MAX_MESSAGES = 500
 _CHANGED = "cannot list the appends: the stream was deleted, trimmed or compacted during the request; try again"
 
 
-class AppendsQuery(msgspec.Struct, frozen=True):
+class AppendsQuery(EncodedStruct, frozen=True):
     """A request for the appends that follow a valid offset."""
 
     path: str
     start: Offset
 
 
-class AppendInfo(msgspec.Struct, frozen=True, rename="camel"):
+class AppendInfo(EncodedStruct, frozen=True, rename="camel"):
     """One element of the response."""
 
     offset: str

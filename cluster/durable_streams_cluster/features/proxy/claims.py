@@ -16,12 +16,12 @@ import contextlib
 from collections.abc import AsyncIterator
 from hashlib import sha256
 
-import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page, StreamService, Tail, parse_numeric_id
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, Unauthenticated, Unavailable
+from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json
 from durable_streams_cluster.features.proxy.errors import proxy_error
 from durable_streams_cluster.features.proxy.metadata import (
     JSON_TYPE,
@@ -36,7 +36,7 @@ from durable_streams_cluster.streams.commands import Append, Create, Delete, Ren
 from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created, LeaseRenewed
 
 
-class _ClaimRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+class _ClaimRecord(EncodedStruct, frozen=True, omit_defaults=True):
     """A message of a claim's stream. The last one is the current state."""
 
     attempt_id: str
@@ -45,7 +45,7 @@ class _ClaimRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     has_expired: bool = False
 
 
-_LEASE = replace(LEASE, final_message=msgspec.json.encode(_ClaimRecord("", "", has_expired=True)))
+_LEASE = replace(LEASE, final_message=encode_json(_ClaimRecord("", "", has_expired=True)))
 """Expiry appends a message so that an abort need not. An abort therefore works even if the quota is used up."""
 
 
@@ -58,7 +58,7 @@ class NameClaim:
         self._streams = streams
         self._metadata = metadata
         self._owner = principal.owner()
-        key = msgspec.json.encode((principal.credential.principal, name))
+        key = encode_json((principal.credential.principal, name))
         self._path = f"__ds/proxy/names/{sha256(key).hexdigest()}"
         # The state as of the last successful ``_refresh``.
         self._record = _ClaimRecord("", "")
@@ -73,7 +73,7 @@ class NameClaim:
         Raises:
             RequestRejected: The name belongs to a different request, or the request was aborted meanwhile.
         """
-        body = msgspec.json.encode(_ClaimRecord(attempt_id, request_digest))
+        body = encode_json(_ClaimRecord(attempt_id, request_digest))
         create = Create(self._path, JSON_TYPE, None, expires_at_ms, False, body, None, owner=self._owner, lease=_LEASE)
         is_first_read = True
         with self._streams.watch(self._path) as watch:
@@ -112,7 +112,7 @@ class NameClaim:
     async def publish(self, recording: Recording) -> None:
         """Point the acquired claim to its recording. If that fails, abort the recording and raise."""
         try:
-            await self._close(msgspec.json.encode(replace(self._record, recording=recording)))
+            await self._close(encode_json(replace(self._record, recording=recording)))
             if self._record.recording != recording:
                 raise self._lost_claim_error()
         finally:
@@ -146,7 +146,7 @@ class NameClaim:
         page = await self._streams.read(self._path, Tail(1))
         if not isinstance(page, Page):
             return False
-        self._record = msgspec.json.decode(page.bodies[-1], type=_ClaimRecord)
+        self._record = decode_json(page.bodies[-1], _ClaimRecord, "the claim of a response")
         self._stream_id = parse_numeric_id(page.stream_id)
         self._is_closed = page.closed
         return True

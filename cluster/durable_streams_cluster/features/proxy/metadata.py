@@ -21,6 +21,7 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamIn
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.common.errors import OverQuota
+from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json
 from durable_streams_cluster.streams.commands import Append, Create, Delete, LeaseTerms
 from durable_streams_cluster.streams.outcomes import Created
 
@@ -49,7 +50,7 @@ class ResponseOutcome(Enum):
     """The response exceeded ``proxy.max-bytes``, a prefix policy or its owner's quota."""
 
 
-class StartRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+class StartRecord(EncodedStruct, frozen=True, omit_defaults=True):
     """The first message of the metadata stream."""
 
     status: int
@@ -65,7 +66,7 @@ class StartRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in self.headers]
 
 
-class EndRecord(msgspec.Struct, frozen=True):
+class EndRecord(EncodedStruct, frozen=True):
     """The last message of the metadata stream."""
 
     outcome: ResponseOutcome = msgspec.field(name="ending")  # The stored JSON key.
@@ -113,7 +114,7 @@ class ResponseMetadataStore:
         Raises:
             CreateRejectedError: A stream could not be created.
         """
-        payload = msgspec.json.encode(start)
+        payload = encode_json(start)
         commands = (
             Create(metadata_path(response_id), JSON_TYPE, None, expires_at_ms, False, payload, None, owner=owner),
             Create(
@@ -141,8 +142,14 @@ class ResponseMetadataStore:
         start, *rest = page.bodies
         outcome = None
         if page.closed:  # See ``set_outcome`` for a closed stream without an ``EndRecord``.
-            outcome = msgspec.json.decode(rest[0], type=EndRecord).outcome if rest else ResponseOutcome.TOO_LARGE
-        return self._put_in_cache(response_id, ResponseMetadata(msgspec.json.decode(start, type=StartRecord), outcome))
+            outcome = (
+                decode_json(rest[0], EndRecord, "the metadata of a response").outcome
+                if rest
+                else ResponseOutcome.TOO_LARGE
+            )
+        return self._put_in_cache(
+            response_id, ResponseMetadata(decode_json(start, StartRecord, "the metadata of a response"), outcome)
+        )
 
     async def find_intact(self, response_id: str) -> ResponseMetadata | None:
         """Return the metadata of a response that is complete or still being recorded, or else None."""
@@ -166,7 +173,7 @@ class ResponseMetadataStore:
         """Record the outcome, unless the response has already ended. The recorder notices this and closes the body."""
         if not await self.is_body_open(response_id):
             return
-        payload = msgspec.json.encode(EndRecord(outcome))
+        payload = encode_json(EndRecord(outcome))
         try:
             await self._streams.submit(Append(metadata_path(response_id), JSON_TYPE, payload, True, None, None))
         except OverQuota:  # Closing a stream needs no quota.

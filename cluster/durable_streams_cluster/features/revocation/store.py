@@ -9,13 +9,12 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-import msgspec
-
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamService
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, RevocationList, revocation_key
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
+from durable_streams_cluster.common.formats import decode_json, encode_json
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -110,7 +109,7 @@ class RevocationStore:
     async def _append(self, entries: Sequence[Entry]) -> None:
         if self._offset is OffsetSentinel.START:
             await self._streams.submit(Create(REVOCATION_STREAM, JSON, None, None, False, b"", None))
-        body = b",".join(map(msgspec.json.encode, entries))
+        body = b",".join(map(encode_json, entries))
         outcome = await self._streams.submit(Append(REVOCATION_STREAM, JSON, body, False, None, None))
         if not isinstance(outcome, Appended):
             raise Unavailable(f"failed to append to the revocation list: {outcome}")
@@ -123,7 +122,7 @@ class RevocationStore:
             page = await self._streams.read(REVOCATION_STREAM, self._offset, PAGE_BYTES)
             release_page()  # The page is decoded at once, and the task may run for long.
             if isinstance(page, Page):
-                for entry in msgspec.json.decode(page.content, type=list[Entry]):
+                for entry in decode_json(page.content, list[Entry], "the revocation list"):
                     self._revoked.add(*entry)
                 self._offset = page.next
                 if page.up_to_date:

@@ -16,6 +16,7 @@ from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, Cr
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.scopes import WILDCARD, Operation, Scopes, encode_path
 from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
+from durable_streams_cluster.common.formats import encode_json
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import IndexedSubscription
@@ -31,7 +32,7 @@ _LINKED_STREAM_OPERATIONS: tuple[Operation, ...] = ("read", "subscribe")
 
 def delegate(principal: Principal) -> OnBehalfOf:
     """Describe a principal in the form in which a gateway passes it to a node."""
-    credential = b"" if principal is UNRESTRICTED_PRINCIPAL else msgspec.json.encode(principal.credential)
+    credential = b"" if principal is UNRESTRICTED_PRINCIPAL else encode_json(principal.credential)
     return OnBehalfOf(principal.scopes.texts, principal.owner(), credential)
 
 

@@ -8,10 +8,9 @@ import heapq
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 
-import msgspec
-
 from durable_streams_client.types import StreamAck
 from durable_streams_cluster.api.shards import Method, ShardCalls
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions.index import SubscriptionIndex
 from durable_streams_cluster.features.subscriptions.model import StreamState
@@ -31,13 +30,13 @@ _Lookup = tuple[str, Offset | None]
 _Description = tuple[StreamState | None, OffsetStatus | None]
 
 
-class _Describe(msgspec.Struct, frozen=True):
+class _Describe(EncodedStruct, frozen=True):
     lookups: list[_Lookup]
     owner: str | None
     """The principal whose share of the pacer does the work."""
 
 
-class _Scan(msgspec.Struct, frozen=True):
+class _Scan(EncodedStruct, frozen=True):
     pattern: str
     requester: str | None
     """The principal whose share of the pacer does the work."""

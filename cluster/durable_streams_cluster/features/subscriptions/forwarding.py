@@ -10,8 +10,6 @@ from functools import partial
 from itertools import chain
 from typing import Any, Generic, TypeVar
 
-import msgspec
-
 from durable_streams_client.types import (
     SigningKey,
     StreamAck,
@@ -22,6 +20,7 @@ from durable_streams_client.types import (
 )
 from durable_streams_cluster.api.shards import CallServer, ControlCalls, Method, ShardCalls
 from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
@@ -37,7 +36,7 @@ T = TypeVar("T")
 _Operation = Callable[..., Awaitable[Any]]
 
 
-class _Rejection(msgspec.Struct, frozen=True):
+class _Rejection(EncodedStruct, frozen=True):
     """The fields of a ``SubscriptionError``."""
 
     code: str
@@ -47,7 +46,7 @@ class _Rejection(msgspec.Struct, frozen=True):
     limit: str | None
 
 
-class _Reply(msgspec.Struct, Generic[T], frozen=True):
+class _Reply(EncodedStruct, Generic[T], frozen=True):
     """Either the result of an operation, as the only item of ``results``, or its rejection."""
 
     results: list[T]

@@ -24,6 +24,7 @@ from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.scopes import Scopes
+from durable_streams_cluster.common.errors import UnknownFormat
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -384,7 +385,7 @@ class SubscriptionIndex:
         """Apply the new records of a subscription's log."""
         try:
             changes, offset = await self._read_changes(subscription)
-        except ValueError as error:  # An invalid log disables only its own subscription.
+        except (ValueError, UnknownFormat) as error:  # An invalid log disables only its own subscription.
             self._group.supervisor.report(INDEX_TASK, error, subscription=subscription.id)
             self._remove(subscription)
             return

@@ -8,11 +8,11 @@ succeeds.
 All times are cluster time, in milliseconds, except for the Unix time of a ``DeliveryFailure``.
 """
 
-import msgspec
 from msgspec.structs import replace
 
 from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import CredentialRef
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 
 MIN_RETRY_DELAY_MS = 1_000
@@ -27,7 +27,7 @@ MAX_REDELIVERY_DELAY_MS = 600_000
 """Upper bound of the redelivery delay for an unclaimed wake, which starts at the lease TTL and doubles."""
 
 
-class Wake(msgspec.Struct, frozen=True, omit_defaults=True):
+class Wake(EncodedStruct, frozen=True, omit_defaults=True):
     """A notification of pending work, which one worker can claim.
 
     The field names are part of the stored format.
@@ -46,7 +46,7 @@ class Wake(msgspec.Struct, frozen=True, omit_defaults=True):
     """The credential of that request."""
 
 
-class SubscriptionLease(msgspec.Struct, frozen=True, omit_defaults=True):
+class SubscriptionLease(EncodedStruct, frozen=True, omit_defaults=True):
     """Wake state of a subscription.
 
     The field names are part of the stored format.

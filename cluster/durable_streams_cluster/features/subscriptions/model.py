@@ -12,6 +12,7 @@ import msgspec
 
 from durable_streams_client.types import NO_CHECKPOINT, Checkpoint, PendingStream
 from durable_streams_cluster.auth.credential_ref import CredentialRef
+from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.streams.metadata import Generation
 from durable_streams_cluster.streams.offsets import START, Offset
@@ -20,7 +21,7 @@ NEVER_ACKED = "-1"
 """The acknowledged offset of a stream in which nothing has been processed yet (PROTOCOL 8)."""
 
 
-class CanonicalSpec(msgspec.Struct, frozen=True, omit_defaults=True):
+class CanonicalSpec(EncodedStruct, frozen=True, omit_defaults=True):
     """A subscription's configuration in canonical form, so that equivalent ones compare equal (PROTOCOL 6.2)."""
 
     type: Literal["webhook", "pull-wake"]
@@ -34,7 +35,7 @@ class CanonicalSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     description: str | None = None
 
 
-class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
+class Definition(EncodedStruct, frozen=True, omit_defaults=True):
     """The configuration of a subscription and its origin. Only ``credential`` changes after creation."""
 
     spec: CanonicalSpec
@@ -48,7 +49,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """The principal that created the subscription, and may modify it. None if every principal may."""
 
 
-class StoredCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StoredCheckpoint(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A worker's checkpoint, with the Raft term and the Unix time at which it was stored."""
 
     checkpoint: Checkpoint
@@ -58,7 +59,7 @@ class StoredCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Cluster time at which the backoff ends. The stream is withheld until the leader resets this to 0."""
 
 
-class SubscriptionLink(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SubscriptionLink(EncodedStruct, frozen=True, array_like=True, gc=False):
     """A subscription's cursor in one stream."""
 
     stream_id: int
@@ -72,7 +73,7 @@ class SubscriptionLink(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stored: StoredCheckpoint | None = None
 
 
-class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StreamState(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The part of a stream's metadata that subscriptions need. Positions are in bytes."""
 
     id: int
@@ -158,7 +159,7 @@ class StreamProgress(NamedTuple):
         return PendingStream(self.path, self.explicit, self.acked, self.tail, checkpoint=self.checkpoint)
 
 
-class Change(msgspec.Struct, frozen=True, omit_defaults=True):
+class Change(EncodedStruct, frozen=True, omit_defaults=True):
     """One record of a subscription's log."""
 
     reset: bool = False
@@ -166,7 +167,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     definition: Definition | None = None
     """The definition. The subscription exists once a record with this field is applied."""
     lease: SubscriptionLease | None = None
-    links: dict[str, SubscriptionLink | None] = {}
+    links: dict[str, SubscriptionLink | None] = msgspec.field(default_factory=dict)
     """Updated links, by path. None removes a link."""
     write_id: str = ""
     """Random ID by which the writer recognizes this record after an append with an unknown outcome."""
@@ -175,8 +176,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 MAX_LINKS_PER_RECORD = 2_000
 """Maximum number of links in one record of a snapshot."""
 
-encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(list[Change]).decode
+encode = encode_json
 
 
 def decode(body: bytes) -> list[Change]:
@@ -184,8 +184,9 @@ def decode(body: bytes) -> list[Change]:
 
     Raises:
         ValueError: The body does not consist of valid records.
+        UnknownFormat: A newer build wrote a record.
     """
-    return _decode(b"[%b]" % body)
+    return decode_json(b"[%b]" % body, list[Change], "a stored subscription")
 
 
 def snapshot_records(

@@ -13,10 +13,9 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
-import msgspec
-
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
@@ -59,7 +58,7 @@ class _Usage(NamedTuple):
     """An upper bound on the number of the owner's patterns that match one path together with the new pattern."""
 
 
-class _GetUsage(msgspec.Struct, frozen=True):
+class _GetUsage(EncodedStruct, frozen=True):
     owner: str | None
     pattern: str | None
 

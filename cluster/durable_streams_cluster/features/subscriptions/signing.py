@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jwt
-import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
@@ -23,6 +22,7 @@ from durable_streams_client.types import SigningKey
 from durable_streams_cluster.api.interface import Page, StreamService
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
+from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json
 from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START, Offset
@@ -42,17 +42,13 @@ REFRESH_RETRY_S = 1.0
 """Delay after a failed refresh."""
 
 
-class StoredKey(msgspec.Struct, frozen=True):
+class StoredKey(EncodedStruct, frozen=True):
     """One message of the key stream. The field names are part of the stored format."""
 
     secret: bytes
     """The private key: 32 random bytes."""
     created_at_ms: int
     """Creation time, in Unix milliseconds."""
-
-
-_encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(list[StoredKey]).decode
 
 
 class Key:
@@ -217,9 +213,9 @@ class Keyring:
         release_page()  # The page is decoded at once, and the task may run for long.
         if not isinstance(page, Page):
             return [], START
-        keys = map(Key, dict.fromkeys(_decode(page.content)))
+        keys = map(Key, dict.fromkeys(decode_json(page.content, list[StoredKey], "a stored signing key")))
         return [self._keys_by_id.setdefault(key.id, key) for key in keys], page.next
 
     async def _append(self, path: str, keys: list[StoredKey], if_match: Offset | None) -> None:
         await self._streams.submit(Create(path, JSON, None, None, False, b"", None))
-        await self._streams.submit(Append(path, JSON, b",".join(map(_encode, keys)), False, None, None, if_match))
+        await self._streams.submit(Append(path, JSON, b",".join(map(encode_json, keys)), False, None, None, if_match))

@@ -14,6 +14,7 @@ import msgspec
 
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions.index import StreamObserver, SubscriptionIndex, Target
@@ -29,14 +30,14 @@ COALESCE_S = 0.02
 EPOCH_POLL_INTERVAL_S = 0.25
 
 
-class OpenWatch(msgspec.Struct, frozen=True):
+class OpenWatch(EncodedStruct, frozen=True):
     """Request to open a watch without targets. The first response confirms it and is empty."""
 
     watch_id: str
     owner: str | None
 
 
-class UpdateWatch(msgspec.Struct, frozen=True):
+class UpdateWatch(EncodedStruct, frozen=True):
     """Request to change an open watch. Its effects arrive as notices."""
 
     watch_id: str
@@ -48,10 +49,10 @@ class UpdateWatch(msgspec.Struct, frozen=True):
     """The number of a flush to start, or 0. The numbers increase."""
 
 
-class Notices(msgspec.Struct, frozen=True):
+class Notices(EncodedStruct, frozen=True):
     """One response of a watch."""
 
-    streams: list[tuple[str, StreamState | None]] = []
+    streams: list[tuple[str, StreamState | None]] = msgspec.field(default_factory=list)
     """The current state by path, or None if the stream does not exist."""
     next_stream_id: int = 0
     """The lowest ID that a stream created after these notices can have."""
