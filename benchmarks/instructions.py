@@ -6,6 +6,7 @@ compare only counts from one environment. The exit status is 1 if a count exceed
 """
 
 import argparse
+import asyncio
 import contextlib
 import json
 import os
@@ -17,17 +18,21 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
 
 from benchmarks.loadgen.pipelined import encode_request
 from benchmarks.systems.base import SystemUnderTest
+from durable_streams_client import Client, Producer
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ROOT, Process, Server
 
 BUDGETS = Path(__file__).with_name("instruction_budgets.json")
+PASSIVE_FOLLOWER = Path(__file__).with_name("systems") / "passive_follower.py"
 TOLERANCE = 0.05
 BODY = b"x" * 100
 BATCH_SIZE = 64
@@ -44,6 +49,8 @@ class Workload:
     method: str = "POST"
     has_live_readers: bool = False
     uses_gateway: bool = False
+    is_replicated: bool = False
+    """Whether SDK producers write to three nodes, with the readers at a gateway. Only the leader is counted."""
 
 
 WORKLOADS = {
@@ -52,7 +59,23 @@ WORKLOADS = {
     "delivered-append": Workload(BATCH_SIZE, 10, has_live_readers=True),
     "read-1kb": Workload(1, 2000, method="GET"),
     "routed-append": Workload(BATCH_SIZE, 10, uses_gateway=True),
+    "leader-append": Workload(BATCH_SIZE, 10, is_replicated=True),
 }
+
+
+class PassiveFollower(Server):
+    """A node that never starts an election."""
+
+    def command(self) -> list[str]:
+        command = super().command()
+        return [sys.executable, "-P", str(PASSIVE_FOLLOWER), *command[command.index("serve") :]]
+
+
+def launch(server: Server, checkout: Path, wrapper: Sequence[str] = ()) -> Process:
+    """Start a server from the source in ``checkout``, without waiting for it to be ready."""
+    source = os.pathsep.join(str(checkout / part) for part in ("cluster", "client", "proto"))
+    environment = server.environment() | {"PYTHONPATH": source, "PYTHONHASHSEED": "0"}
+    return Process([*wrapper, *server.command()], environment, server.folder, server.folder / "stderr.log")
 
 
 class CountedProcess:
@@ -62,9 +85,7 @@ class CountedProcess:
         self._output = server.folder / "callgrind.out"
         self._dumps = 0
         valgrind = ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={self._output}"]
-        source = os.pathsep.join(str(checkout / part) for part in ("cluster", "client", "proto"))
-        environment = server.environment() | {"PYTHONPATH": source, "PYTHONHASHSEED": "0"}
-        self.process = Process([*valgrind, *server.command()], environment, server.folder, server.folder / "stderr.log")
+        self.process = launch(server, checkout, valgrind)
 
     def control(self, option: str) -> None:
         subprocess.run(["callgrind_control", option, str(self.process.pid)], check=True, capture_output=True)
@@ -100,7 +121,14 @@ def read_until(connection: socket.socket, marker: bytes) -> None:
         received += data
 
 
-def prepare(stack: contextlib.ExitStack, name: str, entry: Server, entry_pid: int) -> Callable[[], None]:
+def start_reader(stack: contextlib.ExitStack, port: int, path: str) -> socket.socket:
+    reader = connect(stack, port)
+    reader.sendall(f"GET /v1/stream/{path}?offset=-1&live=sse HTTP/1.1\r\nhost: a\r\n\r\n".encode())
+    read_until(reader, b"upToDate")
+    return reader
+
+
+def prepare_http(stack: contextlib.ExitStack, name: str, entry: Server, entry_pid: int) -> Callable[[], None]:
     """Create the streams and connections of a workload, and return a function that runs all its rounds."""
     workload = WORKLOADS[name]
     system = SystemUnderTest(name, entry)
@@ -116,9 +144,7 @@ def prepare(stack: contextlib.ExitStack, name: str, entry: Server, entry_pid: in
             request = encode_request("POST", f"/v1/stream/{path}", "text/plain", BODY)
         encoded.append(request)
         if workload.has_live_readers:
-            readers.append(connect(stack, system.port))
-            readers[-1].sendall(f"GET /v1/stream/{path}?offset=-1&live=sse HTTP/1.1\r\nhost: a\r\n\r\n".encode())
-            read_until(readers[-1], b"upToDate")
+            readers.append(start_reader(stack, system.port, path))
     requests = {connect(stack, system.port): request for request in encoded}  # Last, because idle ones time out.
 
     def run() -> None:
@@ -137,6 +163,42 @@ def prepare(stack: contextlib.ExitStack, name: str, entry: Server, entry_pid: in
                 read_until(reader, BODY)
 
     return run
+
+
+def prepare_producers(stack: contextlib.ExitStack, name: str, leader: Server, gateway: Server) -> Callable[[], None]:
+    """Create the streams, producers and readers of a workload, and return a function that runs all its rounds."""
+    workload = WORKLOADS[name]
+    paths = [f"{name}/{index}" for index in range(workload.connections)]
+    runner = stack.enter_context(asyncio.Runner())
+    client = Client([grpc_target(leader)])
+    stack.callback(lambda: runner.run(client.aclose()))
+
+    async def create_producer(path: str) -> Producer:
+        stream = client.stream(path)
+        await stream.create(content_type="application/json")
+        return stream.producer()
+
+    producers = [runner.run(create_producer(path)) for path in paths]
+    readers = [start_reader(stack, gateway.ports["http"], path) for path in paths]
+
+    async def append_to_all() -> None:
+        # The appends are queued in one iteration of the event loop, so they share one gRPC message and one log entry.
+        await asyncio.gather(*[await producer.append(BODY.decode()) for producer in producers])
+
+    def run() -> None:
+        for _ in range(workload.rounds):
+            runner.run(append_to_all())
+            for reader in readers:
+                read_until(reader, BODY)
+        with urllib.request.urlopen(f"{leader.ops_url}/readyz?verbose", timeout=TIMEOUT_S) as response:
+            if b"leader: leader in term" not in response.read():
+                raise RuntimeError(f"{name}: the counted node lost its leadership; run again on a less busy machine")
+
+    return run
+
+
+def grpc_target(node: Server) -> str:
+    return f"{LOOPBACK}:{node.ports['grpc']}"
 
 
 @contextlib.contextmanager
@@ -158,29 +220,66 @@ def count(processes: Sequence[CountedProcess], action: Callable[[], object]) -> 
     return sum(process.take_count() for process in processes), time.monotonic() - started_s
 
 
-def measure(name: str, entry: Server, processes: Sequence[CountedProcess]) -> int:
-    """Return the median instructions per request. The last process is the one that receives the requests."""
+def measure(
+    name: str, processes: Sequence[CountedProcess], prepare: Callable[[contextlib.ExitStack], Callable[[], None]]
+) -> int:
+    """Return the median instructions per request. ``prepare`` returns the function that runs all rounds."""
     workload = WORKLOADS[name]
     # Timers fire by the clock, which Callgrind does not slow down, so their share would depend on the machine.
     idle_count, idle_s = count(processes, lambda: time.sleep(5))
     with contextlib.ExitStack() as stack:
-        run = prepare(stack, name, entry, processes[-1].process.pid)
+        run = prepare(stack)
         run()  # The interpreter specializes its bytecode, and caches fill.
         trials = [count(processes, run) for _ in range(TRIALS)]
     total = statistics.median(busy_count - idle_count * busy_s / idle_s for busy_count, busy_s in trials)
     return round(total / (workload.connections * workload.rounds))
 
 
+def measure_http(name: str, entry: Server, processes: Sequence[CountedProcess]) -> int:
+    """Measure a workload of HTTP requests. The last process is the one that receives them."""
+    return measure(name, processes, partial(prepare_http, name=name, entry=entry, entry_pid=processes[-1].process.pid))
+
+
+def measure_leader(name: str, checkout: Path, directory: Path) -> int:
+    """Measure the leader of three nodes. The followers and the gateway run without Callgrind."""
+    leader = Server(directory / "leader")
+    followers = [PassiveFollower(directory / "follower1"), PassiveFollower(directory / "follower2")]
+    nodes = [leader, *followers]
+    members = ",".join(f"{node.folder.name}={LOOPBACK}:{node.ports['peer']}" for node in nodes)
+    for node in nodes:
+        node.arguments += ["--node", node.folder.name, "--initial-cluster", members]
+    targets = [grpc_target(node) for node in nodes]
+    with contextlib.ExitStack() as stack:
+        for follower in followers:
+            stack.callback(launch(follower, checkout).kill)
+        counted = stack.enter_context(running_counted(leader, checkout))
+        # On a busy machine, the trials outlast the default lifetime of an SSE response.
+        gateway = GatewayServer(directory / "gateway", targets, ["--sse-lifetime", "1h"])
+        gateway_process = launch(gateway, checkout)
+        stack.callback(gateway_process.kill)
+        gateway_process.wait_ready(TIMEOUT_S)
+        return measure(name, [counted], partial(prepare_producers, name=name, leader=leader, gateway=gateway))
+
+
 def measure_all(names: Sequence[str], checkout: Path, directory: Path) -> Iterator[tuple[str, int]]:
+    single_node_names = [name for name in names if not WORKLOADS[name].is_replicated]
+    if single_node_names:
+        yield from measure_single_node(single_node_names, checkout, directory)
+    for name in names:
+        if WORKLOADS[name].is_replicated:
+            yield name, measure_leader(name, checkout, directory / name)
+
+
+def measure_single_node(names: Sequence[str], checkout: Path, directory: Path) -> Iterator[tuple[str, int]]:
     node = Server(directory / "node")
     with running_counted(node, checkout) as counted_node:
         for name in names:
             if WORKLOADS[name].uses_gateway:
-                gateway = GatewayServer(directory / name, [f"{LOOPBACK}:{node.ports['grpc']}"])
+                gateway = GatewayServer(directory / name, [grpc_target(node)])
                 with running_counted(gateway, checkout) as counted_gateway:
-                    yield name, measure(name, gateway, [counted_node, counted_gateway])
+                    yield name, measure_http(name, gateway, [counted_node, counted_gateway])
             else:
-                yield name, measure(name, node, [counted_node])
+                yield name, measure_http(name, node, [counted_node])
 
 
 def main() -> int:
