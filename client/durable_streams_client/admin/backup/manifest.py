@@ -4,7 +4,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -134,7 +134,7 @@ def parse_manifest(data: bytes) -> Manifest:
         if checksum != _compute_checksum(document):
             raise ValueError("checksum mismatch")
         shards = tuple(map(_parse_shard, document.pop("shards")))
-        manifest = Manifest(**document, shards=shards)
+        manifest = Manifest(**_check_fields(Manifest, document), shards=shards)
         if not shards:
             raise ValueError("invalid manifest: it lists no shard")
         for entry in manifest.files:
@@ -145,8 +145,17 @@ def parse_manifest(data: bytes) -> Manifest:
 
 
 def _parse_shard(document: dict[str, Any]) -> ShardBackup:
-    files = tuple(StoredFile(**entry) for entry in document.pop("files"))
-    return ShardBackup(**document, files=files)
+    files = tuple(StoredFile(**_check_fields(StoredFile, entry)) for entry in document.pop("files"))
+    return ShardBackup(**_check_fields(ShardBackup, document), files=files)
+
+
+def _check_fields(record_type: type, document: dict[str, Any]) -> dict[str, Any]:
+    """Return ``document``, or raise ValueError if it has a field that ``record_type`` does not have."""
+    known_names = [field.name for field in fields(record_type)]
+    for name in document:
+        if name not in known_names:
+            raise ValueError(f"the manifest has the unknown field {name!r}: use the version that created the backup")
+    return document
 
 
 def _validate_file(file: StoredFile) -> None:

@@ -46,6 +46,11 @@ def with_file_fields(**changes: object) -> bytes:
     return json.dumps(document).encode()
 
 
+def test_rejects_manifest_of_newer_version() -> None:
+    with pytest.raises(ValueError, match="unknown field 'more': use the version that created the backup"):
+        parse_manifest(with_file_fields(more=1))
+
+
 @pytest.mark.parametrize(
     "text",
     [
@@ -61,9 +66,8 @@ def with_file_fields(**changes: object) -> bytes:
         with_file_fields(path=""),
         with_file_fields(sha256="../x"),
         with_file_fields(size=-1),
-        with_file_fields(more=1),
     ],
-    ids=range(13),
+    ids=range(12),
 )
 def test_rejects_corrupt_manifest(text: bytes) -> None:
     with pytest.raises(ValueError, match=r".") as raised:
