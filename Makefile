@@ -281,9 +281,14 @@ bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=al
 	@$(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
 	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
-bench-chart: ## Measure the chats sustained, and update the chart and the figures in README.md and docs/; ten minutes
-	@$(MAKE) bench PEERS=redis ARGS="--rows sizing curve --out .cache/bench/chart $(ARGS)"
+bench-chart: ## Measure the chats sustained, and update the chart and the figures in README.md and docs/; six minutes
+	@$(MAKE) bench PEERS=redis ARGS="--rows curve --out .cache/bench/chart $(ARGS)"
 	cp .cache/bench/chart/results.json benchmarks/chat_results.json
+	$(BIN)/python -m benchmarks.publish
+
+bench-sizing: ## Measure each process's CPU time per append, and update the sizing guide; four minutes
+	@$(MAKE) bench ARGS="--rows sizing --seconds 4 --out .cache/bench/sizing $(ARGS)"
+	cp .cache/bench/sizing/results.json benchmarks/sizing_results.json
 	$(BIN)/python -m benchmarks.publish
 
 profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under load (ARGS="--concurrency 500")

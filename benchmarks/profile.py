@@ -25,6 +25,8 @@ from benchmarks.loadgen.wrk import wrk
 from benchmarks.suite.machine import raise_file_limit
 from benchmarks.systems.base import leader_system
 from tests.support.cluster_process import LocalCluster, running_cluster
+from tests.support.gateway_process import GatewayServer
+from tests.support.server_process import running
 
 CACHE = ROOT / ".cache" / "profile"
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -95,7 +97,7 @@ def start_profilers(pid: int, output_dir: Path, name: str, seconds: int) -> list
     return [subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull) for command in commands]
 
 
-def run_load(cluster: LocalCluster, kind: str, concurrency: int, seconds: int) -> float:
+def run_load(cluster: LocalCluster, read_port: int | None, kind: str, concurrency: int, seconds: int) -> float:
     """Run a load against the leader, and return the number of tokens, records or appends that it wrote."""
     leader = leader_system(cluster)
     if kind == "producer":
@@ -103,7 +105,8 @@ def run_load(cluster: LocalCluster, kind: str, concurrency: int, seconds: int) -
     if kind == "wrk":
         leader.create("small0", "text/plain")
         return wrk([leader.server.url], "append.lua", ["/v1/stream/small", "1"], concurrency, seconds)["succeeded"]
-    endpoint = tokens.Endpoint(leader.port, [], backend_targets=cluster.targets if kind == "helper" else ())
+    backend_targets = cluster.targets if kind == "helper" else ()
+    endpoint = tokens.Endpoint(leader.port, [], read_port=read_port, backend_targets=backend_targets)
     tokens.run_chats(endpoint, concurrency, seconds, warm_up_s=0)
     return concurrency * endpoint.tokens_per_s * seconds
 
@@ -120,6 +123,7 @@ def main() -> int:
     parser.add_argument(
         "--concurrency", type=int, default=100, help="chats, connections or records in flight (default %(default)s)"
     )
+    parser.add_argument("--gateway", action="store_true", help="connect the chats' readers to a gateway")
     parser.add_argument("--seconds", type=int, default=5, help="duration of the measurement (default %(default)s)")
     parser.add_argument("--rows", type=int, default=40, help="number of functions to show (default %(default)s)")
     options = parser.parse_args()
@@ -129,7 +133,11 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=output_dir)))
         cluster = stack.enter_context(running_cluster(folder=data_dir / "nodes", nodes=options.nodes))
-        load = partial(run_load, cluster, options.load, options.concurrency)
+        read_port = None
+        if options.gateway:
+            gateway = stack.enter_context(running(GatewayServer(data_dir / "gateway", cluster.targets)))
+            read_port = gateway.ports["http"]
+        load = partial(run_load, cluster, read_port, options.load, options.concurrency)
         load(2)
         pids = cluster.pids | ({"load generator": os.getpid()} if options.load == "producer" else {})
         before = {name: cpu_usage(pid) for name, pid in pids.items()}

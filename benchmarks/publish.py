@@ -1,4 +1,4 @@
-"""Redraw the README's chart from chat_results.json, and update every figure in the pages that derives from it."""
+"""Redraw the README's chart, and update every figure in the pages that derives from the committed results."""
 
 import hashlib
 import json
@@ -10,22 +10,30 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.loadgen.tokens import BACKEND_TOKENS_PER_S
-from benchmarks.suite.capacity import Capacity, Rounds, find_capacity, select_points
+from benchmarks.suite.capacity import Capacity, Point, Rounds, find_capacity, select_points
 from benchmarks.suite.chart import draw_chart
-from benchmarks.suite.token_rows import BACKEND_SYSTEMS, PINNED_SYSTEMS
+from benchmarks.suite.token_rows import APPENDS_PER_CHAT_S, BACKEND_SYSTEMS, SIZING_LOADS, SIZING_SYSTEMS
 from tests.support.server_process import ROOT
 
 RESULTS = Path(__file__).with_name("chat_results.json")
+SIZING_RESULTS = Path(__file__).with_name("sizing_results.json")
 CHART = ROOT / "docs" / "assets" / "benchmark.svg"
-EXAMPLE_CHATS = 1_000
-"""The peak load in the sizing guide's example."""
+EXAMPLE_CHATS = (1_000, 10_000)
+"""The peak loads in the sizing guide's examples."""
+PLANNED_CORES = 0.5
+"""The planned load of a process, as a share of what one core can handle."""
 SHARDING_OVERHEAD = 1.6
 """The sizing guide's factor for a deployment with several shards."""
+SIZING_COLUMNS = ("light/helper-gateway", *(f"heavy/{system}" for system in SIZING_SYSTEMS))
 
 
 def _table_row(title: str, systems: Iterable[str], figure: str) -> str:
     cells = [f"{{{system}/{figure}}}" for system in systems]
     return f"| {title} | {' | '.join(cells)} |"
+
+
+def _example_row(title: str, figure: str) -> str:
+    return _table_row(title, map(str, EXAMPLE_CHATS), figure)
 
 
 CONCLUSION = (
@@ -36,7 +44,7 @@ PASSAGES = {
     "README.md": CONCLUSION,
     "docs/benchmarks.md": (
         *CONCLUSION,
-        "sustains {pinned/chats} chats alone, and {pinned-cluster/chats} as the leader",
+        "the leader of three nodes needs {leader/cost_us} µs of CPU time",
         "Measured on {date} with `make bench-chart`, on {cores} cores with Python {python} and an fsync of {fsync_ms} ",
         _table_row("Chats sustained with a p99 under 150 ms", BACKEND_SYSTEMS, "chats"),
         _table_row("p99 at that load, ms", BACKEND_SYSTEMS, "p99_ms"),
@@ -44,59 +52,121 @@ PASSAGES = {
         _table_row("Server CPU at that load, cores", BACKEND_SYSTEMS, "server_cores"),
         _table_row("p99 with {light_chats} chats, ms", BACKEND_SYSTEMS, "light_p99_ms"),
         _table_row("Server CPU time per token with {light_chats} chats, µs", BACKEND_SYSTEMS, "server_us"),
-        _table_row("Chats sustained with a p99 under 100 ms", PINNED_SYSTEMS, "chats"),
-        _table_row("p99 from append to reader, ms", PINNED_SYSTEMS, "p99_ms"),
-        _table_row("Appends delivered per second", PINNED_SYSTEMS, "appends_per_s"),
-        _table_row("Leader CPU, cores", PINNED_SYSTEMS, "server_1_cores"),
-        "| Follower CPU, cores | | {pinned-cluster/server_2_cores} and {pinned-cluster/server_3_cores} |",
-        _table_row("Generator CPU, cores", PINNED_SYSTEMS, "client_cores"),
+        "Measured on {sizing/date} with `make bench-sizing`, on {sizing/cores} cores with Python {sizing/python}. ",
+        _table_row("Chats", SIZING_COLUMNS, "chats"),
+        _table_row("Leader, µs", SIZING_COLUMNS, "leader_us"),
+        _table_row("Leader, range of the rounds", SIZING_COLUMNS, "leader_range"),
+        _table_row("First follower, µs", SIZING_COLUMNS, "first_follower_us"),
+        _table_row("Second follower, µs", SIZING_COLUMNS, "second_follower_us"),
+        _table_row("Gateway, µs", SIZING_COLUMNS[:2], "gateway_us"),
+        _table_row("Backend, µs", SIZING_COLUMNS, "backend_us"),
+        _table_row("Appends delivered per second", SIZING_COLUMNS, "appends_per_s"),
+        _table_row("p99 token latency, ms", SIZING_COLUMNS, "p99_ms"),
     ),
     "docs/operations/sizing.md": (
-        "| One node | {pinned/chats} | {pinned/planned_chats} |",
-        "| Three nodes | {pinned-cluster/chats} | {pinned-cluster/planned_chats} |",
-        f"{EXAMPLE_CHATS:,} chats on three nodes need {EXAMPLE_CHATS:,} / {{pinned-cluster/planned_chats}} "
-        f"\N{MULTIPLICATION SIGN} {SHARDING_OVERHEAD}, which rounds up to {{example_shards}} shards",
+        "| Shard leader | {leader/cost_us} µs | {leader/planned_chats} chats |",
+        "| Gateway worker | {gateway/cost_us} µs | {gateway/planned_chats} chats |",
+        "| Python backend, 100 tokens per second | {backend/cost_us} µs | {backend/planned_chats} chats |",
+        f"multiply the shards and gateway workers by {SHARDING_OVERHEAD} ",
+        "and {follower/relative_cost} for each shard that it follows",
+        _example_row("Shards", "shards"),
+        _example_row("Cores on each of three nodes", "node_cores"),
+        _example_row("Gateway workers", "gateways"),
+        _example_row("Backend processes", "backends"),
+        _example_row("Total cores", "cores"),
     ),
 }
-"""The passages of each page that contain figures. A field is a key of the result of ``compute_figures``."""
+"""The passages of each page that contain figures. A field is a key of the result of ``load_figures``."""
 
 
-def compute_figures(results: Mapping[str, Any]) -> dict[str, str]:
-    """Return the formatted figures, by field name, for the contents of a ``results.json``."""
+def load_figures() -> dict[str, str]:
+    """Return the formatted figures of the committed results, by field name."""
+    return _curve_figures(json.loads(RESULTS.read_text())) | _sizing_figures(json.loads(SIZING_RESULTS.read_text()))
+
+
+def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
     rounds = results["rounds"]
     figures = {name: str(value) for name, value in results["machine"].items()}
-    redis = select_points(rounds, "curve", "redis")[0]
+    redis = select_points(rounds, "redis")[0]
     figures["light_chats"] = str(redis.chats)
     for system in BACKEND_SYSTEMS:
-        figures |= _format_capacity(system, _require_capacity(rounds, "curve", system))
-        light = select_points(rounds, "curve", system)[0]
+        figures |= _format_capacity(system, _require_capacity(rounds, system))
+        light = select_points(rounds, system)[0]
         cores = light.median("server_cores")
         figures[f"{system}/light_p99_ms"] = f"{light.median('p99_ms'):.0f}"
         figures[f"{system}/server_us"] = f"{1e6 * cores / (light.chats * BACKEND_TOKENS_PER_S):.0f}"
         figures[f"{system}/cpu_ratio"] = f"{cores / redis.median('server_cores'):.1f}"
-    planned_chats = {}
-    for system in PINNED_SYSTEMS:
-        capacity = _require_capacity(rounds, "sizing", system)
-        planned_chats[system] = math.ceil(capacity.point.chats / 2)
-        figures |= _format_capacity(system, capacity)
-        figures[f"{system}/planned_chats"] = str(planned_chats[system])
-    figures["example_shards"] = str(math.ceil(EXAMPLE_CHATS * SHARDING_OVERHEAD / planned_chats["pinned-cluster"]))
     return figures
 
 
-def _require_capacity(rounds: Rounds, series: str, system: str) -> Capacity:
-    capacity = find_capacity(rounds, series, system)
+def _sizing_figures(results: Mapping[str, Any]) -> dict[str, str]:
+    figures = {f"sizing/{name}": str(value) for name, value in results["machine"].items()}
+    points = {}
+    for load in SIZING_LOADS:
+        for system in SIZING_SYSTEMS:
+            points[f"{load}/{system}"] = Point(results["rounds"][f"sizing, {load}"][system])
+    for column, point in points.items():
+        figures |= _format_medians(column, point)
+        leader_us = point.values("leader_us")
+        figures[f"{column}/leader_range"] = f"{min(leader_us):.0f}\N{EN DASH}{max(leader_us):.0f}"
+    heavy = points["heavy/helper-gateway"]
+    costs_us = {
+        "leader": heavy.median("leader_us"),
+        "follower": heavy.median("second_follower_us"),
+        "gateway": heavy.median("gateway_us"),
+        "backend": points["light/helper-gateway"].median("backend_us"),  # Only this load has a realistic token rate.
+    }
+    for role, cost_us in costs_us.items():
+        figures[f"{role}/cost_us"] = f"{cost_us:.0f}"
+        figures[f"{role}/planned_chats"] = f"{_plan_chats(cost_us):,}"
+    figures["follower/relative_cost"] = f"{_relative_follower_cost(costs_us):.1f}"
+    for chats in EXAMPLE_CHATS:
+        for name, count in plan_deployment(chats, costs_us).items():
+            figures[f"{chats}/{name}"] = f"{count:,}"
+    return figures
+
+
+def _plan_chats(cost_us: float) -> int:
+    """Return the planned load of a process that needs ``cost_us`` per append, rounded to ten chats."""
+    return round(round(1e6 * PLANNED_CORES / (cost_us * APPENDS_PER_CHAT_S)), -1)
+
+
+def _relative_follower_cost(costs_us: Mapping[str, float]) -> float:
+    return round(costs_us["follower"] / costs_us["leader"], 1)
+
+
+def plan_deployment(chats: int, costs_us: Mapping[str, float]) -> dict[str, int]:
+    """Return the processes and cores for a peak load, by the rules of the sizing guide.
+
+    ``costs_us`` is the CPU time per append of a ``leader``, a ``follower``, a ``gateway`` and a ``backend``.
+    """
+    chats_per_shard = _plan_chats(costs_us["leader"])
+    overhead = SHARDING_OVERHEAD if chats > chats_per_shard else 1
+    shards = math.ceil(chats * overhead / chats_per_shard)
+    gateways = math.ceil(chats * overhead / _plan_chats(costs_us["gateway"]))
+    backends = math.ceil(chats / _plan_chats(costs_us["backend"]))
+    led_shards = math.ceil(shards / 2)  # While one of the three nodes is down.
+    node_cores = math.ceil(led_shards + (shards - led_shards) * _relative_follower_cost(costs_us))
+    cores = 3 * node_cores + gateways + backends
+    return {"shards": shards, "node_cores": node_cores, "gateways": gateways, "backends": backends, "cores": cores}
+
+
+def _require_capacity(rounds: Rounds, system: str) -> Capacity:
+    capacity = find_capacity(rounds, system)
     if capacity is None:
-        raise ValueError(f"{system} did not sustain the smallest {series} row; measure again on an idle machine")
+        raise ValueError(f"{system} did not sustain the smallest curve row; measure again on an idle machine")
     return capacity
 
 
 def _format_capacity(system: str, capacity: Capacity) -> dict[str, str]:
+    return _format_medians(system, capacity.point) | {f"{system}/chats": str(capacity)}
+
+
+def _format_medians(prefix: str, point: Point) -> dict[str, str]:
     figures = {}
-    for key in capacity.point.trials[0]:
+    for key in point.trials[0]:
         decimals = 2 if key.endswith("_cores") else 0
-        figures[f"{system}/{key}"] = f"{capacity.point.median(key):,.{decimals}f}"
-    figures[f"{system}/chats"] = str(capacity)
+        figures[f"{prefix}/{key}"] = f"{point.median(key):,.{decimals}f}"
     return figures
 
 
@@ -124,7 +194,7 @@ def update_passage(text: str, passage: str, figures: Mapping[str, str]) -> str:
 
 def render_page(page: str) -> str:
     """Return the text of a page with the figures of the committed results."""
-    figures = compute_figures(json.loads(RESULTS.read_text()))
+    figures = load_figures()
     text = (ROOT / page).read_text()
     for passage in PASSAGES[page]:
         text = update_passage(text, passage, figures)

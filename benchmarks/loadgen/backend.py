@@ -77,7 +77,7 @@ async def generate(options: argparse.Namespace, chat: int, start: Awaitable[floa
     for index in range(int(options.warm_up * options.rate) + int(options.seconds * options.rate)):
         if (delay_s := first_due_s + index / options.rate - time.monotonic()) > 0:
             await asyncio.sleep(delay_s)
-        yield {"type": "text-delta", "id": "0", "delta": f"~{chat:05d}{index:07d} "}
+        yield {"type": "text-delta", "id": "0", "delta": f" ~{chat:05d}{index:07d}"}
     await end.wait()
 
 

@@ -1,4 +1,4 @@
-"""The number of chats that a system sustains, derived from the trials of a series of rows."""
+"""The number of chats that a system sustains, derived from the trials of the ``curve`` rows."""
 
 import statistics
 from collections.abc import Mapping, Sequence
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from benchmarks.suite.cases import Measurement
 
 Rounds = Mapping[str, Mapping[str, Sequence[Measurement]]]
-"""The trials of all rounds, by row name and system name. The rows of a series have increasing numbers of chats."""
-MAX_P99_MS = {"curve": 150, "sizing": 100}
-"""The limit on the p99 token latency, by series. Only in ``curve`` do tokens first wait up to 50 ms for a flush."""
+"""The trials of all rounds, by row name and system name. The ``curve`` rows have increasing numbers of chats."""
+MAX_P99_MS = 150
+"""The limit on the p99 token latency. Tokens first wait up to 50 ms for a flush."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,30 +35,30 @@ class Capacity:
 
     point: Point
     is_lower_bound: bool
-    """Whether the system sustained every point of the series."""
+    """Whether the system sustained every point."""
 
     def __str__(self) -> str:
         return f"{self.point.chats:,}{'+' if self.is_lower_bound else ''}"
 
 
-def select_rows(rounds: Rounds, series: str) -> list[Mapping[str, Sequence[Measurement]]]:
-    return [row for name, row in rounds.items() if name.startswith(f"{series},")]
+def select_rows(rounds: Rounds) -> list[Mapping[str, Sequence[Measurement]]]:
+    return [row for name, row in rounds.items() if name.startswith("curve,")]
 
 
-def select_points(rounds: Rounds, series: str, system: str) -> list[Point]:
+def select_points(rounds: Rounds, system: str) -> list[Point]:
     """Return a system's points, except those at which a trial failed."""
-    return [Point(row[system]) for row in select_rows(rounds, series) if system in row]
+    return [Point(row[system]) for row in select_rows(rounds) if system in row]
 
 
-def find_capacity(rounds: Rounds, series: str, system: str) -> Capacity | None:
+def find_capacity(rounds: Rounds, system: str) -> Capacity | None:
     """Return the last point before a trial fails or the median p99 reaches the limit, or None if there is none."""
-    rows = select_rows(rounds, series)
+    rows = select_rows(rounds)
     sustained: list[Point] = []
     for row in rows:
         if system not in row:
             break
         point = Point(row[system])
-        if point.median("p99_ms") >= MAX_P99_MS[series]:
+        if point.median("p99_ms") >= MAX_P99_MS:
             break
         sustained.append(point)
     if not sustained:

@@ -35,10 +35,9 @@ def draw_chart(rounds: Rounds, path: Path, identifier: str) -> None:
         axes.spines[["top", "right"]].set_visible(False)
     latency = panels[0]
     figure.legend(*latency.get_legend_handles_labels(), loc="outside upper center", ncols=len(STYLES), frameon=False)
-    limit_ms = MAX_P99_MS["curve"]
     latency.set_ylim(0, MAX_SHOWN_MS)
-    latency.axhline(limit_ms, color="black", linestyle="--", linewidth=1)
-    latency.annotate(f"{limit_ms} ms limit", (0, limit_ms), xytext=(4, 4), textcoords="offset points")
+    latency.axhline(MAX_P99_MS, color="black", linestyle="--", linewidth=1)
+    latency.annotate(f"{MAX_P99_MS} ms limit", (0, MAX_P99_MS), xytext=(4, 4), textcoords="offset points")
     caption = "Lines show the median of the rounds, and bands their range. All processes share one machine."
     figure.supxlabel(caption, fontsize=10, color="#444444")
     with mpl.rc_context({"svg.hashsalt": identifier}):  # The same results then produce the same file.
@@ -47,11 +46,11 @@ def draw_chart(rounds: Rounds, path: Path, identifier: str) -> None:
 
 def _draw_system(axes: Any, rounds: Rounds, system: str, key: str) -> None:
     name, color, marker = STYLES[system]
-    points = select_points(rounds, "curve", system)
+    points = select_points(rounds, system)
     chats = [point.chats for point in points]
     lowest = [min(point.values(key)) for point in points]
     highest = [max(point.values(key)) for point in points]
     medians = [point.median(key) for point in points]
-    label = f"{name}: sustains {find_capacity(rounds, 'curve', system)} chats"
+    label = f"{name}: sustains {find_capacity(rounds, system)} chats"
     axes.fill_between(chats, lowest, highest, color=color, alpha=0.16, linewidth=0)
     axes.plot(chats, medians, color=color, marker=marker, markersize=4, label=label)

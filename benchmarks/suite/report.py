@@ -15,8 +15,8 @@ TITLES = {
     "long-poll": "This server, long-poll readers",
     "helper": "AI helper, one node",
     "helper-cluster": "AI helper, three nodes",
-    "pinned": "One node, on its own core",
-    "pinned-cluster": "Three nodes, leader on its own core",
+    "helper-follower": "AI helper, three nodes, readers at a follower",
+    "helper-gateway": "AI helper, three nodes, readers at a gateway",
     "cluster": "This server, three nodes",
     "all-nodes": "This server, writers at all three nodes",
     "gateway": "This server, writers and readers at a gateway",
@@ -37,6 +37,10 @@ DETAILS = {
     "server_cores": "servers {:.2f} cores",
     "backend_cores": "backend {:.2f} cores",
     "client_cores": "clients {:.2f} cores",
+    "first_follower_us": "first follower {:,.0f} µs",
+    "second_follower_us": "second follower {:,.0f} µs",
+    "gateway_us": "gateway {:,.0f} µs",
+    "backend_us": "backend {:,.0f} µs",
     "lag_ms": "generator lag {:.2f} ms",
     "retries": "{:,.0f} retries",
     "appends_per_sync": "{:.1f} appends per fsync",
@@ -105,11 +109,7 @@ def render_results(rows: Sequence[Row], results: Results) -> str:
 
 
 def render_capacities(rounds: Rounds) -> str:
-    """Render the number of chats that each system sustains, for each series that was measured."""
-    lines = []
-    for series, limit_ms in MAX_P99_MS.items():
-        systems = dict.fromkeys(system for row in select_rows(rounds, series) for system in row)
-        for system in systems:
-            capacity = find_capacity(rounds, series, system)
-            lines.append([series, TITLES[system], f"{limit_ms} ms", str(capacity or 0)])
-    return _render_table(["Rows", "System", "p99 limit", "Chats sustained"], lines)
+    """Render the number of chats that each system sustains."""
+    systems = dict.fromkeys(system for row in select_rows(rounds) for system in row)
+    lines = [[TITLES[system], f"{MAX_P99_MS} ms", str(find_capacity(rounds, system) or 0)] for system in systems]
+    return _render_table(["System", "p99 limit", "Chats sustained"], lines)

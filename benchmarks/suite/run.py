@@ -22,7 +22,7 @@ from pathlib import Path
 from benchmarks.loadgen import tokens, workloads
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, seek_rows, token_rows
-from benchmarks.suite.capacity import MAX_P99_MS, Rounds
+from benchmarks.suite.capacity import Rounds
 from benchmarks.suite.cases import Measurement, Row
 from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
 
@@ -61,7 +61,9 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
         metavar="NAME",
         help=f"rows to run (default all): {', '.join(GROUPS)}; `targets` stands for {', '.join(TARGET_GROUPS)}",
     )
-    parser.add_argument("--rounds", type=int, help="rounds, whose median counts (default 3; 1 for memory)")
+    parser.add_argument(
+        "--rounds", type=int, help="rounds, whose median counts (default 3; 1 for memory, 5 for sizing)"
+    )
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each timed trial (default 2)")
     parser.add_argument("--quick", action="store_true", help="run one round of short, small trials as a smoke test")
     parser.add_argument("--out", type=Path, help="directory for the results (default .cache/bench/TIME)")
@@ -157,7 +159,7 @@ def main() -> int:
         # Save after each group, so that an interrupted run keeps its results.
         results = {name: report.medians(measurements) for name, measurements in rounds.items()}
         sections = [preamble, report.render_targets(rows, results), report.render_results(rows, results)]
-        if any(series in options.rows for series in MAX_P99_MS):
+        if "curve" in options.rows:
             sections.append(report.render_capacities(rounds))
         sections += [f"Failed: {failure.row}, {failure.system}: {failure.reason}" for failure in failures]
         (output_dir / "report.md").write_text("\n\n".join(sections) + "\n")

@@ -11,8 +11,7 @@ from pathlib import Path
 from benchmarks.loadgen import tokens
 from benchmarks.loadgen.tokens import Endpoint
 from benchmarks.suite.cases import Measurement, Trial
-from benchmarks.systems.affinity import dedicated_core
-from benchmarks.systems.base import SystemUnderTest, leader_system
+from benchmarks.systems.base import ClusterNode, SystemUnderTest, leader_system
 from benchmarks.systems.etcd import Etcd, running_etcd
 from benchmarks.systems.redis import running_redis
 from tests.support.cluster_process import LocalCluster, running_cluster
@@ -78,6 +77,11 @@ class Testbed:
         return self._stack.enter_context(running_cluster(folder=self.directory / "cluster"))
 
     @cached_property
+    def _cluster_gateway(self) -> SystemUnderTest:
+        gateway = GatewayServer(self.directory / "cluster-gateway", self.cluster.targets)
+        return SystemUnderTest("cluster-gateway", self._stack.enter_context(running(gateway)))
+
+    @cached_property
     def etcd(self) -> Etcd:
         return self._stack.enter_context(running_etcd(self.directory / "etcd"))
 
@@ -100,6 +104,14 @@ class Testbed:
                 return dataclasses.replace(self._endpoint("ours"), backend_targets=self._node_targets())
             case "helper-cluster":
                 return dataclasses.replace(self._endpoint("cluster"), backend_targets=self.cluster.targets)
+            case "helper-follower":
+                follower = next(node for node in self.cluster.names if node != self.cluster.leader())
+                port = ClusterNode(self.cluster.urls[self.cluster.names.index(follower)]).ports["http"]
+                return dataclasses.replace(self._endpoint("helper-cluster"), read_port=port)
+            case "helper-gateway":
+                gateway_pid = self._cluster_gateway.pid
+                nodes = self._endpoint("helper-cluster")
+                return dataclasses.replace(nodes, pids=[*nodes.pids, gateway_pid], read_port=self._cluster_gateway.port)
             case "gateway":
                 return Endpoint(self.server(name).port, [self.server(name).pid, self.server("ours").pid])
             case "read-gateway":
@@ -115,12 +127,6 @@ class Testbed:
         if name == "memory" and name not in self._servers:
             run(self._endpoint(name), chats=self.scaled(JIT_WARM_UP_CHATS), warm_up_s=warm_up_s)
         return run(self._endpoint(name), warm_up_s=warm_up_s)
-
-    def run_pinned_chats(self, name: str, chats: int, flags: Sequence[str]) -> Measurement:
-        """Run the token workload while the leader has a core of its own."""
-        leader_pid, *follower_pids = self._endpoint(name).pids
-        with dedicated_core(leader_pid, follower_pids):
-            return self.run_chats(name, chats, flags)
 
 
 @contextlib.contextmanager

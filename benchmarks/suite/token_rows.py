@@ -7,6 +7,8 @@ writer, which sends a token as soon as it can.
 from collections.abc import Iterator
 from functools import partial
 
+from benchmarks.loadgen.tokens import BACKEND_TOKENS_PER_S
+from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite.cases import Bound, Measurement, Row, Target
 from benchmarks.suite.testbed import Testbed
 from durable_streams_client.ai.writer import FLUSH_INTERVAL_S
@@ -15,11 +17,19 @@ VARIATION_CHATS = 100
 VARIATION_FLAGS = {"json": "--json", "producer-headers": "--producer-headers", "long-poll": "--long-poll"}
 CURVE_CHATS = (20, 50, 100, 150, 200, 250, 300)
 BACKEND_SYSTEMS = ("helper", "helper-cluster", "redis")
-SIZING_CHATS = (50, 100, 150, 200, 250, 300, 400, 500, 650)
-SIZING_FLAGS = (f"--rate={round(1 / FLUSH_INTERVAL_S)}", "--json", "--producer-headers")
-"""The generator options that imitate the AI helper: one idempotent JSON append per flush."""
-PINNED_SYSTEMS = {"pinned": "ours", "pinned-cluster": "cluster"}
-"""The systems whose leader has a core of its own, and the server that each one runs."""
+APPENDS_PER_CHAT_S = round(1 / FLUSH_INTERVAL_S)
+"""The rate at which the AI helper appends to a chat."""
+SIZING_SYSTEMS = ("helper-gateway", "helper-follower", "helper-cluster")
+SIZING_LOADS = {"light": (100, BACKEND_TOKENS_PER_S), "heavy": (250, APPENDS_PER_CHAT_S)}
+"""The number of chats and their token rate. With one token per append, one backend can load the servers heavily."""
+SIZING_ROLES = {
+    "leader": "server_1_cores",
+    "first_follower": "server_2_cores",
+    "second_follower": "server_3_cores",
+    "gateway": "server_4_cores",
+    "backend": "backend_cores",
+}
+"""The key of each process's CPU use in the generator's results. Only the first follower ever has readers."""
 
 
 def _versus_memory(system: str, title: str, required: float, goal: float, *, is_upper_bound: bool = False) -> Target:
@@ -50,14 +60,23 @@ def latency(testbed: Testbed) -> Iterator[Row]:
 
 
 def sizing(testbed: Testbed) -> Iterator[Row]:
-    """Yield the token latency against the number of chats, with no backend and the leader on a core of its own."""
+    """Yield each process's CPU time per delivered append, when the AI helper writes to three nodes."""
 
-    def measure(name: str, chats: int) -> Measurement:
-        return testbed.run_pinned_chats(PINNED_SYSTEMS[name], chats, SIZING_FLAGS)
+    def measure(name: str, chats: int, tokens_per_s: int) -> Measurement:
+        result = testbed.run_chats(name, chats, ["--rate", str(tokens_per_s)])
+        if not result["appends_per_s"]:
+            raise LoadError("no append was delivered during the trial")
+        measurement = {key: result[key] for key in ("chats", "p99_ms", "appends_per_s")}
+        for role, key in SIZING_ROLES.items():
+            if key in result:
+                measurement[f"{role}_us"] = round(1e6 * result[key] / result["appends_per_s"], 1)
+        return measurement
 
-    for chats in dict.fromkeys(map(testbed.scaled, SIZING_CHATS)):
-        trials = testbed.trials(list(PINNED_SYSTEMS), partial(measure, chats=chats))
-        yield Row(f"sizing, {chats}", f"p99 token latency, {chats:,} chats", "ms", trials, key="p99_ms")
+    for load, (full_chats, tokens_per_s) in SIZING_LOADS.items():
+        chats = testbed.scaled(full_chats)
+        trials = testbed.trials(SIZING_SYSTEMS, partial(measure, chats=chats, tokens_per_s=tokens_per_s))
+        title = f"Leader's CPU time per delivered append, {chats} chats"
+        yield Row(f"sizing, {load}", title, "µs", trials, key="leader_us", rounds=5)
 
 
 def variations(testbed: Testbed) -> Iterator[Row]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.publish import CHART, PASSAGES, hash_results, render_page, update_passage
+from benchmarks.publish import CHART, PASSAGES, hash_results, plan_deployment, render_page, update_passage
 from benchmarks.suite.capacity import find_capacity
 from tests.support.server_process import ROOT
 
@@ -33,7 +33,19 @@ def test_capacity_requires_every_smaller_load_to_be_sustained(p99s_ms: list[list
     for chats, values in zip((100, 200, 300), p99s_ms, strict=True):
         trials = [{"chats": chats, "p99_ms": value} for value in values]
         rounds[f"curve, {chats}"] = {"helper": trials} if trials else {}
-    assert str(find_capacity(rounds, "curve", "helper")) == expected
+    assert str(find_capacity(rounds, "helper")) == expected
+
+
+@pytest.mark.parametrize(
+    ("chats", "expected"),
+    [
+        pytest.param(250, {"shards": 1, "node_cores": 1, "gateways": 1, "backends": 4, "cores": 8}, id="one-shard"),
+        pytest.param(1000, {"shards": 7, "node_cores": 6, "gateways": 4, "backends": 13, "cores": 35}, id="sharded"),
+    ],
+)
+def test_plan_uses_half_of_each_core_and_survives_a_machine_failure(chats: int, expected: dict[str, int]) -> None:
+    costs_us = {"leader": 100.0, "follower": 50.0, "gateway": 50.0, "backend": 300.0}
+    assert plan_deployment(chats, costs_us) == expected
 
 
 def test_update_replaces_figures_and_keeps_line_breaks() -> None:

@@ -244,7 +244,8 @@ static void on_token(struct chat *chat, const char *header, double time_s) {
     if (token >= schedule.first_measured)
         totals.latencies_ms[token - schedule.first_measured] = (time_s - due_time_s(token)) * 1e3;
     bool is_measuring = due_time_s(schedule.first_measured) <= time_s && time_s < due_time_s(schedule.total);
-    totals.appends_delivered += is_measuring && header[TOKEN_HEADER_BYTES - 1] == '!';
+    char flag = header[TOKEN_HEADER_BYTES - 1];
+    totals.appends_delivered += is_measuring && (flag == '!' || flag == '"');
 }
 
 void on_data(struct chat *chat, const char *data, size_t size) {
@@ -301,11 +302,11 @@ static void print_results(struct cpu_sample before, struct cpu_sample after) {
     float *latencies_ms = totals.latencies_ms;
     qsort(latencies_ms, count, sizeof(float), compare_floats);
     printf("{\"p50_ms\": %.3f, \"p99_ms\": %.3f, ", latencies_ms[count / 2], latencies_ms[count * 99 / 100]);
+    printf("\"appends_per_s\": %.0f, ", totals.appends_delivered / options.seconds);
     if (options.writer_pid)
         printf("\"backend_cores\": %.3f, ", (after.writer_s - before.writer_s) / elapsed_s);
     else
-        printf("\"appends_per_s\": %.0f, \"retries\": %ld, \"lag_ms\": %.3f, ",
-               totals.appends_delivered / options.seconds, totals.retries, totals.lag_s / count * 1e3);
+        printf("\"retries\": %ld, \"lag_ms\": %.3f, ", totals.retries, totals.lag_s / count * 1e3);
     double total_cores = 0;
     for (int i = 0; i < options.server_count; i++) {
         double cores = (after.servers_s[i] - before.servers_s[i]) / elapsed_s;
