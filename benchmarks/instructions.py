@@ -21,7 +21,6 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
 
@@ -220,24 +219,28 @@ def count(processes: Sequence[CountedProcess], action: Callable[[], object]) -> 
     return sum(process.take_count() for process in processes), time.monotonic() - started_s
 
 
-def measure(
-    name: str, processes: Sequence[CountedProcess], prepare: Callable[[contextlib.ExitStack], Callable[[], None]]
-) -> int:
-    """Return the median instructions per request. ``prepare`` returns the function that runs all rounds."""
-    workload = WORKLOADS[name]
-    # Timers fire by the clock, which Callgrind does not slow down, so their share would depend on the machine.
+def count_idle_per_s(processes: Sequence[CountedProcess]) -> float:
+    """Return the instructions per second of processes that get no requests."""
     idle_count, idle_s = count(processes, lambda: time.sleep(5))
-    with contextlib.ExitStack() as stack:
-        run = prepare(stack)
-        run()  # The interpreter specializes its bytecode, and caches fill.
-        trials = [count(processes, run) for _ in range(TRIALS)]
-    total = statistics.median(busy_count - idle_count * busy_s / idle_s for busy_count, busy_s in trials)
+    return idle_count / idle_s
+
+
+def measure(name: str, processes: Sequence[CountedProcess], run: Callable[[], None], idle_per_s: float) -> int:
+    """Return the median instructions per request of ``run``, which has already run once."""
+    workload = WORKLOADS[name]
+    trials = [count(processes, run) for _ in range(TRIALS)]
+    # Timers fire by the clock, which Callgrind does not slow down, so their share would depend on the machine.
+    total = statistics.median(busy_count - idle_per_s * busy_s for busy_count, busy_s in trials)
     return round(total / (workload.connections * workload.rounds))
 
 
 def measure_http(name: str, entry: Server, processes: Sequence[CountedProcess]) -> int:
     """Measure a workload of HTTP requests. The last process is the one that receives them."""
-    return measure(name, processes, partial(prepare_http, name=name, entry=entry, entry_pid=processes[-1].process.pid))
+    idle_per_s = count_idle_per_s(processes)
+    with contextlib.ExitStack() as stack:
+        run = prepare_http(stack, name, entry, processes[-1].process.pid)
+        run()  # The interpreter specializes its bytecode, and caches fill.
+        return measure(name, processes, run, idle_per_s)
 
 
 def measure_leader(name: str, checkout: Path, directory: Path) -> int:
@@ -258,7 +261,9 @@ def measure_leader(name: str, checkout: Path, directory: Path) -> int:
         gateway_process = launch(gateway, checkout)
         stack.callback(gateway_process.kill)
         gateway_process.wait_ready(TIMEOUT_S)
-        return measure(name, [counted], partial(prepare_producers, name=name, leader=leader, gateway=gateway))
+        run = prepare_producers(stack, name, leader, gateway)
+        run()  # This also lets the cluster finish starting, which would otherwise count as idle work.
+        return measure(name, [counted], run, count_idle_per_s([counted]))
 
 
 def measure_all(names: Sequence[str], checkout: Path, directory: Path) -> Iterator[tuple[str, int]]:
