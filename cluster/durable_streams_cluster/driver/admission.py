@@ -2,8 +2,8 @@
 
 A write counts against the limits from ``admit`` until it is resolved. A rejected write was certainly not stored.
 
-A proposed write cannot be taken back, so the node proposes only as many bytes at a time as it has completed in the last
-second. This is the *proposal window*. Further writes of clients wait in the backlog.
+A proposed write cannot be taken back, so the node proposes only as many bytes at a time as it has recently completed in
+a tenth of a second. This is the *proposal window*. Further writes of clients wait in the backlog.
 """
 
 import asyncio
@@ -63,6 +63,8 @@ NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
 NodeEffects: TypeAlias = Effects[PendingWrite]
 
 MIN_WINDOW_BYTES = 2 * MIB
+WINDOW_S = 0.1
+"""The time that a full proposal window takes to commit. Every write under overload waits at least this long."""
 
 TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was stored"
 SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"
@@ -174,7 +176,7 @@ class Admission:
 
     def maintain(self) -> None:
         """Resize the proposal window, and drop the abandoned writes that are in no log. Call this once per second."""
-        self._window_bytes = max(MIN_WINDOW_BYTES, self._completed_bytes)
+        self._window_bytes = max(MIN_WINDOW_BYTES, int(WINDOW_S * self._completed_bytes))
         for write in self._replica.withdraw(lambda write: write[0].is_abandoned):
             self.complete(write, Unavailable(ABANDONED))
         self._completed_bytes = 0

@@ -232,7 +232,8 @@ class FastPath:
         if read.live is not ReadMode.CATCH_UP or read.view is not None:
             return False
         try:
-            self._auth.charge(principal, requests=1)
+            if self._auth.is_enabled:
+                self._auth.charge(principal, requests=1)
             at = read.at
             result = None
             response = None

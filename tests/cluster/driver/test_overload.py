@@ -152,6 +152,18 @@ async def test_drops_waiting_delete_whose_client_has_gone() -> None:
     assert await content(world, "s") == b"1"
 
 
+async def test_proposal_window_is_a_tenth_of_the_last_second() -> None:
+    world = await start_node()
+    await world.streams.submit(create("s"))
+    body = bytes(MIN_WINDOW_BYTES // 2)
+    for _ in range(45):
+        await world.streams.submit(append("s", body))
+    world.driver.admission.maintain()
+    writes = [world.streams.submit(append("s", body)) for _ in range(10)]
+    assert len(world.driver.admission.backlog.writes) == 5
+    await asyncio.gather(*writes)
+
+
 async def test_timeouts_during_a_hung_sync_cause_no_shedding() -> None:
     world = await start_node()
     await world.streams.submit(create("s"))
