@@ -1,13 +1,14 @@
 """Every command has properties, and only write commands can be submitted."""
 
 from typing import Any, get_args
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.codec import create_path_validator
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
@@ -77,13 +78,17 @@ async def test_services_reject_internal_and_unknown_commands() -> None:
 
 
 @pytest.mark.parametrize("command", NOT_SUBMITTABLE, ids=lambda command: type(command).__name__)
-async def test_server_closes_link_that_carries_internal_or_unknown_command(command: Any) -> None:
+async def test_server_refuses_internal_or_unknown_command_on_link(command: Any) -> None:
     async with running_link() as link:
         admitted_writes = link.world.driver.admission.admitted_writes
         client_link = link.client._link
-        client_link.send(encode(Write(1000, command)), "s")
-        await settle()
-        assert client_link.close_reason is not None
+        with patch.object(client_link._observer, "on_write_result") as on_write_result:
+            client_link.send(encode(Write(1000, command)), "s")
+            await settle()
+        write_id, result = on_write_result.call_args.args
+        assert write_id == 1000
+        assert isinstance(result, ClusterError)
+        assert client_link.close_reason is None
         assert link.world.driver.admission.admitted_writes == admitted_writes
         assert await stream_exists(link.world, "s")
 
