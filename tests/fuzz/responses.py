@@ -8,7 +8,7 @@ KNOWN_HEADERS = frozenset(
     b"access-control-expose-headers allow cache-control connection content-length content-security-policy content-type "
     b"cross-origin-resource-policy date etag location producer-epoch producer-expected-seq producer-received-seq "
     b"producer-seq retry-after stream-closed stream-cursor stream-expires-at stream-first-offset stream-next-offset "
-    b"stream-metadata stream-metadata-version stream-lease-duration stream-lease-expired "
+    b"stream-metadata stream-metadata-version stream-lease-duration stream-lease-expired stream-id stream-job-marker "
     b"stream-sse-data-encoding stream-ttl stream-up-to-date transfer-encoding vary x-accel-buffering "
     b"stream-at-start stream-start-offset x-content-type-options".split()
 )
