@@ -43,6 +43,7 @@ from durable_streams_cluster.streams.commands import (
     may_use_headroom,
 )
 from durable_streams_cluster.streams.outcomes import (
+    Appended,
     DeferredByHold,
     ForkPending,
     QuotaExceeded,
@@ -216,7 +217,10 @@ class Admission:
         self.pending_writes -= 1
         self._proposed_bytes -= size
         self._completed_bytes += size
-        future.set_result(refusal_to_error(result) if isinstance(result, RetryableRejection) else result)
+        if type(result) is Appended or not isinstance(result, RetryableRejection):  # The first check is much faster.
+            future.set_result(result)
+        else:
+            future.set_result(refusal_to_error(result))
 
     def reject(self, write: PendingWrite, reason: RejectReason) -> None:
         """Fail a write that the leader rejected."""

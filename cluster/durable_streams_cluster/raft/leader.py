@@ -158,9 +158,11 @@ def is_quorum_low_on_disk(state: RaftState) -> bool:
     """
     for progress in state.progress.values():  # Fast path: this runs for every append, and disk pressure is rare.
         if progress.disk_pressure >= DiskPressure.HIGH:
-            break
-    else:
-        return False
+            return _is_quorum_lost_without_full_disks(state)
+    return False
+
+
+def _is_quorum_lost_without_full_disks(state: RaftState) -> bool:
     active = [peer for peer, progress in state.progress.items() if progress.recent_active or progress.previously_active]
     with_space = [peer for peer in active if state.progress[peer].disk_pressure < DiskPressure.HIGH]
     is_majority = quorum.is_majority
