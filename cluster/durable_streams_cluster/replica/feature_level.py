@@ -60,7 +60,8 @@ class FeatureLevels:
         if (name := find_addition(command, self.applied)) is not None:
             raise Unavailable(
                 f"the write needs feature level {ADDED_AT_LEVEL[name]} ({name}), but the shard is at level "
-                f"{self.applied}: the level rises one hour after the last node is upgraded; nothing was stored"
+                f"{self.applied}: the leader activates a new level one hour after all nodes have been upgraded; "
+                "nothing was stored"
             )
 
     def record_peer_level(self, node: NodeId, level: int) -> None:

@@ -73,7 +73,7 @@ def poll(condition: Callable[[], bool]) -> None:
     deadline_s = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline_s
-        time.sleep(0.001)
+        time.sleep(0.001)  # Poll, because a thread cannot signal that it has started to block.
 
 
 def interrupt_until_it_ends(call: Callable[[], object]) -> None:

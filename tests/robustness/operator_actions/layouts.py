@@ -13,7 +13,7 @@ REGION = "us-east-1"
 
 
 class Layout(StrEnum):
-    """Where the buckets and the repository are."""
+    """The storage configuration of the history buckets and the backup repository."""
 
     DIRECTORIES = "directories"
     VERSIONED = "versioned"
