@@ -72,7 +72,9 @@ class FeatureLevels:
         """Choose the level for a new leader. ``last_entry_level`` is None in a new cluster, whose log is empty."""
         if last_entry_level is None:
             last_entry_level = min([self.supported, *self._peer_levels.values()])
-        self.active = min(self.supported, max(last_entry_level, self.applied))
+        # This exceeds ``supported`` on a node that was rolled back as the level rose. That node stops when it applies
+        # the log. Until then, it must keep the level, because the next leader continues with that of the last entry.
+        self.active = max(last_entry_level, self.applied)
         self._since_ms = None
 
     def maybe_raise(self, peers: Iterable[NodeId], now_ms: int) -> None:

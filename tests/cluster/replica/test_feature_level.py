@@ -2,10 +2,15 @@
 
 import pytest
 
+from durable_streams_cluster.common.errors import NewerBuildRequired
+from durable_streams_cluster.common.formats import ADDED_AT_LEVEL
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS, FeatureLevels
+from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_cluster.transport.handshake import Hello, PeerIdentity, encode_hello, validate_inbound_handshake
 from durable_streams_cluster.transport.send_queue import Lane
+from tests.cluster.replica.harness import Node, create
+from tests.cluster.replica.three_replicas import NAMES, ReplicaCluster
 
 N2 = NodeId("n2")
 N3 = NodeId("n3")
@@ -53,11 +58,45 @@ def test_downgrade_restarts_rollback_window() -> None:
 
 
 def test_new_leader_never_lowers_level() -> None:
-    for levels in (make_leader_levels(NEW, n2=NEW), make_leader_levels(OLD, applied=NEW), make_leader_levels(NEW + 1)):
+    for levels in (make_leader_levels(NEW, n2=NEW), make_leader_levels(OLD, applied=NEW)):
         assert levels.active == NEW
         levels.record_peer_level(N3, OLD)  # n3 will stop at the next entry.
         levels.maybe_raise([N2, N3], DAY)
         assert levels.active == NEW
+
+
+def test_leader_that_was_rolled_back_does_not_lower_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the next leader continued at the lower level, and the first use of an addition stopped all nodes."""
+    monkeypatch.setitem(ADDED_AT_LEVEL, "PutPath", NEW)
+    cluster = ReplicaCluster()
+    for name in NAMES:
+        cluster.nodes[name] = Node(name=name, voters=NAMES, level=NEW)
+        cluster.nodes[name].replica.levels.record_peer_level(N3, OLD)
+    cluster.boot()
+
+    # n1 raises the level, and is rolled back before another node receives the entry.
+    leader = cluster.nodes["n1"]
+    cluster.partitioned.add("n1")
+    leader.replica.core.feature_level = NEW
+    leader.propose(create("first"))
+    cluster.settle()
+    cluster.nodes["n1"] = Node(leader.batches, name="n1", voters=NAMES, level=OLD)
+    cluster.partitioned.clear()
+    with pytest.raises(NewerBuildRequired):
+        cluster.tick(60)
+    assert cluster.nodes["n1"].replica.is_leader
+
+    del cluster.nodes["n1"]
+    cluster.tick(60)
+    assert cluster.leader.replica.levels.applied == NEW
+    assert isinstance(cluster.commit(create("second")), Created)
+
+
+def test_older_build_does_not_serve_state_of_higher_level() -> None:
+    """A crash can keep a node from recording the applied level in the ``format`` file."""
+    newer = Node(level=NEW).boot()
+    with pytest.raises(NewerBuildRequired):
+        Node(newer.batches, level=OLD).boot()
 
 
 @pytest.mark.parametrize("level", [OLD, NEW])
