@@ -11,10 +11,11 @@ from pathlib import Path
 import httpx
 import pytest
 
+from durable_streams_client.cli.main import main
 from durable_streams_cluster.replica.state_hash import WINDOW_ENTRIES
 from tests.compat.builds import FORCED_SEQ, NEXT_LEVEL, Build, build_with_new_level, build_without_new_level
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, Server, wait_until
+from tests.support.server_process import LOOPBACK, Server, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="upgrade")
 
@@ -257,3 +258,20 @@ def test_older_follower_stops_at_entry_of_build_without_new_level(deployment: De
         deployment.wait_for_state_hash()
         deployment.check()
     assert "corrupt" not in older.log
+
+
+def test_older_build_restores_backup_from_rollback_window(tmp_path: Path) -> None:
+    """Regression: a backup required the level of the build that created it, and not the level of its data."""
+    node = Switchable(tmp_path / "original", node="n1")
+    backup = str(tmp_path / "backup")
+    with running(node):
+        httpx.put(node.stream(STREAM), headers=TEXT, content="older,", timeout=60).raise_for_status()
+    node.build = build_with_new_level(tmp_path / "build")
+    with running(node):
+        httpx.post(node.stream(STREAM), headers=TEXT, content="newer", timeout=60).raise_for_status()
+        assert main(["admin", "backup", "create", backup, "--target", f"{LOOPBACK}:{node.ports['grpc']}"], {}) == 0
+
+    restored = Server(tmp_path / "restored", node="n1")
+    assert main(["admin", "restore", backup, str(restored.folder / "data"), "--node", "n1"], {}) == 0
+    with running(restored):
+        assert httpx.get(restored.stream(STREAM), timeout=60).text == "older,newer"

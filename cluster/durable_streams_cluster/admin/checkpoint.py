@@ -24,7 +24,6 @@ from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.threads import DISK_TIMEOUT_S, BlockingRunner, compute
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
@@ -156,7 +155,7 @@ class CheckpointService:
             term=applied.term,
             index=applied.index,
             version=__version__,
-            feature_level=FEATURE_LEVEL,
+            feature_level=applied.feature_level,
             shard_count=applied.group.shard_count,
             generation_floor=applied.group.generation_floor,
             next_stream_id=applied.group.next_stream_id,
