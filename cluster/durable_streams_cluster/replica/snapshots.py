@@ -16,7 +16,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.errors import CorruptData, NewerBuildRequired
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft import EntryId, Membership
@@ -261,6 +261,12 @@ class _IncomingSnapshot:
         self.metadata: list[Pair] = []
 
 
+def _check_group_key(key: bytes, sender: NodeId) -> None:
+    """Reject an unknown kind of key. ``CorruptData`` would make this node discard its own, intact store."""
+    if key not in (keys.APPLIED_STATE, keys.MEMBERSHIP) and key[:1] != b"O":
+        raise NewerBuildRequired.describe(f"the snapshot from {sender}", f"unknown key {key[:16].hex()}")
+
+
 class SnapshotReceiver:
     """The follower's side of snapshot transfers, including garbage collection of obsolete epochs."""
 
@@ -284,6 +290,7 @@ class SnapshotReceiver:
 
         Raises:
             CorruptData: The snapshot is invalid.
+            NewerBuildRequired: The snapshot has an unknown kind of key, or group metadata with an unknown field.
         """
         if chunk.number == 0 and self._is_new_attempt(sender, chunk):
             self.discard()  # Free an incomplete attempt now, rather than after this one completes.
@@ -307,6 +314,7 @@ class SnapshotReceiver:
         incoming.next_number += 1
         for key, value in chunk.pairs:
             if is_group_key(key):
+                _check_group_key(key, sender)
                 incoming.metadata.append((key, value))
             else:
                 batch.put(ColumnFamily.DATA, keys.with_epoch(key, incoming.epoch), value)
@@ -333,8 +341,6 @@ class SnapshotReceiver:
                 sessions[keys.session_run_id(key)] = codecs.decode_session(value)
             elif key == keys.MEMBERSHIP:
                 membership = codecs.decode_membership(value)
-            else:
-                raise CorruptData(f"the snapshot from {incoming.source[0]} has an unexpected key {key[:16].hex()}")
         if applied is None or (applied.term, applied.index) != (last.term, last.index):
             actual = "no applied state" if applied is None else f"entry {applied.index} of term {applied.term}"
             raise CorruptData(

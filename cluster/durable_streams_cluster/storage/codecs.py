@@ -316,6 +316,7 @@ def decode_entry(index: int, value: bytes) -> Entry:
 
     Raises:
         CorruptData: The CRC does not match, or the format is unknown.
+        NewerBuildRequired: The entry is intact, but its kind is unknown.
     """
     if len(value) < _ENTRY.size or value[0] != FORMAT:
         raise CorruptData(f"cannot decode log entry {index}: unknown format or truncated value")
@@ -324,6 +325,9 @@ def decode_entry(index: int, value: bytes) -> Entry:
     try:
         entry = Entry(Term(term), Index(index), EntryKind(kind), feature, cluster_ms, wall_ms, data, crc)
     except ValueError:
+        entry = Entry(Term(term), Index(index), kind, feature, cluster_ms, wall_ms, data, crc)
+        if entry_crc(entry) == crc:
+            raise NewerBuildRequired.describe(f"log entry {index}", f"unknown kind {kind}") from None
         raise CorruptData(f"cannot decode log entry {index}: unknown kind {kind}") from None
     if entry_crc(entry) != crc:
         raise CorruptData(f"log entry {index} is corrupt: checksum mismatch")

@@ -15,7 +15,7 @@ from durable_streams_cluster.replica.snapshots import (
     SnapshotSent,
 )
 from durable_streams_cluster.storage import keys
-from durable_streams_cluster.storage.kv import WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from tests.cluster.replica.harness import Node, append, create
@@ -304,6 +304,18 @@ def test_snapshot_from_newer_build_stops_node_before_install() -> None:
     with pytest.raises(NewerBuildRequired, match=r"the snapshot from n. needs feature level"):
         cluster.tick(20)
     assert follower.content("old") == b"first"
+
+
+def test_snapshot_with_unknown_kind_of_key_is_not_reported_as_corruption() -> None:
+    """Regression: the follower marked its intact store as corrupt."""
+    cluster = make_lagging_cluster()
+    batch = WriteBatch()
+    batch.put(ColumnFamily.DATA, b"?unknown", b"")
+    cluster.leader.kv.write(batch)
+    cluster.partitioned.clear()
+    with pytest.raises(NewerBuildRequired, match="unknown key"):
+        cluster.tick(20)
+    assert cluster.nodes["n3"].content("old") == b"first"
 
 
 def test_chunk_staged_during_term_change_is_garbage_collected() -> None:

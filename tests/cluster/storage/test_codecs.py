@@ -396,3 +396,12 @@ def test_unknown_field_needs_newer_build_and_is_not_corruption() -> None:
     stored = codecs.encode_usage(OwnerUsage(3, 1_234))
     with pytest.raises(NewerBuildRequired, match="run that version on this node"):
         codecs.decode_usage(stored[:1] + msgspec.msgpack.encode([3, 1_234, None]))
+
+
+def test_intact_entry_of_unknown_kind_needs_newer_build() -> None:
+    unknown_kind: Any = 200
+    value = codecs.encode_entry(entry(unknown_kind, b"data"))
+    with pytest.raises(NewerBuildRequired, match="unknown kind 200"):
+        codecs.decode_entry(7, value)
+    with pytest.raises(CorruptData):
+        codecs.decode_entry(7, value + b"damage")
