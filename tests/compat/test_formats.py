@@ -18,6 +18,7 @@ from durable_streams_cluster.common.formats import (
     walk_types,
 )
 from durable_streams_cluster.raft import FEATURE_LEVEL
+from durable_streams_cluster.streams.jobs import Marker
 from tests.compat import formats
 from tests.support.server_process import ROOT
 
@@ -41,6 +42,11 @@ SCALARS: dict[type, object] = {
 def test_formats_of_level_are_unchanged(level: int) -> None:
     recorded = (formats.LEVELS / f"{level}.txt").read_text()
     assert formats.describe_level(level).splitlines() == recorded.splitlines(), ADVICE
+
+
+def test_format_of_job_markers_is_recorded() -> None:
+    """The state machine parses markers, so a build that accepts another field or status stores different state."""
+    assert Marker in formats.find_value_types()
 
 
 def test_additions_are_valid() -> None:

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.user_metadata import JobMarker
@@ -23,8 +24,12 @@ MAX_REASON_LENGTH = 200
 """In characters. Even if all of them are escaped, the response to a HEAD request has less than 8 KiB of headers."""
 
 
-class Marker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A marker as it appears in the stream."""
+class Marker(EncodedStruct, frozen=True):
+    """A marker as it appears in the stream.
+
+    A build treats a marker with an unknown field or status as an ordinary message. ``parse_marker`` must therefore do
+    the same with an addition until ``Stamp.feature_level`` allows it. Otherwise, replicas store different markers.
+    """
 
     attempt: Annotated[int, msgspec.Meta(ge=0, lt=2**53)] = msgspec.field(name="$attempt")
     status: Literal["running", "interrupted", "completed", "failed"]
