@@ -81,7 +81,6 @@ def test_no_module_has_its_own_msgpack_encoder() -> None:
         "common/formats.py",
         "streams/blocks.py",  # Only lists of integers.
         "transport/broadcast.py",  # Only strings and bytes.
-        "transport/handshake.py",  # A handshake may have unknown fields.
     }
 
 

@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL
+from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL, encode_msgpack
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.raft import StartupState
@@ -101,7 +101,7 @@ def parse_rejection(details: str) -> tuple[RejectionReason | None, str]:
 
 def encode_hello(hello: msgspec.Struct) -> bytes:
     """Encode the body of a handshake frame."""
-    return msgspec.msgpack.encode(hello)
+    return encode_msgpack(hello)
 
 
 def decode_hello(body: bytes, hello_type: type[HelloT]) -> HelloT:
