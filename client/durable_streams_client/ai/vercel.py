@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
-from contextlib import aclosing, suppress
+from contextlib import ExitStack, aclosing, suppress
 from http import HTTPStatus
 from typing import Any, Literal
 from urllib.parse import quote
@@ -397,12 +397,16 @@ class UIMessageStreams(ChatBackend):
                 response_ttl_s = min(ttl_s + RESPONSE_TTL_MARGIN_S, MAX_TTL_S) if ttl_s else None
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
                 response = await self._create_response(chat.response(response_id), message, response_ttl_s)
-                if await chat.commit(record, response_id):
-                    break
+                with ExitStack() as cleanup:
+                    producer = response.producer(config=self._producer_config)  # It renews the lease during the commit.
+                    cleanup.callback(producer.abort)
+                    if await chat.commit(record, response_id):
+                        cleanup.pop_all()
+                        break
             await chat.refresh()
         else:
             raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
-        sink = _UIMessageSink(response.producer(config=self._producer_config))
+        sink = _UIMessageSink(producer)
         writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink)
         if ttl_s:
             _renew_while_writing(chat, ttl_s, writing)
@@ -447,8 +451,12 @@ class UIMessageStreams(ChatBackend):
         """Write a replay to a temporary stream in the background, and return that stream."""
         copy_id = uuid4().hex
         copy = await self._create_response(chat.response(copy_id), message, REPLAY_TTL_S)
-        await chat.confirm_replay(copy_id)
-        sink = _UIMessageSink(copy.producer(config=self._producer_config), is_copy=True)
+        with ExitStack() as cleanup:
+            producer = copy.producer(config=self._producer_config)  # It renews the lease during the confirmation.
+            cleanup.callback(producer.abort)
+            await chat.confirm_replay(copy_id)
+            cleanup.pop_all()
+        sink = _UIMessageSink(producer, is_copy=True)
         self._start_writing(copy.path, copy_id, open_source, sink)
         return copy
 

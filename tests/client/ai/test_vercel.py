@@ -3,8 +3,9 @@
 import asyncio
 import json
 import math
+from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from durable_streams_client import (
 )
 from durable_streams_client.ai import UIMessageStreams, ui_log, vercel
 from durable_streams_client.ai.chunks import SseParser
+from durable_streams_client.streams import lease
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
 from tests.support.server_process import LOOPBACK, Server, running_server
 
@@ -605,6 +607,60 @@ async def test_error_does_not_reach_recreated_stream(target: str) -> None:
             source.emit(RuntimeError("broken"))
         page = await stream.read()
     assert (page.json(), page.closed) == ([], False)
+
+
+@pytest.mark.parametrize("step", ["commit", "confirm_replay"])
+@pytest.mark.parametrize("failure", [None, RuntimeError, asyncio.CancelledError])
+async def test_slow_start_renews_lease_until_it_fails(
+    server: Server, step: str, failure: type[BaseException] | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_step = getattr(ui_log.UIChatLog, step)
+    renew_lease = lease.renew_lease
+    renewed = defaultdict[str, asyncio.Event](asyncio.Event)
+    responses: list[Stream] = []
+
+    async def record_heartbeat(session: Any, request: Any, timeout_s: float) -> float:
+        duration_s = await renew_lease(session, request, timeout_s)
+        renewed[request.path].set()
+        return duration_s
+
+    async def run_after_heartbeat(log: ui_log.UIChatLog, *args: Any) -> Any:
+        response = log.response(args[-1])
+        responses.append(response)
+        await renewed[response.path].wait()
+        if failure:
+            raise failure
+        return await run_step(log, *args)
+
+    async with open_chat(server, lease_duration_s=2) as chat:
+        page = await chat.complete([user("a")])
+        monkeypatch.setattr(lease, "renew_lease", record_heartbeat)
+        monkeypatch.setattr(ui_log.UIChatLog, step, run_after_heartbeat)
+        monkeypatch.setattr(vercel, "MAX_COPIED_BYTES", 0)
+        with pytest.raises(failure) if failure else nullcontext():
+            if step == "commit":
+                await chat.complete([*page, user("b")])
+            else:
+                await chat.helper.resume_response(chat.id, tenant=chat.tenant, read_url="")
+        async with responses[0].consume() as consumer:
+            chunks = [chunk async for chunk in consumer.iter_json()]
+        assert chunks[-1]["type"] == ("error" if failure else "finish")
+
+
+async def test_lease_expires_after_commit_conflict(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    abandoned: list[Stream] = []
+
+    async def conflict_once(log: ui_log.UIChatLog, record: bytes, response_id: str) -> bool:
+        monkeypatch.undo()
+        abandoned.append(log.response(response_id))
+        return False
+
+    monkeypatch.setattr(ui_log.UIChatLog, "commit", conflict_once)
+    async with open_chat(server, lease_duration_s=1) as chat:
+        await chat.send([user("a")])
+        async with abandoned[0].consume() as consumer:
+            chunks = [chunk async for chunk in consumer.iter_json()]
+        assert chunks[-1]["type"] == "error"
 
 
 async def test_delete_removes_all_streams_of_one_chat_and_ends_its_response(server: Server) -> None:
