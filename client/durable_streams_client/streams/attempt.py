@@ -89,6 +89,7 @@ class Attempt:
         self._producer: Producer | None = None
         self._stream_id: int | None = None
         self._stream_lease: LeaseKeeper | None = None
+        self._is_exiting = False
         self._tasks: set[asyncio.Future[Any]] = set()
         """The watchers and the caller's work, which are cancelled when the attempt stops."""
         self._failure: DurableStreamError | None = None
@@ -215,6 +216,7 @@ class Attempt:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         assert self._producer is not None
+        self._is_exiting = True
         try:
             await self._cancel_tasks()
             if exc is None:
@@ -244,15 +246,27 @@ class Attempt:
             )
         self._stream.content_type = head.content_type
         self._stream_id = head.stream_id
-        self._producer, offset = await self._take_over()
+        with contextlib.ExitStack() as cleanup:
+            if head.lease_duration_s is not None:
+                self._stream_lease = LeaseKeeper(
+                    self._session,
+                    self._stream,
+                    lambda _holder: None,
+                    self._on_stream_lease_rejected,
+                    max_stream_id=self._stream_id,
+                )
+                self._stream_lease.keep(StreamLease(head.lease_duration_s))
+                cleanup.callback(self._stream_lease.stop)
+            self._producer, offset = await self._take_over()
+            cleanup.pop_all()
         self.number = self._producer.epoch
-        if head.lease_duration_s is not None:
-            self._stream_lease = LeaseKeeper(
-                self._session, self._stream, lambda _holder: None, self._stop, max_stream_id=self._stream_id
-            )
-            self._stream_lease.keep(StreamLease(head.lease_duration_s))
         self._spawn(self._watch_producer(self._producer))
         self._spawn(self._watch_stream(offset))
+
+    def _on_stream_lease_rejected(self, error: DurableStreamError) -> None:
+        # The first and last appends get their own, exact outcome. The last one may itself have closed the stream.
+        if self._producer is not None and not self._is_exiting:
+            self._stop(error)
 
     async def _take_over(self) -> tuple[Producer, Offset]:
         """Store a ``running`` marker in the first unused epoch. Return the producer and the offset after the marker."""
@@ -388,9 +402,7 @@ class Attempt:
         return task
 
     async def _cancel_tasks(self) -> None:
-        """Stop all background work except the producer, so that nothing mistakes the own close for a cancellation."""
-        if self._stream_lease is not None:
-            self._stream_lease.stop()
+        """Stop the work and the watchers, so that nothing mistakes the own close for a cancellation."""
         if self._failure is None:  # Otherwise they are cancelled already, and must be left to clean up.
             for task in self._tasks:
                 task.cancel()

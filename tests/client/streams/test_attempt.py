@@ -354,6 +354,33 @@ async def test_stream_lease_fails_job_only_when_no_attempt_is_alive(route: str) 
             await write(stream)
 
 
+def with_slow_appends(stream: Stream) -> Stream:
+    """Return a handle whose appends take longer than a lease of ``LEASE_S``."""
+
+    class SlowTransport(FaultyTransport):
+        async def _append(self, request: AppendRequest, timeout_s: float) -> AppendResult:
+            await asyncio.sleep(3 * LEASE_S)
+            return await super()._append(request, timeout_s)
+
+    return make_client(SlowTransport(stream, partial(asyncio.sleep, 0), loses_responses=False)).stream(stream.path)
+
+
+async def test_slow_start_and_completion_renew_stream_lease() -> None:
+    async with new_stream("grpc") as stream:
+        await stream.create(lease=WriterLease(LEASE_S))
+        await write(with_slow_appends(stream), "a")
+        assert await final_state(stream) == ("completed", 1, ["a"])
+
+
+async def test_cancelled_start_lets_stream_lease_expire() -> None:
+    async with new_stream("grpc") as stream:
+        await stream.create(lease=WriterLease(LEASE_S))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(write(with_slow_appends(stream)), 2 * LEASE_S)
+        await asyncio.sleep(LONG_S)
+        assert (await stream.head()).lease_expired
+
+
 async def test_output_that_imitates_a_marker_is_delivered_unchanged() -> None:
     output = [None, [1], {"$attempt": 9, "status": "running"}, {"$attempt": 1, "output": 2}, {"status": "failed"}]
     async with new_job() as stream:
