@@ -16,6 +16,7 @@ import { encodePath } from "./paths.js";
 /** @import { Chunk, Message } from "./ai-sdk/messages.js" */
 /** @import { ChatContext, UserContext } from "./chats/backend.js" */
 /** @import { Chat } from "./chats/store.js" */
+/** @import { LeaseKeeper } from "./lease-keeper.js" */
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
@@ -78,11 +79,16 @@ export function createChatHandler(options) {
     const chat = store.open(user, body.id);
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);
-    const stored = await log.commit((id) => applyRequest(log.transcript, parsed, id, clientTools), { leaseSeconds });
+    const { messages: stored, lease } = await log.commit(
+      (id) => applyRequest(log.transcript, parsed, id, clientTools),
+      { leaseSeconds },
+    );
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
     const context = { messages: toUIMessages(toPrompt(stored)), user, chatId: chat.id, body, request };
-    const writing = writeResponse(cluster, path, (signal) => generate({ ...context, signal }));
+    const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), (signal) =>
+      generate({ ...context, signal }),
+    );
     backend.runInBackground(writing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
     // Until the response ends, neither its writer nor a page uses the log.

@@ -1,13 +1,8 @@
 // An idempotent producer that stores one model answer under a writer lease.
 import { ClusterError, sleep } from "./cluster.js";
+import { WRITE_TIMEOUT_MS } from "./lease-keeper.js";
 
-/** A heartbeat also finds out that a silent answer was stopped. */
-const HEARTBEAT_INTERVAL_MS = 1000;
-/** A heartbeat that hangs is repeated in time, on another connection. */
-const HEARTBEAT_TIMEOUT_MS = 1500;
 const FLUSH_INTERVAL_MS = 50;
-/** How long the writer waits for an unavailable cluster. */
-const WRITE_TIMEOUT_MS = 3_600_000;
 /** How long the source of an interrupted answer may take to end, which includes the application's callbacks. */
 const DRAIN_TIMEOUT_MS = 10_000;
 /** The writer stops reading from the model while it has queued this many characters. */
@@ -26,7 +21,7 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  * @property {(offset: string | undefined, options: import("./cluster.js").RequestOptions) =>
  *   Promise<Record<string, string>>} appendHeaders Returns the headers of an append, except for its sequence number.
  *   It receives the offset after the previous append, and the options for any request that it sends.
- * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
+ * @property {import("./lease-keeper.js").LeaseKeeper} lease
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
@@ -61,7 +56,6 @@ export class AnswerWriter {
   #queuedLength = 0;
   /** @type {Promise<void> | undefined} */
   #flushing;
-  #renewedAtMs = performance.now();
 
   /**
    * @param {import("./cluster.js").Cluster} cluster
@@ -191,17 +185,17 @@ export class AnswerWriter {
 
   /** @param {string} body */
   async #setFinalMessage(body) {
-    const headers = { ...this.#format.leaseHeaders, "Stream-Lease": "renew" };
+    const headers = this.#format.lease.renewalHeaders;
     await this.#send("PATCH", { headers, body, signal: this.#controller.signal });
   }
 
   /** @param {AbortSignal} signal */
   async #sendHeartbeats(signal) {
-    const headers = { ...this.#format.leaseHeaders, "Stream-Lease": "renew" };
-    for (;;) {
-      const delayMs = this.#renewedAtMs + HEARTBEAT_INTERVAL_MS - performance.now();
-      if (delayMs > 0) await sleep(delayMs, signal);
-      else await this.#send("PATCH", { headers, signal, attemptTimeoutMs: HEARTBEAT_TIMEOUT_MS });
+    try {
+      await this.#format.lease.sendHeartbeats(signal);
+    } catch (error) {
+      if (hasEnded(error)) this.#endedBy ??= /** @type {ClusterError} */ (error);
+      throw error;
     }
   }
 
@@ -214,7 +208,7 @@ export class AnswerWriter {
     const sentAtMs = performance.now();
     try {
       const response = await this.#cluster.request(method, this.#path, { ...options, timeoutMs: WRITE_TIMEOUT_MS });
-      this.#renewedAtMs = Math.max(this.#renewedAtMs, sentAtMs);
+      this.#format.lease.recordRenewal(sentAtMs);
       return response;
     } catch (error) {
       if (hasEnded(error)) this.#endedBy ??= /** @type {ClusterError} */ (error);

@@ -1,6 +1,7 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
 import { ClusterError, createJsonStream, sleep } from "./cluster.js";
+import { LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -53,6 +54,8 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
     // A retry of this request matches the existing stream, but a second answer with the same path does not.
     "Stream-Metadata": JSON.stringify({ writer: writerId }),
   };
+  const lease = new LeaseKeeper(cluster, path);
+  // Send no heartbeats yet: until this request succeeds, the lease at this path may belong to another answer.
   await cluster.request("PUT", path, { headers });
   const storedCalls = new PendingToolCalls();
   const writer = new AnswerWriter(cluster, path, {
@@ -62,7 +65,7 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
       "Producer-Epoch": "0",
       "Stream-Expected-Offset": offset ?? (await findOwnTail(cluster, path, writerId, requestOptions)),
     }),
-    leaseHeaders: {},
+    lease,
     endHeaders: CLOSE_HEADERS,
     finishType: "finish",
     serialize: (chunk) => JSON.stringify(chunk),
@@ -127,10 +130,11 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
   const epoch = previousEpoch + 2 + Math.floor(Math.random() * MAX_EPOCH_STEP);
   const leaseHeaders = producerHeaders(epoch);
   const headers = { ...leaseHeaders, ...acquireHeaders };
-  await cluster.request("PATCH", path, { headers, body: JSON.stringify(RUN_ERROR) });
+  const lease = new LeaseKeeper(cluster, path, leaseHeaders);
+  await lease.renewDuring(() => cluster.request("PATCH", path, { headers, body: JSON.stringify(RUN_ERROR) }));
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => leaseHeaders,
-    leaseHeaders,
+    lease,
     endHeaders: { "Stream-Lease": "release" },
     finishType: "RUN_FINISHED",
     serialize: serializeEvent,
@@ -138,7 +142,8 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
   });
 
   const newMessages = [];
-  if (messages && (await addsOneQuestion(cluster, path, messages))) newMessages.push(messages.at(-1));
+  const isOneQuestion = messages && (await lease.renewDuring(() => addsOneQuestion(cluster, path, messages)));
+  if (isOneQuestion) newMessages.push(messages.at(-1));
   else if (messages) await writer.write([{ type: "MESSAGES_SNAPSHOT", messages }]);
 
   /** @type {typeof fetch} Receives the helper's appends of `newMessages`. */

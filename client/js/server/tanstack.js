@@ -80,9 +80,12 @@ export function createChatHandler(options) {
     const runId = createId();
     const writer = new ResponseWriter(backend, chat, runId);
     const plan = () => planRequest(log.transcript, parsed, clientTools);
-    const previousResponseId = await log.startResponse(runId, plan).catch(retryIfExpired);
-    backend.runInBackground(log.updateTitle());
-    const [history] = await Promise.all([log.historyBefore(runId), writer.prepare().catch(retryIfExpired)]);
+    const { history, previousResponseId } = await writer.lease.renewDuring(async () => {
+      const previousResponseId = await log.startResponse(runId, plan).catch(retryIfExpired);
+      backend.runInBackground(log.updateTitle());
+      const [history] = await Promise.all([log.historyBefore(runId), writer.prepare().catch(retryIfExpired)]);
+      return { history, previousResponseId };
+    });
 
     const writing = writer.write((signal) => {
       const abortController = new AbortController();

@@ -18,3 +18,8 @@ def test_chat_handler(tmp_path: Path) -> None:
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     with running_server("--in-memory", auth_file=str(auth_file), max_append_bytes="1MiB") as node:
         npm.run_script(Path(__file__).parent / "chat_handler.test.mjs", [node.stream(""), KEY], timeout_s=120)
+
+
+def test_backends_renew_leases_before_model_call() -> None:
+    with running_server("--in-memory") as node:
+        npm.run_script(Path(__file__).parent / "leases.test.mjs", [node.stream("")], timeout_s=120)

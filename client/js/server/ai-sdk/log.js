@@ -7,6 +7,7 @@ import { isSame, MAX_CHAT_BYTES } from "../chats/json.js";
 import { childPath, createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
+import { LeaseKeeper } from "../lease-keeper.js";
 import { ERROR_CHUNK, endChunks, MessageBuilder, startChunk } from "./messages.js";
 import { STALE_TEXT } from "./requests.js";
 import { stopResponse } from "./responses.js";
@@ -66,26 +67,31 @@ export class ChatLog {
    *   again whenever the chat has changed.
    * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
    *   it, the change is an update by the backend.
-   * @returns {Promise<Message[]>} The conversation that was stored.
+   * @returns {Promise<{messages: Message[], lease?: LeaseKeeper}>} The conversation that was stored, and the lease of
+   *   the response. The caller must pass the lease to a writer at once.
    */
   async commit(change, response) {
     for (let attempt = 0; attempt < MAX_COMMIT_ATTEMPTS; attempt++) {
       const id = createId();
       // This comes first, so that a rejected request stops and creates nothing.
       const messages = change(id);
-      if (!response && isSame(messages, this.transcript.messages)) return messages;
+      if (!response && isSame(messages, this.transcript.messages)) return { messages };
       const record = this.#encode(messages, id, !response);
       if (this.#tail === undefined) {
         await this.#store.create(this.#chat, titleOf(messages));
       } else if (this.isStreaming) {
         await stopResponse(this.#store.cluster, childPath(this.#chat, this.transcript.newestId));
-      } else {
-        if (response) {
+      } else if (response) {
+        const lease = new LeaseKeeper(this.#store.cluster, childPath(this.#chat, id));
+        const isStored = await lease.renewDuring(async () => {
           // The lease starts before the log refers to the response, so that no crash leaves it open forever.
           const initial = [startChunk(messages[messages.length - 1])];
           await this.#store.createChild(this.#chat, id, { ...response, initial, final: endChunks(ERROR_CHUNK) });
-        }
-        if (await this.#append(record, id)) return messages;
+          return this.#append(record, id);
+        });
+        if (isStored) return { messages, lease };
+      } else if (await this.#append(record, id)) {
+        return { messages };
       }
       await this.#refresh();
     }
@@ -135,7 +141,6 @@ export class ChatLog {
     let rejection;
     try {
       await cluster.request("POST", this.#chat.path, { headers, body });
-      // Read nothing now: the lease is running, and its heartbeats begin only with the model call.
       return true;
     } catch (error) {
       // If the outcome is unknown, the response's stream stays, and its lease ends it.

@@ -8,6 +8,7 @@ import { ABORT_CHUNK, ERROR_CHUNK, endChunks, isPlainDelta, isValidChunk, TERMIN
 
 /** @import { ChatStore } from "../chats/store.js" */
 /** @import { Cluster } from "../cluster.js" */
+/** @import { LeaseKeeper } from "../lease-keeper.js" */
 /** @import { Chunk, MessageBuilder } from "./messages.js" */
 
 const SSE_HEADERS = {
@@ -32,12 +33,13 @@ const END = "end";
  * Store the chunks of a model call in a response's stream, and close that stream.
  * @param {Cluster} cluster
  * @param {string} path
+ * @param {LeaseKeeper} lease
  * @param {(signal: AbortSignal) => any} generate
  */
-export async function writeResponse(cluster, path, generate) {
+export async function writeResponse(cluster, path, lease, generate) {
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => ({ "Producer-Id": "answer", "Producer-Epoch": "0" }),
-    leaseHeaders: {},
+    lease,
     endHeaders: CLOSE_HEADERS,
     finishType: END,
     serialize: (chunk) =>

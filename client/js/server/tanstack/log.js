@@ -4,6 +4,7 @@ import { hasEnded } from "../answer-writer.js";
 import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { ClusterError } from "../cluster.js";
+import { LeaseKeeper } from "../lease-keeper.js";
 import { customEvent, interruptionEvents, RESPONSE_ENDED, RESPONSE_STARTED, STOPPED } from "./events.js";
 import { Transcript } from "./transcript.js";
 
@@ -144,12 +145,15 @@ export class ChatLog {
     const run = { threadId: this.#chat.id, runId: responseId };
     // Concurrent requests share this producer, so the cluster stores only one of their batches.
     const producer = producerHeaders(responseId, STOP_EPOCH);
+    const lease = new LeaseKeeper(this.#backend.store.cluster, this.#chat.path, producer);
     try {
-      await this.#acquireLease(producer, interruptionEvents(run, transcript.turn, terminal));
-      // The writer could append until it was fenced.
-      await this.#catchUp();
-      const isInFlight = responseId === transcript.activeId;
-      await this.#releaseLease(producer, isInFlight ? interruptionEvents(run, transcript.turn, terminal) : undefined);
+      await lease.renewDuring(async () => {
+        await this.#acquireLease(producer, interruptionEvents(run, transcript.turn, terminal));
+        // The writer could append until it was fenced.
+        await this.#catchUp();
+        const isInFlight = responseId === transcript.activeId;
+        await this.#releaseLease(producer, isInFlight ? interruptionEvents(run, transcript.turn, terminal) : undefined);
+      });
     } catch (error) {
       if (!hasEnded(error)) throw error;
     }

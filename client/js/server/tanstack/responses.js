@@ -2,7 +2,8 @@
 import { AnswerWriter, hasEnded } from "../answer-writer.js";
 import { ignoreMissing } from "../chats/errors.js";
 import { childPath } from "../chats/store.js";
-import { ClusterError, sleep } from "../cluster.js";
+import { ClusterError } from "../cluster.js";
+import { LeaseKeeper } from "../lease-keeper.js";
 import { FAILED, ResponseEncoder } from "./events.js";
 import { ChatLog, producerHeaders } from "./log.js";
 
@@ -10,8 +11,6 @@ import { ChatLog, producerHeaders } from "./log.js";
 /** @import { ChatBackend } from "../chats/backend.js" */
 /** @import { Chat } from "../chats/store.js" */
 /** @import { Event } from "./events.js" */
-
-const HEARTBEAT_INTERVAL_MS = 1000;
 
 /**
  * End a response if it is in flight.
@@ -44,11 +43,12 @@ export class ResponseWriter {
     this.#chat = chat;
     this.#responseId = responseId;
     this.#encoder = new ResponseEncoder({ threadId: chat.id, runId: responseId }, backend.clientTools);
+    this.lease = new LeaseKeeper(backend.store.cluster, chat.path, producerHeaders(responseId));
   }
 
   /** Make the expiry of the lease end the run with an error. This must precede the reply, after which a page waits. */
   async prepare() {
-    const headers = { ...producerHeaders(this.#responseId), "Stream-Lease": "renew" };
+    const headers = this.lease.renewalHeaders;
     try {
       await this.#backend.store.cluster.request("PATCH", this.#chat.path, { headers, body: this.#finalMessage() });
     } catch (error) {
@@ -65,7 +65,7 @@ export class ResponseWriter {
     const producer = producerHeaders(this.#responseId);
     const writer = new AnswerWriter(this.#backend.store.cluster, this.#chat.path, {
       appendHeaders: async () => producer,
-      leaseHeaders: producer,
+      lease: this.lease,
       endHeaders: { "Stream-Lease": "release" },
       firstSequence: 1,
       finishType: "end",
@@ -120,12 +120,10 @@ export class ResponseWriter {
   async #markGenerating(signal) {
     const { store, leaseSeconds } = this.#backend;
     const path = childPath(this.#chat, this.#responseId);
+    const lease = new LeaseKeeper(store.cluster, path);
     try {
-      await store.createChild(this.#chat, this.#responseId, { leaseSeconds });
-      for (;;) {
-        await sleep(HEARTBEAT_INTERVAL_MS, signal);
-        await store.cluster.request("PATCH", path, { headers: { "Stream-Lease": "renew" }, signal });
-      }
+      await lease.renewDuring(() => store.createChild(this.#chat, this.#responseId, { leaseSeconds }));
+      await lease.sendHeartbeats(signal);
     } catch (error) {
       if (!signal.aborted && !hasEnded(error)) throw error;
     } finally {

@@ -5,10 +5,7 @@ export type AnswerFormat = {
      * It receives the offset after the previous append, and the options for any request that it sends.
      */
     appendHeaders: (offset: string | undefined, options: import("./cluster.js").RequestOptions) => Promise<Record<string, string>>;
-    /**
-     * The headers that select the lease in a heartbeat.
-     */
-    leaseHeaders: Record<string, string>;
+    lease: import("./lease-keeper.js").LeaseKeeper;
     /**
      * The headers with which the last append ends the lease.
      */
@@ -44,7 +41,7 @@ export type AnswerFormat = {
  * @property {(offset: string | undefined, options: import("./cluster.js").RequestOptions) =>
  *   Promise<Record<string, string>>} appendHeaders Returns the headers of an append, except for its sequence number.
  *   It receives the offset after the previous append, and the options for any request that it sends.
- * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
+ * @property {import("./lease-keeper.js").LeaseKeeper} lease
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
  * @property {string} finishType The type of the chunk that marks an answer as complete.

@@ -1,3 +1,4 @@
+import { LeaseKeeper } from "../lease-keeper.js";
 import { Transcript } from "./transcript.js";
 import type { Chat, ChatStore } from "../chats/store.js";
 import type { Chunk, Message } from "./messages.js";
@@ -26,11 +27,15 @@ export declare class ChatLog {
      *   again whenever the chat has changed.
      * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
      *   it, the change is an update by the backend.
-     * @returns {Promise<Message[]>} The conversation that was stored.
+     * @returns {Promise<{messages: Message[], lease?: LeaseKeeper}>} The conversation that was stored, and the lease of
+     *   the response. The caller must pass the lease to a writer at once.
      */
     commit(change: (id: string) => Message[], response?: {
         leaseSeconds: number;
-    }): Promise<Message[]>;
+    }): Promise<{
+        messages: Message[];
+        lease?: LeaseKeeper;
+    }>;
     /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */
     tidy(): Promise<void>;
 }

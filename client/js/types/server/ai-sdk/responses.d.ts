@@ -1,13 +1,15 @@
 import type { ChatStore } from "../chats/store.js";
 import type { Cluster } from "../cluster.js";
+import type { LeaseKeeper } from "../lease-keeper.js";
 import type { Chunk, MessageBuilder } from "./messages.js";
 /**
  * Store the chunks of a model call in a response's stream, and close that stream.
  * @param {Cluster} cluster
  * @param {string} path
+ * @param {LeaseKeeper} lease
  * @param {(signal: AbortSignal) => any} generate
  */
-export declare function writeResponse(cluster: Cluster, path: string, generate: (signal: AbortSignal) => any): Promise<void>;
+export declare function writeResponse(cluster: Cluster, path: string, lease: LeaseKeeper, generate: (signal: AbortSignal) => any): Promise<void>;
 /**
  * Stop a response for all readers, unless it has ended. Its writer notices that within about a second.
  * @param {Cluster} cluster

@@ -1,7 +1,12 @@
+import { LeaseKeeper } from "../lease-keeper.js";
 import type { Generate } from "../answer-writer.js";
 import type { ChatBackend } from "../chats/backend.js";
 import type { Chat } from "../chats/store.js";
 import type { Event } from "./events.js";
+/** @import { Generate } from "../answer-writer.js" */
+/** @import { ChatBackend } from "../chats/backend.js" */
+/** @import { Chat } from "../chats/store.js" */
+/** @import { Event } from "./events.js" */
 /**
  * End a response if it is in flight.
  * @param {ChatBackend} backend
@@ -13,6 +18,7 @@ export declare function endResponse(backend: ChatBackend, chat: Chat, responseId
 /** The writer of a response that `ChatLog.startResponse` has started. */
 export declare class ResponseWriter {
     #private;
+    lease: LeaseKeeper;
     /**
      * @param {ChatBackend} backend
      * @param {Chat} chat

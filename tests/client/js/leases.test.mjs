@@ -1,0 +1,139 @@
+// The heartbeats that a backend sends before its model call starts, against a real node.
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+import { Cluster, protectChatRun } from "durable-streams-cluster/server";
+import { createChatHandler as createAiSdkHandler } from "durable-streams-cluster/server/ai-sdk";
+import { createChatHandler as createTanStackHandler } from "durable-streams-cluster/server/tanstack";
+
+const [url] = process.argv.slice(2);
+const cluster = new Cluster({ url });
+const QUESTION = { id: "q", role: "user", parts: [{ type: "text", text: "Hi", content: "Hi" }] };
+
+const isAcquisition = ({ headers }) => headers.has("stream-lease-duration");
+const isCommit = ({ headers }) => headers.has("stream-expected-offset");
+const isRenewal = ({ headers }) => headers.get("stream-lease") === "renew";
+const isRead = ({ method }) => method === "GET";
+
+async function* emptyAnswer() {}
+
+function createGate() {
+  let open;
+  const opened = new Promise((resolve) => (open = resolve));
+  return { open, opened };
+}
+
+/** A network that holds one response until the cluster has accepted a heartbeat for the newest lease. */
+class SlowNetwork {
+  cluster = new Cluster({ url, fetch: (target, init) => this.#fetch(target, init) });
+  /** The URL of the stream whose lease was renewed during the delay. */
+  renewedUrl;
+  #isSlow;
+  #replacement;
+  #leaseId;
+  #heartbeat;
+
+  /** `isSlow` selects a request, from the first acquisition on. `replacement` replaces its response. */
+  constructor(isSlow, replacement) {
+    this.#isSlow = isSlow;
+    this.#replacement = replacement;
+  }
+
+  async #fetch(target, init) {
+    const response = await fetch(target, init);
+    const leaseId = [target, init.headers.get("producer-id"), init.headers.get("producer-epoch")].join();
+    if (isAcquisition(init)) this.#leaseId = leaseId;
+    if (isRenewal(init) && !init.body && response.ok && leaseId === this.#leaseId) this.#heartbeat?.open(target);
+    if (this.#heartbeat || !this.#leaseId || !this.#isSlow(init)) return response;
+    this.#heartbeat = createGate();
+    this.renewedUrl = await this.#heartbeat.opened;
+    return this.#replacement ?? response;
+  }
+}
+
+function post(handler, path) {
+  const body = JSON.stringify({ id: "c", messages: [QUESTION], lastResponseId: "" });
+  const headers = { "content-type": "application/json" };
+  return handler(new Request(`http://app/api/chat${path}`, { method: "POST", headers, body }));
+}
+
+/** Send a question, and wait for the end of its answer. */
+async function ask(createHandler, path, network) {
+  const user = crypto.randomUUID();
+  const errors = [];
+  const handler = createHandler({
+    cluster: network.cluster,
+    authenticate: () => user,
+    generate: emptyAnswer,
+    onError: (error) => errors.push(error),
+  });
+  const response = await post(handler, path);
+  await response.text();
+  await handler.close();
+  return { ok: response.ok, errors };
+}
+
+async function waitForText(streamUrl, text) {
+  let offset = "-1";
+  for (;;) {
+    const page = await cluster.request("GET", streamUrl, { query: { offset, live: "long-poll" } });
+    if ((await page.text()).includes(text)) return;
+    offset = page.headers.get("stream-next-offset");
+  }
+}
+
+const HANDLERS = {
+  "AI SDK": {
+    createHandler: createAiSdkHandler,
+    path: "",
+    steps: { acquisition: isAcquisition, commit: isCommit },
+    finalText: "interrupted",
+  },
+  "TanStack AI": {
+    createHandler: createTanStackHandler,
+    path: "/c",
+    steps: { acquisition: isAcquisition, commit: isCommit, read: isRead, "final message": isRenewal },
+    finalText: "ended",
+  },
+};
+
+describe("writer leases", { concurrency: true, timeout: 30_000 }, () => {
+  for (const [name, { createHandler, path, steps, finalText }] of Object.entries(HANDLERS)) {
+    for (const [step, isSlow] of Object.entries(steps)) {
+      it(`${name} renews the lease during a slow ${step}`, async () => {
+        const network = new SlowNetwork(isSlow);
+        assert.deepEqual(await ask(createHandler, path, network), { ok: true, errors: [] });
+        assert.ok(network.renewedUrl);
+      });
+    }
+
+    it(`${name} lets the lease expire after a failed commit`, async () => {
+      const unavailable = new Response(null, { status: 503, headers: { "retry-after": "3600" } });
+      const network = new SlowNetwork(isCommit, unavailable);
+      assert.equal((await ask(createHandler, path, network)).ok, false);
+      await waitForText(network.renewedUrl, finalText);
+    });
+  }
+
+  it("TanStack AI renews the lease of a slow stop", async () => {
+    const user = crypto.randomUUID();
+    const model = createGate();
+    const options = { authenticate: () => user, generate: () => model.opened };
+    const writer = createTanStackHandler({ ...options, cluster });
+    const { responseId } = await (await post(writer, "/c")).json();
+    const network = new SlowNetwork(isRead);
+    const stopper = createTanStackHandler({ ...options, cluster: network.cluster });
+    assert.equal((await post(stopper, `/c/stop/${responseId}`)).status, 204);
+    assert.ok(network.renewedUrl);
+    model.open(emptyAnswer());
+    await writer.close();
+  });
+
+  for (const [step, isSlow] of Object.entries({ acquisition: isAcquisition, read: isRead })) {
+    it(`protectChatRun renews the lease during a slow ${step}, and lets it expire if the run is unused`, async () => {
+      const network = new SlowNetwork(isSlow);
+      const messages = [{ ...QUESTION, id: "earlier" }, QUESTION];
+      await protectChatRun(network.cluster, crypto.randomUUID(), emptyAnswer, { messages });
+      await waitForText(network.renewedUrl, "RUN_ERROR");
+    });
+  }
+});
