@@ -64,15 +64,23 @@ def run_chats(
     command = [str(build_generator()), *workload]
     command += ["--port", str(endpoint.port), "--read-port", str(endpoint.read_port or endpoint.port)]
     command += [f"--server-pid={pid}" for pid in endpoint.pids]
-    with contextlib.ExitStack() as stack:
-        if endpoint.backend_targets:
-            module = [sys.executable, "-m", "benchmarks.loadgen.backend"]
-            backend = stack.enter_context(_child([*module, *workload, *endpoint.backend_targets]))
-            generator = stack.enter_context(_child([*command, f"--writer-pid={backend.pid}"]))
+    if endpoint.backend_targets:
+        results = _run_with_backend(command, [*workload, *endpoint.backend_targets])
+    else:
+        with _child(command) as generator:
+            results = _read_line(generator)
+    return {"chats": chats, **json.loads(results)}
+
+
+def _run_with_backend(generator_command: Sequence[str], backend_arguments: Sequence[str]) -> str:
+    """Run the generator's readers against ``backend.py``, and return the generator's line of results."""
+    with _child([sys.executable, "-m", "benchmarks.loadgen.backend", *backend_arguments]) as backend:
+        with _child([*generator_command, f"--writer-pid={backend.pid}"]) as generator:
             _start_together(backend, generator)
-        else:
-            generator = stack.enter_context(_child(command))
-        return {"chats": chats, **json.loads(_read_line(generator))}
+            results = _read_line(generator)
+        # Let the backend end its responses. If it were killed, their leases would expire during the next trial.
+        backend.communicate()
+    return results
 
 
 @contextlib.contextmanager
