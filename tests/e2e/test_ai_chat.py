@@ -212,7 +212,8 @@ async def test_answer_survives_reload_and_leader_failure_until_stopped(example: 
             await expect(tab, f"[{IS_IDLE}, {RUN_STATUSES}, {ERRORS}]", [True, ["stopped"], []])
         (answer,) = await first.evaluate(ANSWERS)
         assert (ANSWER * 50).startswith(answer)
-        assert await second.evaluate(ANSWERS) == [answer]
+        # The tab that stops an answer disconnects at once, and then loads the words that it has missed.
+        await expect(second, ANSWERS, [answer])
         await load(first)
         await expect(first, f"[{ANSWERS}, {TITLES}]", [[answer], [LONG_QUESTION]])
 
@@ -252,7 +253,7 @@ async def test_dashboard_replaces_expired_token(example: Example, tmp_path: Path
         await expect_growth(tab, RUN_LENGTH)
         await click(tab, "footer form button")
         await expect(tab, f"[{IS_IDLE}, {RUN_STATUSES}, {ERRORS}]", [True, ["stopped"], []])
-        assert await tab.evaluate(RUN_LENGTH) == await tab.evaluate(ANSWER_LENGTH) + 1  # The chat trims the last space.
+        await expect(tab, f"({RUN_LENGTH}) - ({ANSWER_LENGTH})", 1)  # The chat trims the last space.
 
 
 async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_path: Path) -> None:
