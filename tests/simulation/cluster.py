@@ -185,9 +185,10 @@ class Cluster:
                 if not leaving and active == {member.node for member in voters} == set(membership.nodes):
                     return
             await asyncio.sleep(0.1)
-        self.world.violations.append(
-            f"not all nodes are voters {MEMBERSHIP_TIMEOUT_S} s after healing: {self.describe_nodes()}"
-        )
+        if not self.world.violations:
+            self.world.violations.append(
+                f"not all nodes are voters {MEMBERSHIP_TIMEOUT_S} s after healing: {self.describe_nodes()}"
+            )
 
     def is_idle(self) -> bool:
         """Return whether all nodes serve, and no proposal is pending."""
@@ -213,4 +214,5 @@ class Cluster:
             if all(checksum == checksums[0] for checksum in checksums):
                 return
             await asyncio.sleep(0.2)
-        self.world.violations.append(f"replicas did not converge: {self.describe_nodes()}")
+        if not self.world.violations:
+            self.world.violations.append(f"replicas did not converge: {self.describe_nodes()}")

@@ -18,6 +18,7 @@ from tests.simulation import runner
 from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.runner import FIRST_SHARDED_SEED, run
+from tests.simulation.sdk_workload import SdkWorkload
 from tests.simulation.world import MIN_FAULTS, SingleShardWorld, simulated_environment
 from tests.support.kv import has_key
 
@@ -66,6 +67,12 @@ def test_slowest_world_reaches_minimum_writes() -> None:
 
 
 @pytest.mark.slow
+def test_client_with_timeout_below_commit_latency_finishes() -> None:
+    """In this seed, commits take about 5 seconds, and the SDK workload abandons each attempt after 1 second."""
+    assert run(51809106).violations == []
+
+
+@pytest.mark.slow
 def test_run_does_not_leak_world(caplog: pytest.LogCaptureFixture) -> None:
     """A world takes about 8 MB, and one process runs thousands of seeds."""
     caplog.set_level(logging.CRITICAL + 1)  # pytest keeps log records, whose tracebacks would reference the world.
@@ -97,6 +104,17 @@ def test_detects_read_that_skips_barrier(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(ReadBarrierQueue, "take_ready", visible)
     assert finds_violation()
+
+
+@pytest.mark.slow
+def test_reports_hung_client_as_only_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This seed has slow replication, so its clients get extra time to finish."""
+
+    async def hang(self: SdkWorkload) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(SdkWorkload, "run", hang)
+    assert run(7352).violations == ["client w203 (SdkWorkload) did not finish"]
 
 
 @pytest.mark.slow

@@ -51,7 +51,9 @@ from tests.simulation.yjs_workload import YjsWorkload
 from tests.support.history.records import Recorder
 
 SETUP_ATTEMPTS = 3
-SETUP_TIMEOUT_S = 15.0
+LONG_REQUEST_TIMEOUT_S = 15.0
+"""A client timeout that outlasts the server's proposal timeout, so that the client waits for every response."""
+CLIENT_STOP_TIMEOUT_S = 30.0
 MIN_FAULTS = 5
 LEADER_STALL_EVERY = 5
 """One in this many single-shard seeds begins by stalling the leader's disk.
@@ -206,9 +208,7 @@ class World:
             1.0,
             SLOW_PHASE_TIMEOUT_S if self.slow_replication else PHASE_TIMEOUT_S,
         )
-        self.clients_stopped = True
-        await asyncio.wait(running[: len(self.clients)], timeout=30)
-        self._check_clients_finished(running)
+        await self._stop_clients(running[: len(self.clients)])
         await self._read_all()
         if not self.violations:
             for client in self.clients:
@@ -238,10 +238,18 @@ class World:
                 return
             await asyncio.sleep(interval_s)
 
-    def _check_clients_finished(self, running: list["asyncio.Task[None]"]) -> None:
-        for task in running[: len(self.clients)]:
+    async def _stop_clients(self, tasks: list["asyncio.Task[None]"]) -> None:
+        """Stop the clients, and check that each one finishes its current operation."""
+        self.clients_stopped = True
+        _, pending = await asyncio.wait(tasks, timeout=CLIENT_STOP_TIMEOUT_S)
+        if pending and self.slow_replication:
+            # The commit latency can exceed a client's timeout. Every attempt then times out and adds to the backlog.
+            for client in self.clients:
+                client.timeout_s = max(client.timeout_s, LONG_REQUEST_TIMEOUT_S)
+            await asyncio.wait(tasks, timeout=CLIENT_STOP_TIMEOUT_S)
+        for client, task in zip(self.clients, tasks, strict=True):
             if not task.done():
-                self.violations.append("a client did not finish")
+                self.violations.append(f"client {client.name} ({type(client).__name__}) did not finish")
             elif not task.cancelled() and task.exception() is not None:
                 raise task.exception()  # type: ignore[misc]
 
@@ -281,7 +289,7 @@ class World:
         # With slow replication, a short timeout makes the retries arrive faster than the leader can commit them.
         client = self.clients[0]
         timeout_s = client.timeout_s
-        client.timeout_s = SETUP_TIMEOUT_S
+        client.timeout_s = LONG_REQUEST_TIMEOUT_S
         conditions = self.network.conditions
         rates = conditions.loss_rate, conditions.reorder_rate
         jitter_ticks = {cluster: cluster.election_jitter_ticks for cluster in self.clusters}
@@ -297,7 +305,7 @@ class World:
         First wait for the backlog of proposals, which may drain as slowly as 10 entries per second.
         """
         await self.wait_until(lambda: all(cluster.is_idle() for cluster in self.clusters), 0.0, MEMBERSHIP_TIMEOUT_S)
-        self.clients[0].timeout_s = 15.0
+        self.clients[0].timeout_s = LONG_REQUEST_TIMEOUT_S
         start_s = self.loop.now_s
         for node in self.nodes:
             while True:
