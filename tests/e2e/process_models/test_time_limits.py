@@ -19,7 +19,9 @@ WORKERS = {
     "celery-prefork": f"{CELERY_WORKER} --pool=prefork",
     "celery-gevent": f"{CELERY_WORKER} --pool=gevent",
     "dramatiq": "dramatiq jobs --processes=1 --threads=1",
-    "rq": "rq.cli worker --burst --url={redis_url}",  # It can miss a SIGTERM at the end of a job.
+    # Without --burst, RQ can miss a SIGTERM at the end of a job. Without --config, it imports the module during the
+    # job, which can use up the time limit.
+    "rq": "rq.cli worker --burst --config=jobs",
 }
 
 
@@ -34,7 +36,7 @@ def test_time_limit_stops_work_and_ends_lease(queue: str, tmp_path: Path) -> Non
         redis_url = f"redis://{LOOPBACK}:{port}"
         environment = {**clean_environment(), "TARGET": node.url, "REDIS_URL": redis_url}
         subprocess.run([sys.executable, "jobs.py", queue, job.path], cwd=tmp_path, env=environment, check=True)
-        arguments = WORKERS[queue].format(redis_url=redis_url).split()
+        arguments = WORKERS[queue].split()
         with running_module(arguments, tmp_path, environment, queue) as worker:
             wait_until(lambda: work.head().closed, lambda: f"the work was not cancelled:\n{worker.stderr}")
             wait_until(lambda: next(job.follow_job()).status == "interrupted", lambda: worker.stderr)
