@@ -2,10 +2,11 @@
 
 
 def drop_tracebacks(error: BaseException | None) -> None:
-    """Free the frames of an aborted or cancelled operation, and with them its state.
+    """Free the frames of a rejected, aborted or cancelled operation, and with them its state.
 
-    Task groups, timeouts and gRPC calls store the error in objects to which its frames refer. Only a full garbage
-    collection, which is rare, would free such a cycle after a long operation.
+    Futures, task groups, timeouts and gRPC calls store the error in objects to which its frames refer. Only a garbage
+    collection would free such a cycle. Collections are rare, and their schedule ignores the size of a request's body.
+    Each API therefore calls this function when it converts an error to a response.
     """
     while error is not None:
         error.__traceback__ = None

@@ -20,6 +20,7 @@ from durable_streams_cluster.common.errors import (
     Unauthenticated,
 )
 from durable_streams_cluster.common.named_limits import LimitRegistry
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
     ForkRejected,
@@ -102,6 +103,7 @@ RequestError = RpcFailure | BadRequest | ClusterError
 
 def encode_error(error: RequestError, registry: LimitRegistry) -> Error:
     """Convert an exception to the ``Error`` for a client, and count it if a limit has caused it."""
+    drop_tracebacks(error)
     match error:
         case Overloaded():
             registry.rejections[error.limit] += 1

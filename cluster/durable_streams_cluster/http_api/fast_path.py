@@ -24,6 +24,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.path_cache import PathCache
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
@@ -190,6 +191,7 @@ class FastPath:
             request.respond_serialized(status, header_lines)
             return
         if isinstance(result, Exception) and should_hold(result, request.headers) and not request.disconnected:
+            drop_tracebacks(result)
             self._start_task(request.run_asgi(self._asgi_app))
             return
         try:

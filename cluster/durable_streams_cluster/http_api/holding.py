@@ -8,6 +8,7 @@ from durable_streams_cluster.common.errors import Overloaded, Overtaken
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitGroup, LimitRegistry
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.requests import has_body
 
@@ -69,6 +70,7 @@ class RequestHolder:
             except (Overloaded, Overtaken) as error:
                 if not should_hold(error, headers) or loop.time() >= deadline_s:
                     raise
+                drop_tracebacks(error)
             await self._wait(delay_s, headers, body_bytes)
             delay_s = min(2 * delay_s, MAX_DELAY_S)
 

@@ -22,6 +22,7 @@ from durable_streams_cluster.common.errors import (
     Unauthenticated,
 )
 from durable_streams_cluster.common.named_limits import Limit
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 from durable_streams_cluster.http_api.headers import COMMON, ENCODED, NOT_ACCEPTABLE, format_time
 from durable_streams_cluster.streams.commands import Append, Producer
 from durable_streams_cluster.streams.offsets import Offset
@@ -167,6 +168,7 @@ def from_error(
     The official clients retry after 429 and 5xx without limit, so only a condition that ends without any action by the
     caller may have such a status. See docs/reference/errors.md#official-clients.
     """
+    drop_tracebacks(error)
     if isinstance(error, BadRequest):
         return bad_request(error)
     if isinstance(error, Forbidden):

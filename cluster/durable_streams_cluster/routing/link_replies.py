@@ -9,6 +9,7 @@ from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, StorageError
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint, MessageClass
@@ -87,6 +88,7 @@ def to_reportable(error: Exception, internal_error: ClusterError) -> ClusterErro
     """Return ``error`` if the client can handle it. Otherwise log it, and return ``internal_error``."""
     # A storage error can follow a commit. It would arrive as Unavailable, which means that nothing was stored.
     if isinstance(error, ClusterError | BadRequest) and not isinstance(error, StorageError):
+        drop_tracebacks(error)
         return error
     log.error("link request failed unexpectedly", exc_info=error)
     return internal_error
