@@ -143,7 +143,7 @@ nightly-disk-faults: dev ## Corrupt files, I/O errors, full and hung disks
 nightly-security: dev ## Attacks on authentication, and resource exhaustion
 	$(NIGHTLY)
 
-nightly-e2e: node $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and TLS on real clusters
+nightly-e2e: node helm-binaries $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and TLS on real clusters
 	@$(REQUIRE) faketime=faketime
 	$(NIGHTLY)
 
