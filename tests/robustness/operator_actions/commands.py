@@ -117,7 +117,7 @@ class Terminal:
             self._storage.backup_store.end_retention()
         elif advice := re.findall(r"Next step: .*admin backup delete REPOSITORY (.+)", result.output):
             self.delete_backups(" ".join(advice).split())
-        elif "Next step: run durable-streams admin repair-bucket" in result.output and command != "repair-bucket":
+        elif re.search(r"Next step: .*admin repair-bucket REPOSITORY", result.output) and command != "repair-bucket":
             self.complete("repair-bucket", self._repository)
             wait_until(lambda: "repair-bucket" not in self.run("status").output, "the repaired object is still lost")
         else:
