@@ -1,6 +1,7 @@
 // The log of a job's attempt, for `followLog` and `readLog`. The Python SDK's `job_log.py` has the same rules.
 
 import { parseMarker } from "./job.js";
+import { decodeBase64 } from "./sse.js";
 
 /** @import { JobInfo, JobReader } from "./job.js" */
 
@@ -112,7 +113,7 @@ function extractLog(messages) {
     } else if (message.text !== undefined) {
       parts.push(encoder.encode(message.text));
     } else if (message.base64 !== undefined) {
-      parts.push(Uint8Array.from(atob(message.base64), (character) => character.charCodeAt(0)));
+      parts.push(decodeBase64(message.base64));
     }
   }
   return { announced, data: concatenate(parts), hasAttemptStart };

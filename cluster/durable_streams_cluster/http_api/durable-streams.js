@@ -142,8 +142,10 @@ data: ${JSON.stringify(control)}
 `);
 }
 function decodePayload(payload, { encoding }) {
-  if (encoding !== "base64") return payload;
-  const text = atob(payload);
+  return encoding === "base64" ? decodeBase64(payload) : payload;
+}
+function decodeBase64(encoded) {
+  const text = atob(encoded);
   const bytes = new Uint8Array(text.length);
   for (let index = 0; index < text.length; index++) bytes[index] = text.charCodeAt(index);
   return bytes;
@@ -533,7 +535,7 @@ function extractLog(messages) {
     } else if (message.text !== void 0) {
       parts.push(encoder.encode(message.text));
     } else if (message.base64 !== void 0) {
-      parts.push(Uint8Array.from(atob(message.base64), (character) => character.charCodeAt(0)));
+      parts.push(decodeBase64(message.base64));
     }
   }
   return { announced, data: concatenate(parts), hasAttemptStart };

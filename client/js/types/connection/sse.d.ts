@@ -13,3 +13,5 @@ export declare function encodeEvents({ payload, control }: Page): Uint8Array<Arr
  * @param {StreamRead["format"]} format
  */
 export declare function decodePayload(payload: string, { encoding }: StreamRead["format"]): string | Uint8Array<ArrayBuffer>;
+/** @param {string} encoded */
+export declare function decodeBase64(encoded: string): Uint8Array<ArrayBuffer>;
