@@ -97,6 +97,19 @@ def test_stops_at_range_limit_until_a_range_is_trimmed(monkeypatch: pytest.Monke
     assert (stream.block_count, len(stream.lookup()[1].packed)) == (3, 2)
 
 
+def test_fork_keeps_its_part_of_a_block_after_source_is_deleted() -> None:
+    stream = Stream([SMALL, SMALL])
+    assert stream.pack() == [(2 * len(SMALL), True)]
+    ref, meta = stream.lookup()
+    fork = c.Fork("s", meta.offset_at(len(SMALL)), 0)
+    resolved = c.ResolvedFork(ref.id, len(SMALL), len(SMALL))
+    stream.apply([(c.Create("fork", None, None, None, False, b"", fork, resolved_fork=resolved), STAMP)])
+    stream.apply([(c.Delete("s"), STAMP)])
+    found = stream.view.find_live("fork")
+    assert found is not None
+    assert list(split(read.records(stream.view, *found, 0))) == [(len(SMALL), SMALL)]
+
+
 def test_does_not_propose_block_that_differs_from_its_records(monkeypatch: pytest.MonkeyPatch) -> None:
     encode = blocks.encode_block
 
@@ -106,6 +119,16 @@ def test_does_not_propose_block_that_differs_from_its_records(monkeypatch: pytes
     monkeypatch.setattr(blocks, "encode_block", encode_with_other_times)
     with pytest.raises(AssertionError, match="differs from the record"):
         Stream([SMALL, SMALL]).build()
+
+
+def test_ignores_command_that_raced_with_trim() -> None:
+    stream = Stream([SMALL, SMALL])
+    command = stream.build()
+    assert command is not None
+    stream.apply([(c.Trim("s", stream.lookup()[0].id, len(SMALL)), STAMP)])
+    before = stream.dump()
+    stream.apply([(command, STAMP)])
+    assert stream.dump() == before
 
 
 def test_ignores_command_beyond_tail() -> None:
