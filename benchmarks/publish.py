@@ -12,7 +12,7 @@ from typing import Any
 from benchmarks.loadgen.tokens import BACKEND_TOKENS_PER_S
 from benchmarks.suite.capacity import Capacity, Point, Rounds, find_capacity, select_points
 from benchmarks.suite.chart import draw_chart
-from benchmarks.suite.token_rows import APPENDS_PER_CHAT_S, BACKEND_SYSTEMS, SIZING_LOADS, SIZING_SYSTEMS
+from benchmarks.suite.token_rows import APPENDS_PER_CHAT_S, BACKEND_SYSTEMS, SIZING_SYSTEMS
 from tests.support.server_process import ROOT
 
 RESULTS = Path(__file__).with_name("chat_results.json")
@@ -24,7 +24,9 @@ PLANNED_CORES = 0.5
 """The planned load of a process, as a share of what one core can handle."""
 SHARDING_OVERHEAD = 1.6
 """The sizing guide's factor for a deployment with several shards."""
-SIZING_COLUMNS = ("light/helper-gateway", *(f"heavy/{system}" for system in SIZING_SYSTEMS))
+LONG_FLUSH_INTERVAL_S = 0.2
+"""The flush interval with which the sizing guide trades latency for fewer shards."""
+SIZING_COLUMNS = ("light/helper-gateway", *(f"heavy/{system}" for system in SIZING_SYSTEMS["heavy"]))
 
 
 def _table_row(title: str, systems: Iterable[str], figure: str) -> str:
@@ -59,7 +61,7 @@ PASSAGES = {
         _table_row("First follower, µs", SIZING_COLUMNS, "first_follower_us"),
         _table_row("Second follower, µs", SIZING_COLUMNS, "second_follower_us"),
         _table_row("Gateway, µs", SIZING_COLUMNS[:2], "gateway_us"),
-        _table_row("Backend, µs", SIZING_COLUMNS, "backend_us"),
+        _table_row("Backend, µs", SIZING_COLUMNS[:4], "backend_us"),
         _table_row("Appends delivered per second", SIZING_COLUMNS, "appends_per_s"),
         _table_row("p99 token latency, ms", SIZING_COLUMNS, "p99_ms"),
     ),
@@ -74,6 +76,7 @@ PASSAGES = {
         _example_row("Gateway workers", "gateways"),
         _example_row("Backend processes", "backends"),
         _example_row("Total cores", "cores"),
+        _example_row(f"Shards with `flush_interval_s={LONG_FLUSH_INTERVAL_S}`", "long_interval_shards"),
     ),
 }
 """The passages of each page that contain figures. A field is a key of the result of ``load_figures``."""
@@ -102,8 +105,8 @@ def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
 def _sizing_figures(results: Mapping[str, Any]) -> dict[str, str]:
     figures = {f"sizing/{name}": str(value) for name, value in results["machine"].items()}
     points = {}
-    for load in SIZING_LOADS:
-        for system in SIZING_SYSTEMS:
+    for load, systems in SIZING_SYSTEMS.items():
+        for system in systems:
             points[f"{load}/{system}"] = Point(results["rounds"][f"sizing, {load}"][system])
     for column, point in points.items():
         figures |= _format_medians(column, point)
@@ -123,6 +126,8 @@ def _sizing_figures(results: Mapping[str, Any]) -> dict[str, str]:
     for chats in EXAMPLE_CHATS:
         for name, count in plan_deployment(chats, costs_us).items():
             figures[f"{chats}/{name}"] = f"{count:,}"
+        equivalent_chats = round(chats / LONG_FLUSH_INTERVAL_S / APPENDS_PER_CHAT_S)
+        figures[f"{chats}/long_interval_shards"] = str(plan_deployment(equivalent_chats, costs_us)["shards"])
     return figures
 
 

@@ -19,9 +19,13 @@ CURVE_CHATS = (20, 50, 100, 150, 200, 250, 300)
 BACKEND_SYSTEMS = ("helper", "helper-cluster", "redis")
 APPENDS_PER_CHAT_S = round(1 / FLUSH_INTERVAL_S)
 """The rate at which the AI helper appends to a chat."""
-SIZING_SYSTEMS = ("helper-gateway", "helper-follower", "helper-cluster")
-SIZING_LOADS = {"light": (100, BACKEND_TOKENS_PER_S), "heavy": (250, APPENDS_PER_CHAT_S)}
-"""The number of chats and their token rate. With one token per append, one backend can load the servers heavily."""
+SIZING_SYSTEMS = {
+    "light": ("helper-gateway",),
+    "heavy": ("helper-gateway", "helper-follower", "helper-cluster", "cluster"),
+}
+"""The systems that run each load. ``cluster`` has HTTP writers, for a comparison within one run."""
+SIZING_LOADS = {"light": (100, BACKEND_TOKENS_PER_S), "heavy": (500, APPENDS_PER_CHAT_S)}
+"""The number of chats and their token rate. The heavy load offers more appends than a leader can handle."""
 SIZING_ROLES = {
     "leader": "server_1_cores",
     "first_follower": "server_2_cores",
@@ -60,7 +64,7 @@ def latency(testbed: Testbed) -> Iterator[Row]:
 
 
 def sizing(testbed: Testbed) -> Iterator[Row]:
-    """Yield each process's CPU time per delivered append, when the AI helper writes to three nodes."""
+    """Yield each process's CPU time per delivered append, on three nodes."""
 
     def measure(name: str, chats: int, tokens_per_s: int) -> Measurement:
         result = testbed.run_chats(name, chats, ["--rate", str(tokens_per_s)])
@@ -74,7 +78,7 @@ def sizing(testbed: Testbed) -> Iterator[Row]:
 
     for load, (full_chats, tokens_per_s) in SIZING_LOADS.items():
         chats = testbed.scaled(full_chats)
-        trials = testbed.trials(SIZING_SYSTEMS, partial(measure, chats=chats, tokens_per_s=tokens_per_s))
+        trials = testbed.trials(SIZING_SYSTEMS[load], partial(measure, chats=chats, tokens_per_s=tokens_per_s))
         title = f"Leader's CPU time per delivered append, {chats} chats"
         yield Row(f"sizing, {load}", title, "µs", trials, key="leader_us", rounds=5)
 
