@@ -20,7 +20,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.resources": "page_memory",
     f"{CLUSTER}.auth": "credential_ref jwt_verifier policy principal rate_limit scopes",
     f"{CLUSTER}.cli.devcluster": "plan",
-    f"{CLUSTER}.common": "errors formats ids limits named_limits path_cache text",
+    f"{CLUSTER}.common": "errors formats ids limits named_limits path_cache text tracebacks",
     f"{CLUSTER}.egress": "allowlist headers",
     f"{CLUSTER}.features.proxy": "signed_urls",
     f"{CLUSTER}.features.state": "materialize superseded",

@@ -1,16 +1,21 @@
 """Removal of the reference cycles that tracebacks form."""
 
 
-def drop_tracebacks(error: BaseException | None) -> None:
+def drop_tracebacks(error: BaseException) -> None:
     """Free the frames of a rejected, aborted or cancelled operation, and with them its state.
 
     Futures, task groups, timeouts and gRPC calls store the error in objects to which its frames refer. Only a garbage
     collection would free such a cycle. Collections are rare, and their schedule ignores the size of a request's body.
     Each API therefore calls this function when it converts an error to a response.
     """
-    while error is not None:
-        error.__traceback__ = None
-        if isinstance(error, BaseExceptionGroup):
-            for member in error.exceptions:
-                drop_tracebacks(member)
-        error = error.__context__
+    pending: list[BaseException | None] = [error]
+    visited: set[BaseException] = set()  # An error that is raised again from its group has that group as its context.
+    while pending:
+        current = pending.pop()
+        if current is None or current in visited:
+            continue
+        visited.add(current)
+        current.__traceback__ = None
+        pending.append(current.__context__)
+        if isinstance(current, BaseExceptionGroup):
+            pending.extend(current.exceptions)

@@ -1,0 +1,22 @@
+"""Tests of the removal of tracebacks."""
+
+import pytest
+
+from durable_streams_cluster.common.tracebacks import drop_tracebacks
+
+
+def raise_member_of_group() -> None:
+    try:
+        raise ExceptionGroup("tasks failed", [KeyError()])
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+
+
+def test_handles_error_whose_context_is_its_own_group() -> None:
+    with pytest.raises(KeyError) as raised:
+        raise_member_of_group()
+    error = raised.value
+    drop_tracebacks(error)
+    assert error.__traceback__ is None
+    assert error.__context__ is not None
+    assert error.__context__.__traceback__ is None
