@@ -5,9 +5,13 @@ import pytest
 from durable_streams_cluster.common.tracebacks import drop_tracebacks
 
 
+def raise_group() -> None:
+    raise ExceptionGroup("tasks failed", [KeyError()])
+
+
 def raise_member_of_group() -> None:
     try:
-        raise ExceptionGroup("tasks failed", [KeyError()])
+        raise_group()
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
 
