@@ -15,6 +15,7 @@ const RETRY_MS = 1000;
 const RESPONSE_TIMEOUT_MS = 30_000;
 const VISIBILITY_CHECK_MS = 250;
 const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
+const MESSAGE_START_TYPES = ["TEXT_MESSAGE_START", "TEXT_MESSAGE_CHUNK", "TOOL_CALL_START", "TOOL_CALL_CHUNK"];
 /** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
 const INTERMEDIATE = { type: "RUN_FINISHED", finishReason: "tool_calls", outcome: undefined };
 /** The end of a run after which TanStack AI neither executes tools nor asks for approvals. */
@@ -183,6 +184,7 @@ export function chatConnection({ api, ...options }) {
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     reading.abort();
     state.requestedId = runId;
+    state.isWaitingForAnswer = false;
     // A stop does not abort the request, because it needs the response ID in the reply.
     const request = Promise.resolve(reply)
       .then((previous) => {
@@ -215,6 +217,11 @@ export function chatConnection({ api, ...options }) {
 class ClientState {
   /** The ID that TanStack AI has given to the page's latest request. */
   requestedId = "";
+  /**
+   * Whether the page has the status "streaming" but no assistant message in progress, as after another page's question.
+   * Only the end of such a message, or a request of the page, changes that status.
+   */
+  isWaitingForAnswer = false;
   /** @type {Set<string>} */
   #runIds = new Set();
   /** @type {Set<string>} */
@@ -225,7 +232,9 @@ class ClientState {
   }
 
   /** @param {any} event */
-  observe({ type, runId, messageId }) {
+  observe({ type, runId, messageId, role }) {
+    if (MESSAGE_START_TYPES.includes(type)) this.isWaitingForAnswer = role === "user";
+    if (type === "MESSAGES_SNAPSHOT") this.isWaitingForAnswer = this.isRunning;
     if (type === "RUN_STARTED") this.#runIds.add(runId);
     if (TERMINAL_TYPES.includes(type)) this.#runIds.delete(runId);
     if (type === "ACTIVITY_SNAPSHOT") this.#activityIds.add(messageId);
@@ -233,6 +242,13 @@ class ClientState {
 
   /** @param {any[]} messages */
   *replaceMessages(messages) {
+    if (this.isWaitingForAnswer) {
+      // The page may skip the answer's events, so it gets an empty answer, which the snapshot removes.
+      const runId = `skipped-${Math.random()}`;
+      yield { type: "RUN_STARTED", runId };
+      yield { type: "TEXT_MESSAGE_START", messageId: runId, role: "assistant" };
+      yield { type: "RUN_FINISHED", runId, ...CANCELLED };
+    }
     // A snapshot keeps the activities that it omits, so they first become ordinary messages.
     const activities = [...this.#activityIds].map((id) => ({ id, role: "user", parts: [] }));
     if (activities.length > 0) yield { type: "MESSAGES_SNAPSHOT", messages: [...messages, ...activities] };

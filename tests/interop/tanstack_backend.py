@@ -33,6 +33,7 @@ async def play(behavior: str) -> AsyncIterator[tuple[str, str]]:
     kind = behavior.removesuffix("-hangs")
     deltas = {
         "text": [("content", "An "), ("content", "answer")],
+        "blank": [("content", "\n"), ("content", " ")],
         "slow": [("content", str(index)) for index in range(SLOW_TOKEN_COUNT)],
         "reasoning": [("reasoning_content", f"Hm {uuid4().hex}"), ("content", "An answer")],
         "failure": [("content", "An "), ("content", "error")],

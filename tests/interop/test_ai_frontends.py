@@ -45,6 +45,7 @@ PROVIDER_EVENTS = {stream.name: stream.events for stream in STREAMS} | {
     "text": NEXT_ANSWER,
     "tool_call": TOOL_CALL,
     "silent": [completion("stop")],
+    "blank": [completion(content="\n"), completion("stop", content=" ")],
 }
 
 
@@ -88,6 +89,9 @@ AGENT_EVENTS = {
         event("MESSAGES_SNAPSHOT", messages=SNAPSHOT),
         event("TEXT_MESSAGE_START", messageId="p", role="assistant"),
     ],
+    "ends_in_snapshot": [*AGENT_STEP, RESULT, event("MESSAGES_SNAPSHOT", messages=SNAPSHOT)],
+    "snapshot_without_answer": [*AGENT_STEP[:5], event("MESSAGES_SNAPSHOT", messages=SNAPSHOT[:1])],
+    "only_state": [event("STATE_SNAPSHOT", snapshot={})],
     "approval": [*AGENT_STEP, event("RUN_FINISHED", outcome={"type": "interrupt", "interrupts": [APPROVAL]})],
     "structured_output": [*AGENT_STEP, RESULT, event("CUSTOM", name="structured-output.complete", value={"object": 7})],
     "structured_stream": [
@@ -127,12 +131,14 @@ def make_cases(package: str) -> list[dict[str, Any]]:
         }
         for stream in STREAMS
     ]
-    for name in ("text", "tool_call", "silent"):
+    for name in ("text", "tool_call", "silent", "blank"):
         cases += [{"name": name, "action": "stop"}, {"name": name, "action": "kill", "fails": True}]
     cases.append({"name": "tool_call", "hasTool": True})
     cases += [
         {"name": "text", "message": IMAGE_MESSAGE, "shows": ["cat.png"]},
         {"name": "text", "regenerates": True},
+        {"name": "silent"},
+        {"name": "blank"},
         *(
             {"name": name, "fails": name == "reported_error", "comparesStore": name != "activity"}
             for name in AGENT_EVENTS

@@ -4,11 +4,9 @@
 of its producer, so that any process can fence the writer. A chat has at most one response in flight.
 """
 
-from typing import Any
-
 from durable_streams_client.ai.chats import MAX_DEPTH, exceeds_depth
 from durable_streams_client.ai.chunks import Chunk
-from durable_streams_client.ai.providers.fields import get_object
+from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
 
 RESPONSE_STARTED = "durable-streams.response-started"
 RESPONSE_ENDED = "durable-streams.response-ended"
@@ -73,6 +71,33 @@ def sanitize_event(event: Chunk) -> Chunk:
     return {key: value for key, value in event.items() if key not in dropped}
 
 
+class WhitespaceBuffer:
+    """A buffer for the whitespace at the start of each message, which is stored only if other text follows it.
+
+    TanStack AI discards a blank message without ending it, so other tabs would stay in the status "streaming".
+    """
+
+    def __init__(self) -> None:
+        self._message_id = ""
+        """The message of the latest delta. A ``TEXT_MESSAGE_CHUNK`` may omit it."""
+        self._pending_by_id: dict[str, str] = {}
+        self._ids_with_text: set[str] = set()
+
+    def apply(self, event: Chunk) -> Chunk:
+        """Return the event with the delta that can be stored so far, which may be empty."""
+        if event.get("type") not in ("TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK") or event.get("subagentRunId"):
+            return event
+        self._message_id = get_text(event, "messageId") or self._message_id
+        if self._message_id in self._ids_with_text or not get_text(event, "delta"):
+            return event
+        delta = self._pending_by_id.pop(self._message_id, "") + event["delta"]
+        if event["delta"].isspace():
+            self._pending_by_id[self._message_id] = delta
+            return {**event, "delta": ""}
+        self._ids_with_text.add(self._message_id)
+        return {**event, "delta": delta}
+
+
 class OpenItems:
     """The response, runs and parts of a chat that have started but not ended.
 
@@ -89,22 +114,26 @@ class OpenItems:
         self._runs: dict[object, Chunk] = {}
         self._last_run: Chunk | None = None
         self._part_ends: dict[tuple[str, object], Chunk] = {}
-        self._has_message = self._needs_message = False
+        self._has_message = False
+        """Whether an event has named a message since the start of the run, and since its latest snapshot."""
+        self._needs_message = False
+        """Whether even a successful run must name a message before it ends."""
+        self._snapshot_answer_id = ""
+        """The answer in the run's latest snapshot, unless a page has created another message since."""
+
+    def expect_answer(self) -> None:
+        """Make the response end with an assistant message even if it has no output, because it follows a question."""
+        self._needs_message = True
 
     def observe(self, event: Chunk) -> bool:
-        """Update the state with an event, and return whether the event starts something that must be ended."""
+        """Update the state with an event, and return whether the end events from before it are no longer sufficient."""
         event_type = str(event.get("type"))
         kind, _, phase = event_type.rpartition("_")
-        names_message = (kind == "TEXT_MESSAGE" or bool(event.get("parentMessageId"))) and not event.get(
-            "subagentRunId"
-        )
-        is_first_message = names_message and not self._has_message
-        self._has_message |= is_first_message
-        self._needs_message |= _creates_unnamed_message(event)
+        missing_id = self._missing_message_id
+        self._observe_message(event)
         if event_type == "RUN_STARTED":
             self._last_run = {key: event[key] for key in ("threadId", "runId") if key in event}
             self._runs[event.get("runId")] = self._last_run
-            self._has_message = self._needs_message = False
             return True
         if event_type in TERMINAL_TYPES:
             self._runs.pop(event.get("runId", next(reversed(self._runs), None)), None)
@@ -119,7 +148,23 @@ class OpenItems:
             self.response_id = event["value"]
         elif is_marker(event, RESPONSE_ENDED) and event["value"] == self.response_id:
             self.response_id = ""
-        return is_first_message
+        return self._missing_message_id != missing_id
+
+    def _observe_message(self, event: Chunk) -> None:
+        if event.get("type") == "RUN_STARTED":
+            self._has_message = False
+        elif event.get("type") == "MESSAGES_SNAPSHOT":
+            # After a snapshot, TanStack AI has no message in progress.
+            self._has_message = False
+            self._needs_message = True
+            self._snapshot_answer_id = _find_answer_id(get_objects(event, "messages"))
+        elif _names_message(event):
+            self._has_message = True
+            self._needs_message = False
+            self._snapshot_answer_id = ""
+        elif not self._has_message and _creates_unnamed_message(event):
+            self._needs_message = True
+            self._snapshot_answer_id = ""
 
     def missing_run_start(self) -> list[Chunk]:
         """Return a ``RUN_STARTED`` event if the response has had none."""
@@ -152,19 +197,24 @@ class OpenItems:
     def _default_run(self) -> Chunk:
         return {"threadId": self._thread_id, "runId": self.response_id}
 
-    def _end_with_message(self, terminal: Chunk) -> list[Chunk]:
-        """Return the end events, after an empty assistant message if the run has none.
+    @property
+    def _missing_message_id(self) -> str:
+        """The message that the end events must name, or an empty string if the run has a message in progress."""
+        if self._has_message:
+            return ""
+        return self._snapshot_answer_id or f"{self.response_id}-message"
 
-        TanStack AI needs that message. Without it, other tabs stay in the status "streaming" after a stop, and an error
-        is attached to the user's message. If the run has only reasoning so far, this gives its message the same ID in
-        all pages.
+    def _end_with_message(self, terminal: Chunk) -> list[Chunk]:
+        """Return the end events, after the start and end of an assistant message if the run has none in progress.
+
+        TanStack AI needs that message. Without it, other tabs stay in the status "streaming", and an error is attached
+        to the user's message. If the run has only reasoning so far, this gives its message the same ID in all pages.
         """
-        message: dict[str, Any] = {"messageId": f"{self.response_id}-message"}
-        empty_message = [
-            {"type": "TEXT_MESSAGE_START", **message, "role": "assistant"},
-            {"type": "TEXT_MESSAGE_END", **message},
-        ]
-        return [*self.missing_run_start(), *([] if self._has_message else empty_message), *self._end(terminal)]
+        events = self.missing_run_start()
+        if message_id := self._missing_message_id:
+            events.append({"type": "TEXT_MESSAGE_START", "messageId": message_id, "role": "assistant"})
+            events.append({"type": "TEXT_MESSAGE_END", "messageId": message_id})
+        return [*events, *self._end(terminal)]
 
     def _end(self, terminal: Chunk) -> list[Chunk]:
         runs = list(self._runs.values()) or [self._last_run or self._default_run]
@@ -173,6 +223,24 @@ class OpenItems:
             marker(RESPONSE_ENDED, self.response_id),
             *({**terminal, **run} for run in reversed(runs)),
         ]
+
+
+def _find_answer_id(messages: list[Chunk]) -> str:
+    """Return the ID of the last assistant message after the last question of a snapshot, or an empty string."""
+    for message in reversed(messages):
+        if "subagentRunId" in message:
+            continue
+        if message.get("role") == "assistant":
+            return get_text(message, "id")
+        if message.get("role") == "user":
+            break
+    return ""
+
+
+def _names_message(event: Chunk) -> bool:
+    if event.get("subagentRunId"):
+        return False
+    return str(event.get("type")).startswith("TEXT_MESSAGE_") or bool(event.get("parentMessageId"))
 
 
 def _creates_unnamed_message(event: Chunk) -> bool:

@@ -20,6 +20,7 @@ from durable_streams_client.ai.ag_ui import (
     RESPONSE_STARTED,
     TERMINAL_TYPES,
     OpenItems,
+    WhitespaceBuffer,
     marker,
     sanitize_event,
     validate_event,
@@ -113,6 +114,8 @@ class ChatSessions(ChatBackend):
             await sink.acquire_lease()
             previous_id = await self._commit(stream, log, plan, sink.producer.id)
             messages = await asyncio.to_thread(log.build_messages)
+            if request["messages"][-1]["role"] == "user":
+                sink.open_items.expect_answer()
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
         except RequestError:
@@ -337,8 +340,9 @@ class _AgUiSink:
         self, stream: Stream, chat_id: str, config: ProducerConfig, lease_duration_s: float, expiry_text: str
     ) -> None:
         response_id = uuid4().hex
-        self._open_items = OpenItems(chat_id)
-        self._open_items.observe(marker(RESPONSE_STARTED, response_id))
+        self.open_items = OpenItems(chat_id)
+        self.open_items.observe(marker(RESPONSE_STARTED, response_id))
+        self._whitespace = WhitespaceBuffer()
         self._expiry_text = expiry_text
         self._terminal: Chunk | None = None
         """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
@@ -356,7 +360,7 @@ class _AgUiSink:
 
     async def update_final_message(self) -> None:
         """Make the expiry of the lease end all open items with an error."""
-        await self.producer.set_final_message(encode_chunks(self._open_items.error_events(self._expiry_text)))
+        await self.producer.set_final_message(encode_chunks(self.open_items.error_events(self._expiry_text)))
 
     async def append(self, chunk: Chunk) -> None:
         if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
@@ -367,25 +371,25 @@ class _AgUiSink:
             await self._write(self._terminal)
             self._terminal = None
         if chunk.get("type") != "RUN_STARTED":
-            for event in self._open_items.missing_run_start():
+            for event in self.open_items.missing_run_start():
                 await self._write(event)
         if chunk.get("type") in TERMINAL_TYPES:
             self._terminal = chunk
         else:
-            await self._write(chunk)
+            await self._write(self._whitespace.apply(chunk))
 
     async def finish(self) -> Offset:
-        return await self._release(self._open_items.finish_events(self._terminal))
+        return await self._release(self.open_items.finish_events(self._terminal))
 
     async def fail(self, text: str) -> Offset:
-        return await self._release(self._open_items.error_events(text))
+        return await self._release(self.open_items.error_events(text))
 
     async def stop(self) -> Offset:
-        return await self._release(self._open_items.stop_events())
+        return await self._release(self.open_items.stop_events())
 
     async def _write(self, event: Chunk) -> None:
         encode_chunk(event)  # An event that cannot be stored must fail before it starts or ends a part.
-        if self._open_items.observe(event):
+        if self.open_items.observe(event):
             # The final message must end a part before its start is stored, and until its end is stored. At worst it
             # repeats an end event, which pages ignore.
             await self.producer.flush()
@@ -393,7 +397,7 @@ class _AgUiSink:
         await self._writer.write(event)
 
     async def _release(self, events: Sequence[Chunk]) -> Offset:
-        if self._open_items.missing_run_start():
+        if self.open_items.missing_run_start():
             # A recreated stream would accept the first batch of a producer, but it rejects a change to the lease.
             await self.update_final_message()
         return (await self.producer.release_lease(*map(encode_chunk, events))).next_offset

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from starlette.responses import Response
@@ -39,6 +40,7 @@ def question(message_id: str, text: str = "why?") -> dict[str, Any]:
 
 
 USER_MESSAGE = question("q")
+EMPTY_ANSWER = {"id": ANY, "role": "assistant", "parts": [], "metadata": {"tanstack": {}}}
 IMAGE = {"type": "image", "source": {"type": "url", "value": "cat.png"}}
 TOOL_EVENTS = (
     {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look", "parentMessageId": "a"},
@@ -130,6 +132,23 @@ async def test_history_ends_before_response_in_flight(server: Server) -> None:
         history = await chat.history()
         assert history["messages"][1]["parts"] == [{"type": "text", "content": "because"}]
         assert history["offset"] == (await chat.stream.head()).offset
+
+
+@pytest.mark.parametrize(("deltas", "texts"), [(["\n", " "], []), (["\n", " ", "a", " "], ["\n a "])])
+async def test_stores_leading_whitespace_only_before_text(server: Server, deltas: list[str], texts: list[str]) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *map(text_delta, deltas))
+        _, answer = await chat.messages()
+        assert [part["content"] for part in answer["parts"]] == texts
+
+
+async def test_ends_answer_of_final_snapshot_without_adding_message(server: Server) -> None:
+    async with new_chat(server) as chat:
+        messages = [USER_MESSAGE, {"id": "b", "role": "assistant", "content": "because"}]
+        await chat.respond([USER_MESSAGE], {"type": "MESSAGES_SNAPSHOT", "messages": messages})
+        assert {"type": "TEXT_MESSAGE_END", "messageId": "b"} in await chat.events()
+        _, answer = await chat.messages()
+        assert answer["parts"] == [{"type": "text", "content": "because"}]
 
 
 async def test_joins_surrogate_pairs_that_were_stored_in_two_deltas(server: Server) -> None:
@@ -229,9 +248,9 @@ async def test_only_current_page_removes_messages(server: Server, messages: list
         await chat.start([question("other")])
         for fields in (stale, {}):
             await chat.post({"messages": messages, **fields})
-            assert (await chat.messages())[:2] == [USER_MESSAGE, question("other")]
+            assert (await chat.messages())[:3] == [USER_MESSAGE, EMPTY_ANSWER, question("other")]
         await chat.respond(messages, **await chat.page_fields())
-        assert await chat.messages() == messages
+        assert await chat.messages() == [*messages, EMPTY_ANSWER]
         (summary,) = await chat.sessions.list_chats(tenant=chat.id)
         assert summary["title"] == messages[0]["parts"][0]["content"]
 
@@ -242,8 +261,8 @@ async def test_page_without_response_id_replaces_turns_recoverably(server: Serve
         first_turn = await chat.messages()
         for message in (question("q", "edited"), question("other")):
             await chat.respond([message], data={})
-            assert await chat.messages() == [message]
-        assert await chat.removed() == [*first_turn, question("q", "edited")]
+            assert await chat.messages() == [message, EMPTY_ANSWER]
+        assert await chat.removed() == [*first_turn, question("q", "edited"), EMPTY_ANSWER]
 
 
 async def test_page_returns_to_earlier_branch_with_stored_answer(server: Server) -> None:
@@ -253,8 +272,8 @@ async def test_page_returns_to_earlier_branch_with_stored_answer(server: Server)
         await chat.respond([question("other")], **await chat.page_fields())
         forged = {**question("a", "forged"), "role": "assistant"}
         await chat.respond([USER_MESSAGE, forged, question("next")], **await chat.page_fields())
-        assert await chat.messages() == [*branch, question("next")]
-        assert await chat.removed() == [question("other")]
+        assert await chat.messages() == [*branch, question("next"), EMPTY_ANSWER]
+        assert await chat.removed() == [question("other"), EMPTY_ANSWER]
         assert json.dumps(await chat.events()).count("because") == 1
 
 
@@ -266,7 +285,7 @@ async def test_rejects_change_with_new_message_of_stale_page(server: Server, sho
         await chat.respond([question("other")])
         assert (await chat.post({"messages": [*shown, question("next")], **stale})).status_code == 409
         await chat.start([USER_MESSAGE, question("next")], **stale)
-        assert await chat.messages() == [USER_MESSAGE, question("other"), question("next")]
+        assert await chat.messages() == [USER_MESSAGE, EMPTY_ANSWER, question("other"), EMPTY_ANSWER, question("next")]
 
 
 @pytest.mark.parametrize("page", ["stale", "current", "without ID"])
@@ -357,7 +376,7 @@ async def test_files_and_edits_do_not_copy_earlier_messages(server: Server) -> N
         await chat.respond([USER_MESSAGE])
         for message in (question("next", "text"), {**question("next"), "parts": [IMAGE]}):
             await chat.respond([USER_MESSAGE, message], **await chat.page_fields())
-            assert await chat.messages() == [USER_MESSAGE, message]
+            assert await chat.messages() == [USER_MESSAGE, message, EMPTY_ANSWER]
         assert json.dumps(await chat.events()).count("why?") == 1
 
 

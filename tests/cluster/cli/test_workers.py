@@ -42,7 +42,7 @@ if kind != "slow":
     print(f"ready http={http} ops=127.0.0.1:{5000 + int(number)}", flush=True)
 while kind == "heartbeat":
     print("alive", flush=True)
-    time.sleep(0.01)
+    time.sleep(0.01)  # The interval between heartbeats.
 if kind != "crash":
     sys.stdin.read()
 """

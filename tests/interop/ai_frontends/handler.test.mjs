@@ -2,6 +2,7 @@
 // Usage: node handler.test.mjs CLUSTER_URL
 import assert from "node:assert/strict"
 import { randomUUID } from "node:crypto"
+import { once } from "node:events"
 import { test } from "node:test"
 import { setTimeout as sleep } from "node:timers/promises"
 import { ChatClient } from "tanstack-1"
@@ -91,6 +92,7 @@ function waitForText(pages, text) {
     for (const page of pages) {
       assert.deepEqual(textOf(page.getMessages()), text)
       assert.ok(!page.getIsLoading() && !page.getSessionGenerating())
+      assert.match(page.getStatus(), /ready|error/)
     }
   })
 }
@@ -333,6 +335,34 @@ test("a page drops a question that was removed after the reply to its request wa
   isOffline = false
   await waitForText([page], [])
 })
+
+test("another tab becomes ready if the messages are replaced before the first token", async (t) => {
+  async function* waitForStop({ params }) {
+    await once(params.abortController.signal, "abort")
+  }
+  const app = new Application(t, { generate: waitForStop })
+  let update
+  // The tab reads the end of the response together with the replacement.
+  async function readAfterUpdate(_init, send) {
+    const response = await send()
+    return update ? update.then(send) : response
+  }
+  const page = await app.open("chat", {}, readAfterUpdate)
+  await app.post([question("q", "text")])
+  await eventually(() => assert.ok(page.getSessionGenerating()))
+  update = app.chats.updateMessages("chat", () => [question("q", "edited")], app)
+  await waitForText([page], ["edited"])
+  assert.equal(page.getMessages().length, 1)
+})
+
+for (const [behavior, answer] of Object.entries({ blank: [], indented: ["\n An answer"] })) {
+  test(`all tabs become ready after an answer that is ${behavior}`, async (t) => {
+    const app = new Application(t)
+    const pages = [await app.open(), await app.open()]
+    await pages[0].sendMessage(behavior)
+    await waitForText(pages, [behavior, ...answer])
+  })
+}
 
 test("invalid requests get status 400, and do not create a chat", async (t) => {
   const app = new Application(t)

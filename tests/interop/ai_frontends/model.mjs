@@ -40,6 +40,8 @@ function deltasOf(kind) {
   ]
   const deltas = {
     text: [{ content: "An " }, { content: "answer" }],
+    blank: [{ content: "\n" }, { content: " " }],
+    indented: [{ content: "\n" }, { content: " " }, { content: "An" }, { content: " " }, { content: "answer" }],
     slow: [..."01234567"].map((content) => ({ content })),
     reasoning: [{ reasoning_content: `Hm ${randomUUID()}` }, { content: "An answer" }],
     failure: [{ content: "An " }, { content: "error" }],

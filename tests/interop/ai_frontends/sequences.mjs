@@ -2,7 +2,7 @@
 // Also compares each prompt that the model receives with the page that has sent the request.
 // Usage: node sequences.mjs python|typescript FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
 import assert from "node:assert/strict"
-import { createHash, randomUUID } from "node:crypto"
+import { createHash, randomInt, randomUUID } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
 import { ChatClient } from "tanstack-1"
@@ -12,15 +12,17 @@ const [language, seeds, cluster, ...backends] = process.argv.slice(2)
 /** Only the Python backend has ReadProxy, and serves the official transport. */
 const IS_PYTHON = language === "python"
 const STEP_COUNT = 8
-const CONCURRENCY = 8
+const CONCURRENCY = 12
 const MAX_FAILURES = 5
 const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"]
 const ACTIONS = ["send", "send", "send", "send", "send", "stop", "approve", "reload", "lag", "notice", ...CHANGES]
-const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure"]
+const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure", "blank"]
 /** The ways in which a request can fail. After "lost reply", the backend has stored the request. */
 const FAULTS = ["network", "overload", "lost reply"]
+/** The delays of requests and replies. A delayed read gets several changes at once. */
+const LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300]
 const FORGED_TEXT = "forged"
-const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs"]
+const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs", "blank-hangs"]
 const AGENT_BEHAVIORS = ["server_tool", "server_approval", "server_approval"]
 const IMAGE = { type: "image", source: { type: "url", value: "https://example.com/cat.png" } }
 const TOOL = { __toolSide: "client", description: "", execute: async ({ city }) => ({ city, temperature: -7 }) }
@@ -32,6 +34,15 @@ const TOOLS = [
 const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
 const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0].content)
+
+/** Send a request over a network with uneven latency. */
+async function fetchWithLatency(url, init) {
+  const delay = () => sleep(LATENCIES_MS[randomInt(LATENCIES_MS.length)])
+  await delay()
+  const response = await fetch(url, init)
+  await delay()
+  return response
+}
 
 const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking")
 
@@ -183,7 +194,7 @@ class Tab {
     const headers = new Headers(init.headers)
     if (!url.startsWith(cluster)) headers.set("cookie", chat.cookie)
     if (!url.includes(chat.path) || url.includes("/events?")) {
-      const response = await fetch(url, { ...init, headers })
+      const response = await fetchWithLatency(url, { ...init, headers })
       if (!response.body) return response
       const transform = async (bytes, output) => (await this.#lag, output.enqueue(bytes))
       return new Response(response.body.pipeThrough(new TransformStream({ transform })), response)
@@ -208,7 +219,7 @@ class Tab {
     if (fault === "overload") return new Response("overloaded", { status: 429 })
     const requestId = randomUUID()
     init.headers.set("request-id", requestId)
-    const response = await fetch(url, init)
+    const response = await fetchWithLatency(url, init)
     const { isCurrent } = this
     this.isCurrent = false
     count(`${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`)
@@ -242,11 +253,17 @@ class Tab {
 
   get state() {
     const { client } = this
-    const hasBusyStatus = ["submitted", "streaming"].includes(client.getStatus()) || client.getInterruptState().resuming
+    const conditions = {
+      history: !this.isLoaded,
+      status: ["submitted", "streaming"].includes(client.getStatus()),
+      resuming: client.getInterruptState().resuming,
+      isLoading: client.getIsLoading(),
+      sessionGenerating: client.getSessionGenerating(),
+    }
     return {
       messages: comparable(client.getMessages()),
       approvals: client.getInterrupts().map(({ id }) => id),
-      isBusy: !this.isLoaded || hasBusyStatus || client.getIsLoading() || client.getSessionGenerating(),
+      busyReasons: Object.keys(conditions).filter((name) => conditions[name]),
     }
   }
 }
@@ -255,10 +272,10 @@ class Tab {
 async function assertAgree(chat, tabs) {
   for (const tab of tabs) tab.catchUp()
   await eventually(async () => {
-    const { isBusy, messages } = tabs[0].state
-    if (isBusy && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop()
+    const { busyReasons, messages } = tabs[0].state
+    if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop()
     assert.equal(chat.requestCount, 0)
-    const expected = { ...tabs[0].state, isBusy: false }
+    const expected = { ...tabs[0].state, busyReasons: [] }
     for (const tab of tabs) assert.deepEqual(tab.state, expected)
     assert.deepEqual(comparable(await chat.get(`${chat.path}/messages`)), expected.messages)
     const shown = questionsOf(expected.messages)
@@ -360,7 +377,7 @@ async function runSequence(seed, trace) {
       const text = `${step} ${pick(behaviors)}`
       const pause = isOfficial ? "settle" : pick([0, 20, 100, 300, "settle", "settle"])
       trace.push(`tab ${index}: ${action} (${text}), then ${pause}`)
-      count(tabs[index].state.isBusy ? "action while busy" : "action while idle")
+      count(tabs[index].state.busyReasons.length > 0 ? "action while busy" : "action while idle")
       const canFail = chat.isSettled && !isOfficial && (action === "send" || CHANGES.includes(action))
       const isWaiting = /"(input-complete|approval-requested)"/.test(JSON.stringify(tabs[index].state.messages))
       for (const tab of tabs) tab.isCurrent = chat.isSettled && tab === tabs[index] && CHANGES.includes(action)

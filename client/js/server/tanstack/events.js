@@ -24,6 +24,7 @@ export const STOPPED = { type: "RUN_FINISHED", finishReason: "stop", outcome: { 
 const MAX_EVENT_DEPTH = MAX_DEPTH - 10;
 /** `chat()` sends a snapshot of its prompt with each interrupt. It would replace the stored conversation. */
 const DROPPED_TYPES = ["MESSAGES_SNAPSHOT", "RAW", "RUN_STARTED"];
+const TEXT_DELTA_TYPES = ["TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK"];
 const MESSAGE_TYPES = /^(TEXT_MESSAGE_|REASONING_|TOOL_CALL_START|TOOL_CALL_CHUNK)/;
 
 /**
@@ -81,6 +82,7 @@ export class ResponseEncoder {
   #sourceMessageId;
   /** @type {Set<string>} The calls of this turn that have no result. */
   #openCallIds = new Set();
+  #whitespace = new WhitespaceBuffer();
 
   /**
    * @param {{threadId: string, runId: string}} run
@@ -116,7 +118,7 @@ export class ResponseEncoder {
     if (event.subagentRunId) return [...events, event];
     if (event.type === "TOOL_CALL_START" && !event.metadata?.providerExecuted) this.#openCallIds.add(event.toolCallId);
     if (event.type === "TOOL_CALL_RESULT") this.#openCallIds.delete(event.toolCallId);
-    return [...events, this.#renameMessage(event)];
+    return [...events, this.#whitespace.apply(this.#renameMessage(event))];
   }
 
   /**
@@ -172,6 +174,36 @@ export class ResponseEncoder {
     return interrupts.every(
       ({ toolCallId, metadata }) => this.#openCallIds.has(toolCallId) && this.#clientTools.includes(metadata?.toolName),
     );
+  }
+}
+
+/**
+ * A buffer for the whitespace at the start of each message, which is stored only if other text follows it. TanStack AI
+ * discards a blank message without ending it, so other tabs would stay in the status "streaming".
+ */
+class WhitespaceBuffer {
+  /** The message of the latest delta. A `TEXT_MESSAGE_CHUNK` may omit it. */
+  #messageId = "";
+  /** @type {Map<string, string>} */
+  #pendingById = new Map();
+  /** @type {Set<string>} */
+  #idsWithText = new Set();
+
+  /**
+   * Return the event with the delta that can be stored so far, which may be empty.
+   * @param {Event} event
+   */
+  apply(event) {
+    if (!TEXT_DELTA_TYPES.includes(event.type)) return event;
+    this.#messageId = event.messageId ?? this.#messageId;
+    if (this.#idsWithText.has(this.#messageId) || typeof event.delta !== "string") return event;
+    const delta = (this.#pendingById.get(this.#messageId) ?? "") + event.delta;
+    if (event.delta.trim()) {
+      this.#idsWithText.add(this.#messageId);
+      return { ...event, delta };
+    }
+    this.#pendingById.set(this.#messageId, delta);
+    return { ...event, delta: "" };
   }
 }
 
