@@ -108,7 +108,7 @@ export function chatConnection({ api, ...options }) {
   }
 
   /**
-   * Yield the history and the events after it, until another page replaces messages.
+   * Yield the history and the events after it, until the page must load the history again.
    * @param {AbortSignal} signal
    */
   async function* follow(signal) {
@@ -144,9 +144,11 @@ export function chatConnection({ api, ...options }) {
           }
           lastResponseId = event.value;
         }
-        const isAnswered =
-          event.type === "RUN_FINISHED" &&
-          (lastResponseId === answeredId || events.slice(index).map(customName).includes(RESPONSE_STARTED));
+        const isFinish = event.type === "RUN_FINISHED";
+        const isSuperseded = isFinish && events.slice(index).map(customName).includes(RESPONSE_STARTED);
+        // The page must not act on these interrupts, but they have changed their tool calls. The history has the result.
+        if (isSuperseded && !isReplay && event.outcome?.type === "interrupt") return;
+        const isAnswered = isSuperseded || (isFinish && lastResponseId === answeredId);
         if (isReplay && TERMINAL_TYPES.includes(event.type)) yield { ...event, ...INTERMEDIATE };
         else if (isAnswered) yield { ...event, ...CANCELLED };
         else yield lastResponseId === accepted?.responseId ? bindInterrupts(event, state.requestedId) : event;

@@ -355,6 +355,22 @@ test("another tab becomes ready if the messages are replaced before the first to
   assert.equal(page.getMessages().length, 1)
 })
 
+test("a tab that reads an approval request together with the next question shows the stored call", async (t) => {
+  const app = new Application(t)
+  let resume
+  const resumed = new Promise((resolve) => (resume = resolve))
+  let requestCount = 0
+  const page = await app.open("chat", {}, (_, send) => (requestCount++ === 0 ? send() : resumed.then(send)))
+  const sender = await app.open()
+  await sender.sendMessage("server_approval")
+  await app.post([...sender.getMessages(), question("next", "text")])
+  resume()
+  await waitForText([page], ["server_approval", "text", "An answer"])
+  const approvalOf = (messages) => messages[1].parts[0].approval
+  assert.deepEqual(approvalOf(page.getMessages()), approvalOf(await app.messages()))
+  assert.deepEqual(page.getInterrupts(), [])
+})
+
 for (const [behavior, answer] of Object.entries({ blank: [], indented: ["\n An answer"] })) {
   test(`all tabs become ready after an answer that is ${behavior}`, async (t) => {
     const app = new Application(t)
