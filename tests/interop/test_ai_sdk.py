@@ -19,6 +19,7 @@ PROJECT = Path(__file__).parent / "ai_sdk"
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
 SEQUENCE_COUNT = 500
 SEQUENCES_PER_TEST = 50
+LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300]
 BACKENDS = {
     "python": {
         "models": ["scripted", "scripted", "scripted", "pydantic-ai"],
@@ -84,7 +85,7 @@ def run(script: str, timeout_s: float, **config: Any) -> str:
 @pytest.mark.parametrize("first_seed", range(0, SEQUENCE_COUNT, SEQUENCES_PER_TEST))
 def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any], first_seed: int) -> None:
     seeds = list(range(first_seed, first_seed + SEQUENCES_PER_TEST))
-    print(run("sequences.mjs", 300, **application, seeds=seeds))
+    print(run("sequences.mjs", 300, **application, seeds=seeds, latenciesMs=LATENCIES_MS))
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 // A browser tab without a browser: the real chat class of the AI SDK, with one of its real transports.
 import assert from "node:assert/strict"
+import { randomInt } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
 import * as ai6 from "ai"
@@ -13,6 +14,17 @@ let requestCount = 0
 /** Send each request to the next backend, like a load balancer. */
 export const callBackend = (path, init) =>
   fetch(config.backends[requestCount++ % config.backends.length] + path, init)
+
+/** Send a page's request. It and its reply are each delayed by one of `config.latenciesMs`. */
+async function callWithLatency(path, init) {
+  const { latenciesMs } = config
+  if (!latenciesMs) return callBackend(path, init)
+  const delay = () => sleep(latenciesMs[randomInt(latenciesMs.length)])
+  await delay()
+  const response = await callBackend(path, init)
+  await delay()
+  return response
+}
 
 async function token() {
   tokens.count++
@@ -85,13 +97,13 @@ export class Page {
     }
     const fetch = async (path, init) => {
       const headers = { ...init.headers, "x-version": version, "x-transport": transport, "x-model": model }
-      if (!init.body) return callBackend(path, { ...init, headers })
+      if (!init.body) return callWithLatency(path, { ...init, headers })
       const body = JSON.parse(init.body)
       const startedAt = performance.now()
       const loss = body.messages.at(-1).role === "user" ? this.nextLoss : undefined
       if (loss) this.nextLoss = undefined
       // A send request is never aborted before its headers, so that the test knows its outcome.
-      const response = loss === "request" ? undefined : await callBackend(path, { ...init, headers, signal: undefined })
+      const response = loss === "request" ? undefined : await callWithLatency(path, { ...init, headers, signal: undefined })
       const prompt = JSON.parse(response?.headers.get("x-prompt") ?? "null")
       this.onSent({ body, status: response?.status, prompt, startedAt })
       if (!loss) return response
@@ -132,7 +144,7 @@ export class Page {
   sync() {
     const fetch = async (path, init) => {
       if (this.isOffline) throw new Error("offline")
-      const response = await callBackend(path, init)
+      const response = await callWithLatency(path, init)
       const text = await response.text()
       await this.connected
       if (path.endsWith(this.chat.id)) this.loadCount++
