@@ -71,6 +71,11 @@ SNAPSHOT = [
     {"id": "n", "role": "tool", "toolCallId": "c", "content": "7 below zero"},
     {"id": "o", "role": "assistant", "content": "Cold"},
 ]
+SNAPSHOT_IN_TEXT = [
+    event("TEXT_MESSAGE_START", messageId="o", role="assistant"),
+    event("TEXT_MESSAGE_CONTENT", messageId="o", delta="Cold"),
+    event("MESSAGES_SNAPSHOT", messages=SNAPSHOT[-1:]),
+]
 APPROVAL = {"id": "i", "reason": "tool_call", "toolCallId": "c", "metadata": {"kind": "approval"}}
 AGENT_EVENTS = {
     "server_tool": [*AGENT_STEP, RESULT, event("TEXT_MESSAGE_CONTENT", messageId="m", delta="Cold")],
@@ -91,6 +96,9 @@ AGENT_EVENTS = {
     ],
     "ends_in_snapshot": [*AGENT_STEP, RESULT, event("MESSAGES_SNAPSHOT", messages=SNAPSHOT)],
     "snapshot_without_answer": [*AGENT_STEP[:5], event("MESSAGES_SNAPSHOT", messages=SNAPSHOT[:1])],
+    "blank_snapshot": [event("MESSAGES_SNAPSHOT", messages=[{"id": "o", "role": "assistant", "content": "\n"}])],
+    "snapshot_before_delta": [*SNAPSHOT_IN_TEXT, event("TEXT_MESSAGE_CONTENT", messageId="o", delta=" today")],
+    "snapshot_before_text_end": [*SNAPSHOT_IN_TEXT, event("TEXT_MESSAGE_END", messageId="o")],
     "only_state": [event("STATE_SNAPSHOT", snapshot={})],
     "approval": [*AGENT_STEP, event("RUN_FINISHED", outcome={"type": "interrupt", "interrupts": [APPROVAL]})],
     "structured_output": [*AGENT_STEP, RESULT, event("CUSTOM", name="structured-output.complete", value={"object": 7})],

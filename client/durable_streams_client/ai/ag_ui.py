@@ -4,6 +4,8 @@
 of its producer, so that any process can fence the writer. A chat has at most one response in flight.
 """
 
+from collections.abc import Sequence
+
 from durable_streams_client.ai.chats import MAX_DEPTH, exceeds_depth
 from durable_streams_client.ai.chunks import Chunk
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
@@ -16,6 +18,8 @@ MESSAGES_REPLACED = "durable-streams.messages-replaced"
 An item of that list is a message, or an ID that stands for the latest stored version of a message. ``byBackend`` is
 true if the change comes from ``update_messages``.
 """
+AGENT_THREAD_ID = "agentThreadId"
+"""The metadata field of an answer that names the thread in which its agent waits for the replies to interrupts."""
 MAX_EVENT_DEPTH = MAX_DEPTH - 10
 """The maximum nesting of an event or a tool's JSON text. It leaves room for the message and the request around it."""
 TERMINAL_TYPES = ("RUN_FINISHED", "RUN_ERROR")
@@ -71,6 +75,36 @@ def sanitize_event(event: Chunk) -> Chunk:
     return {key: value for key, value in event.items() if key not in dropped}
 
 
+def confine_snapshot(event: Chunk, earlier: Sequence[Chunk]) -> Chunk:
+    """Return an agent's ``MESSAGES_SNAPSHOT``, changed so that it replaces only the answer to the latest question.
+
+    The agent's copy of the ``earlier`` messages, which end with that question, may be shortened or outdated.
+    """
+    messages = get_objects(event, "messages")
+    earlier_ids = {message["id"] for message in earlier}
+    start = 0
+    for index, message in enumerate(messages):
+        if message.get("role") == "user" and "subagentRunId" not in message:
+            start = index + 1
+            if earlier and message.get("id") == earlier[-1]["id"]:
+                break
+    answer = [_clear_blank_text(message) for message in messages[start:] if get_text(message, "id") not in earlier_ids]
+    return {**event, "messages": [*earlier, *answer]}
+
+
+def _clear_blank_text(message: Chunk) -> Chunk:
+    """Apply the rule of ``WhitespaceBuffer`` to a whole message."""
+    match message:
+        case {"role": "assistant", "content": str(text)} if _is_blank(text):
+            return {**message, "content": ""}
+        case _:
+            return message
+
+
+def _is_blank(text: str) -> bool:
+    return not text.replace("\ufeff", "").strip()  # In JavaScript, the byte order mark is also whitespace.
+
+
 class WhitespaceBuffer:
     """A buffer for the whitespace at the start of each message, which is stored only if other text follows it.
 
@@ -91,7 +125,7 @@ class WhitespaceBuffer:
         if self._message_id in self._ids_with_text or not get_text(event, "delta"):
             return event
         delta = self._pending_by_id.pop(self._message_id, "") + event["delta"]
-        if event["delta"].isspace():
+        if _is_blank(event["delta"]):
             self._pending_by_id[self._message_id] = delta
             return {**event, "delta": ""}
         self._ids_with_text.add(self._message_id)
@@ -179,6 +213,9 @@ class OpenItems:
         if terminal.get("finishReason", tanstack_metadata.get("finishReason")) == "tool_calls":
             # This reason tells TanStack AI that the backend continues with another run, so the page would wait forever.
             terminal = {**terminal, "finishReason": None}
+        thread_id = get_text(self._last_run or {}, "threadId")
+        if thread_id and get_object(terminal, "outcome").get("type") == "interrupt":
+            terminal = {**terminal, "metadata": {**get_object(terminal, "metadata"), AGENT_THREAD_ID: thread_id}}
         if self._needs_message:
             return self._end_with_message(terminal)
         return [*self.missing_run_start(), *self._end(terminal)]
@@ -238,7 +275,7 @@ def _find_answer_id(messages: list[Chunk]) -> str:
 
 
 def _names_message(event: Chunk) -> bool:
-    if event.get("subagentRunId"):
+    if event.get("subagentRunId") or event.get("type") == "TEXT_MESSAGE_END":
         return False
     return str(event.get("type")).startswith("TEXT_MESSAGE_") or bool(event.get("parentMessageId"))
 

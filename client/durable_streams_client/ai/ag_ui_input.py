@@ -1,20 +1,24 @@
 """Conversion of a TanStack AI chat to the input of an AG-UI agent. Performs no I/O."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from uuid import uuid4
 
+from durable_streams_client.ai.ag_ui import AGENT_THREAD_ID
 from durable_streams_client.ai.chunks import Chunk
-from durable_streams_client.ai.providers.fields import get_object, get_objects, to_text
+from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
 from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
 
 
-def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the fields of a ``RunAgentInput``, for an agent framework such as pydantic-ai.
 
+    Each request gets a new thread ID, unless it replies to interrupts. An agent that stores its threads, as LangGraph
+    does, would otherwise add removed messages to the prompt, or those of another tenant's chat with the same ID.
+
     Args:
-        chat_id: The chat ID, which becomes the thread ID.
+        chat_id: The chat ID, with which the thread ID starts.
         body: The page's request. It supplies the client tools, the approvals and the forwarded properties.
         messages: The messages that ``ChatSessions`` passes to ``generate``.
 
@@ -24,16 +28,40 @@ def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Iterable[Ma
     Raises:
         UnsupportedPartError: An assistant's message has a file, which AG-UI cannot carry.
     """
+    resume = get_objects(body, "resume")
+    interrupted_thread_id = _find_interrupted_thread(messages) if resume else ""
     return {
-        "threadId": chat_id,
+        "threadId": interrupted_thread_id or f"{chat_id}-{uuid4().hex}",
         "runId": uuid4().hex,
-        "messages": [converted for message in messages for converted in _convert_message(message)],
+        "messages": [converted for message in messages for converted in _group_calls(_convert_message(message))],
         "tools": get_objects(body, "tools"),
-        "resume": get_objects(body, "resume"),
+        "resume": resume,
         "forwardedProps": get_object(body, "data"),
         "context": [],
         "state": None,
     }
+
+
+def _find_interrupted_thread(messages: Sequence[Chunk]) -> str:
+    """Return the thread of the latest interrupt after the last question, or an empty string."""
+    for message in reversed(messages):
+        if message["role"] == "user":  # A page chooses the metadata of a question.
+            break
+        if thread_id := get_text(get_object(message, "metadata"), AGENT_THREAD_ID):
+            return thread_id
+    return ""
+
+
+def _group_calls(messages: Iterable[Chunk]) -> list[Chunk]:
+    """Move each tool call to the assistant message before it. Providers require the results to follow that message."""
+    grouped: list[Chunk] = []
+    for message in messages:
+        if "toolCalls" in message and grouped and grouped[-1]["role"] == "assistant":
+            calls = [*grouped[-1].get("toolCalls", ()), *message["toolCalls"]]
+            grouped[-1] = {**grouped[-1], "toolCalls": calls}
+        else:
+            grouped.append(message)
+    return grouped
 
 
 def _convert_message(message: Chunk) -> Iterator[Chunk]:

@@ -146,7 +146,8 @@ class ChatBackend(ResponseWriter, ABC):
                 still running are then stopped.
             lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
             format_error: A function that converts an exception to the error text for readers. The default returns a
-                generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``.
+                generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``. If the
+                source yields an error event, the function receives its text as a ``ModelError``.
         """
         super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
         self._client = client

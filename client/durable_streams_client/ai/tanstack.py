@@ -9,6 +9,7 @@ Work that grows with the size of a chat runs in a thread, because the event loop
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any
 from uuid import uuid4
@@ -21,6 +22,7 @@ from durable_streams_client.ai.ag_ui import (
     TERMINAL_TYPES,
     OpenItems,
     WhitespaceBuffer,
+    confine_snapshot,
     marker,
     sanitize_event,
     validate_event,
@@ -40,6 +42,7 @@ from durable_streams_client.ai.writer import NO_STORE, was_ended_by_other_client
 from durable_streams_client.errors import (
     DurableStreamError,
     LeaseExpiredError,
+    ModelError,
     OffsetMismatchError,
     OutcomeUnknownError,
     OverloadedError,
@@ -103,7 +106,15 @@ class ChatSessions(ChatBackend):
         stream = self._chat_stream(chat_id, tenant)
         log = await self._open_log(stream, chat_id)
         old_title = log.title
-        sink = _AgUiSink(stream, chat_id, self._producer_config, self._lease_duration_s, self._format_expiry())
+        report_failure = partial(self._report_failure, stream.path)
+        sink = _AgUiSink(
+            stream,
+            chat_id,
+            self._producer_config,
+            self._lease_duration_s,
+            self._format_expiry(),
+            report_failure=report_failure,
+        )
 
         async def plan() -> list[Chunk]:
             events = await asyncio.to_thread(log.plan_request, request, client_tools)
@@ -114,8 +125,7 @@ class ChatSessions(ChatBackend):
             await sink.acquire_lease()
             previous_id = await self._commit(stream, log, plan, sink.producer.id)
             messages = await asyncio.to_thread(log.build_messages)
-            if request["messages"][-1]["role"] == "user":
-                sink.open_items.expect_answer()
+            sink.set_context(log.messages_before_answer, follows_question=request["messages"][-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
         except RequestError:
@@ -337,13 +347,22 @@ class _AgUiSink:
     """The ``writer.ResponseSink`` for AG-UI. It holds a producer lease on the chat's stream."""
 
     def __init__(
-        self, stream: Stream, chat_id: str, config: ProducerConfig, lease_duration_s: float, expiry_text: str
+        self,
+        stream: Stream,
+        chat_id: str,
+        config: ProducerConfig,
+        lease_duration_s: float,
+        expiry_text: str,
+        *,
+        report_failure: Callable[[Exception], str],
     ) -> None:
         response_id = uuid4().hex
-        self.open_items = OpenItems(chat_id)
-        self.open_items.observe(marker(RESPONSE_STARTED, response_id))
+        self._open_items = OpenItems(chat_id)
+        self._open_items.observe(marker(RESPONSE_STARTED, response_id))
         self._whitespace = WhitespaceBuffer()
+        self._earlier_messages: Sequence[Chunk] = ()
         self._expiry_text = expiry_text
+        self._report_failure = report_failure
         self._terminal: Chunk | None = None
         """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
         # Until the response has started, the final message must not disturb another response.
@@ -358,20 +377,30 @@ class _AgUiSink:
         except TimeoutError:
             raise OverloadedError("the cluster did not grant the response's lease", WRITE_TIMEOUT_S) from None
 
+    def set_context(self, earlier_messages: Sequence[Chunk], *, follows_question: bool) -> None:
+        """Set the messages that the response cannot change, and whether it starts an answer or continues one."""
+        self._earlier_messages = earlier_messages
+        if follows_question:
+            self._open_items.expect_answer()
+
     async def update_final_message(self) -> None:
         """Make the expiry of the lease end all open items with an error."""
-        await self.producer.set_final_message(encode_chunks(self.open_items.error_events(self._expiry_text)))
+        await self.producer.set_final_message(encode_chunks(self._open_items.error_events(self._expiry_text)))
 
     async def append(self, chunk: Chunk) -> None:
         if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
             return
         chunk = sanitize_event(chunk)
         validate_event(chunk)
+        if chunk.get("type") == "MESSAGES_SNAPSHOT":
+            chunk = confine_snapshot(chunk, self._earlier_messages)
+        elif chunk.get("type") in ("RUN_ERROR", "SUBAGENT_ERROR"):  # Agent frameworks put an exception's text here.
+            chunk = {**chunk, "message": self._report_failure(ModelError(str(chunk.get("message"))))}
         if self._terminal is not None:
             await self._write(self._terminal)
             self._terminal = None
         if chunk.get("type") != "RUN_STARTED":
-            for event in self.open_items.missing_run_start():
+            for event in self._open_items.missing_run_start():
                 await self._write(event)
         if chunk.get("type") in TERMINAL_TYPES:
             self._terminal = chunk
@@ -379,17 +408,17 @@ class _AgUiSink:
             await self._write(self._whitespace.apply(chunk))
 
     async def finish(self) -> Offset:
-        return await self._release(self.open_items.finish_events(self._terminal))
+        return await self._release(self._open_items.finish_events(self._terminal))
 
     async def fail(self, text: str) -> Offset:
-        return await self._release(self.open_items.error_events(text))
+        return await self._release(self._open_items.error_events(text))
 
     async def stop(self) -> Offset:
-        return await self._release(self.open_items.stop_events())
+        return await self._release(self._open_items.stop_events())
 
     async def _write(self, event: Chunk) -> None:
         encode_chunk(event)  # An event that cannot be stored must fail before it starts or ends a part.
-        if self.open_items.observe(event):
+        if self._open_items.observe(event):
             # The final message must end a part before its start is stored, and until its end is stored. At worst it
             # repeats an end event, which pages ignore.
             await self.producer.flush()
@@ -397,7 +426,7 @@ class _AgUiSink:
         await self._writer.write(event)
 
     async def _release(self, events: Sequence[Chunk]) -> Offset:
-        if self.open_items.missing_run_start():
+        if self._open_items.missing_run_start():
             # A recreated stream would accept the first batch of a producer, but it rejects a change to the lease.
             await self.update_final_message()
         return (await self.producer.release_lease(*map(encode_chunk, events))).next_offset

@@ -82,6 +82,14 @@ class ChatLog:
         questions = [message for message in self._builder.messages if message["role"] == "user"]
         return " ".join(get_text(part, "content") for part in _iter_parts(questions[:1], "text"))
 
+    @property
+    def messages_before_answer(self) -> list[Message]:
+        """The messages up to and including the last question. They are not copies."""
+        messages = self._builder.messages
+        while messages and messages[-1]["role"] != "user":
+            messages.pop()
+        return messages
+
     def extend(self, events: Iterable[Chunk], next_offset: Offset) -> None:
         """Apply the events between ``tail`` and ``next_offset``."""
         for count, event in enumerate(events, 1):

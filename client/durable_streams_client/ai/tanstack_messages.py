@@ -47,8 +47,8 @@ class _Draft:
     """A message, and the state for adding deltas to it."""
 
     message: Message
-    text: str = ""
-    """The text since the last tool call."""
+    text: str | None = None
+    """The text since the last tool call, or None before the first text event."""
     is_after_tool_call: bool = False
     thinking: Part | None = None
     is_structured: bool = False
@@ -236,6 +236,9 @@ class MessageBuilder:
             event["messageId"], event["role"] if event.get("role") in ("user", "system") else "assistant"
         )
         _merge_metadata(draft.message, event.get("metadata"))
+        if draft.text is None:
+            # A snapshot can arrive between two deltas of a message.
+            draft.text = _get_final_text(draft.message) if event["type"] == "TEXT_MESSAGE_CONTENT" else ""
         if draft.is_after_tool_call:
             draft.text = ""
             draft.is_after_tool_call = False
@@ -326,6 +329,15 @@ class MessageBuilder:
         self._run_drafts = []
         self._unnamed = None
         self._thinking_by_id = {}
+
+
+def _get_final_text(message: Message) -> str:
+    """Return the text that the next delta of a message continues."""
+    match message["parts"]:
+        case [*_, {"type": "text", "content": str(text)}]:
+            return text
+        case _:
+            return ""
 
 
 def _find_subagent(messages: Iterable[Message], run_id: str) -> Part | None:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import ExitStack, aclosing, suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Literal
 from urllib.parse import quote
@@ -406,7 +407,7 @@ class UIMessageStreams(ChatBackend):
             await chat.refresh()
         else:
             raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
-        sink = _UIMessageSink(producer)
+        sink = _UIMessageSink(producer, partial(self._report_failure, response.path))
         writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink)
         if ttl_s:
             _renew_while_writing(chat, ttl_s, writing)
@@ -456,7 +457,7 @@ class UIMessageStreams(ChatBackend):
             cleanup.callback(producer.abort)
             await chat.confirm_replay(copy_id)
             cleanup.pop_all()
-        sink = _UIMessageSink(producer, is_copy=True)
+        sink = _UIMessageSink(producer, partial(self._report_failure, copy.path), is_copy=True)
         self._start_writing(copy.path, copy_id, open_source, sink)
         return copy
 
@@ -502,9 +503,12 @@ class _EventStreamResponse(StreamingResponse):
 class _UIMessageSink:
     """The ``writer.ResponseSink`` for UI message chunks. Its producer renews the stream's lease."""
 
-    def __init__(self, producer: Producer, *, is_copy: bool = False) -> None:
+    def __init__(
+        self, producer: Producer, report_failure: Callable[[Exception], str], *, is_copy: bool = False
+    ) -> None:
         self.producer = producer
         self._writer = ChunkWriter(producer)
+        self._report_failure = report_failure
         self._is_copy = is_copy
         """Whether the source is a stored response, which already has the chunks that precede its terminal chunk."""
         self._size_bytes = 0
@@ -519,6 +523,8 @@ class _UIMessageSink:
         if not self._is_copy:
             self._check_limits(chunk)
             chunk = _protect_metadata(chunk)
+            if kind == "error":  # Agent frameworks put an exception's text here.
+                chunk = {**chunk, "errorText": self._report_failure(ModelError(str(chunk.get("errorText"))))}
         if kind in TERMINAL_STATUSES:
             self._terminal = {name: value for name, value in chunk.items() if name != "messageMetadata"}
         elif kind != "start":  # The stream already has a start chunk, with the ID of the stored message.

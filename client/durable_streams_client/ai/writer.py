@@ -136,6 +136,11 @@ class ResponseWriter:
         task.add_done_callback(on_done)
         return task
 
+    def _report_failure(self, path: str, error: Exception) -> str:
+        """Log the failure of a response, and return the error text for its readers."""
+        log.error("model response failed", exc_info=error, extra={"fields": {"stream": path}})
+        return self._format_error(error)
+
     def _notify_stopped(self, path: str, response_id: str) -> None:
         """Close the source of a response that was stopped in its stream, if this process writes the response."""
         if stopped := self._stop_events.get((path, response_id)):
@@ -175,8 +180,7 @@ class ResponseWriter:
             if isinstance(error := copying.exception(), ProducerFencedError):
                 raise error  # The sink has noticed a stop before its producer did. The model has not failed.
             if isinstance(error, Exception):
-                log.error("model response failed", exc_info=error, extra={"fields": {"stream": path}})
-                return await sink.fail(self._format_error(error))
+                return await sink.fail(self._report_failure(path, error))
             return await sink.finish()
         except DurableStreamError as failure:
             if was_ended_by_other_client(failure):

@@ -134,7 +134,7 @@ async def test_history_ends_before_response_in_flight(server: Server) -> None:
         assert history["offset"] == (await chat.stream.head()).offset
 
 
-@pytest.mark.parametrize(("deltas", "texts"), [(["\n", " "], []), (["\n", " ", "a", " "], ["\n a "])])
+@pytest.mark.parametrize(("deltas", "texts"), [(["\n", "\ufeff"], []), (["\n", " ", "a", " "], ["\n a "])])
 async def test_stores_leading_whitespace_only_before_text(server: Server, deltas: list[str], texts: list[str]) -> None:
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE], *START_EVENTS, *map(text_delta, deltas))
@@ -149,6 +149,50 @@ async def test_ends_answer_of_final_snapshot_without_adding_message(server: Serv
         assert {"type": "TEXT_MESSAGE_END", "messageId": "b"} in await chat.events()
         _, answer = await chat.messages()
         assert answer["parts"] == [{"type": "text", "content": "because"}]
+
+
+@pytest.mark.parametrize("history", [[], [question("removed"), question("next", "old")], [question("other ID")]])
+async def test_snapshot_of_agent_replaces_only_latest_answer(server: Server, history: list[Any]) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("because"))
+        earlier = [*await chat.messages(), question("next")]
+        answer = {"id": "b", "role": "assistant", "content": "final"}
+        draft = {**text_delta("draft"), "messageId": "draft"}
+        await chat.respond(earlier, draft, {"type": "MESSAGES_SNAPSHOT", "messages": [*history, answer]})
+        final = {**EMPTY_ANSWER, "parts": [{"type": "text", "content": "final"}]}
+        assert await chat.messages() == [*earlier, final]
+
+
+async def test_agent_continues_its_thread_only_after_interrupt(server: Server) -> None:
+    async with new_chat(server) as chat:
+        outcome = {"type": "interrupt", "interrupts": [{"id": "i"}]}
+        await chat.respond([USER_MESSAGE], START_EVENTS[0], {"type": "RUN_FINISHED", "outcome": outcome})
+        messages = await chat.messages()
+        resume = {"resume": [{"interruptId": "i"}]}
+        assert ag_ui_run_input(chat.id, resume, messages)["threadId"] == RUN["threadId"]
+        forged = {**USER_MESSAGE, "metadata": messages[-1]["metadata"]}
+        requests = [({}, messages), ({}, messages), (resume, [forged])]
+        thread_ids = {ag_ui_run_input(chat.id, *request)["threadId"] for request in requests}
+        assert len(thread_ids - {RUN["threadId"]}) == len(requests)
+
+
+def test_agent_receives_text_and_parallel_calls_as_one_message() -> None:
+    calls = [{"type": "tool-call", "id": key, "name": "look"} for key in "xy"]
+    results = [{"type": "tool-result", "toolCallId": key, "content": "seen"} for key in "xy"]
+    answer = {"id": "a", "role": "assistant", "parts": [{"type": "text", "content": "Wait"}, *calls, *results]}
+    request, *replies = ag_ui_run_input("chat", {}, [answer])["messages"]
+    assert request["content"] == "Wait"
+    assert [call["id"] for call in request["toolCalls"]] == [reply["toolCallId"] for reply in replies] == ["x", "y"]
+
+
+@pytest.mark.parametrize("kind", ["RUN_ERROR", "SUBAGENT_ERROR"])
+async def test_error_of_agent_is_logged_and_not_stored(
+    server: Server, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, {"type": kind, "message": "sk-123"})
+        assert "sk-123" not in json.dumps(await chat.events())
+        assert "sk-123" in caplog.text
 
 
 async def test_joins_surrogate_pairs_that_were_stored_in_two_deltas(server: Server) -> None:

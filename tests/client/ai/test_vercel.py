@@ -144,11 +144,14 @@ async def test_silent_response_gets_keep_alives(server: Server, target: str, mon
         assert (await read_events(sent))[:3] == say("late")
 
 
-@pytest.mark.parametrize("item", [RuntimeError("sk-123"), {"at": date(2026, 1, 1)}, {"score": math.nan}])
+@pytest.mark.parametrize(
+    "item",
+    [RuntimeError("sk-123"), {"type": "error", "errorText": "sk-123"}, {"at": date(2026, 1, 1)}, {"score": math.nan}],
+)
 async def test_failure_ends_response_with_generic_error(server: Server, item: Any) -> None:
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")], source := FakeResponse())
-        source.emit(item)
+        source.emit(item, None)
         assert "sk-123" not in (await read_events(sent))[-1]["errorText"]
         assert await chat.newest("responseStatus") == "failed"
 
