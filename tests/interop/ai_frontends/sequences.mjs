@@ -33,7 +33,8 @@ const TOOLS = [
 
 const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
-const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0].content)
+/** Return the texts of the questions. Another tab's question has no parts between its first two events. */
+const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0]?.content)
 
 /** Send a request over a network with uneven latency. */
 async function fetchWithLatency(url, init) {
@@ -48,7 +49,7 @@ const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type })
 
 /** Remove the page's own clock, and the empty metadata that TanStack AI adds after a run but not after a snapshot. */
 function comparable(messages) {
-  const isIgnored = (key, value) => key === "createdAt" || (key === "metadata" && isEmpty(value))
+  const isIgnored = (key, value) => key === "createdAt" || (["metadata", "tanstack"].includes(key) && isEmpty(value))
   const isEmpty = (metadata) => ["{}", '{"tanstack":{}}'].includes(JSON.stringify(metadata))
   const copy = JSON.parse(JSON.stringify(messages, (key, value) => (isIgnored(key, value) ? undefined : value)))
   // A snapshot merges a message that has only reasoning into an assistant message that follows it.
