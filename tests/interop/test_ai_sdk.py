@@ -92,6 +92,7 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
     "scenario",
     [
         "change_between_history_and_resume",
+        "approval_keeps_question_that_page_has_missed",
         "ended_sync_leaves_response_running",
         "stop_does_not_restart_continuation",
         "synced_page_removes_only_what_it_has_shown",

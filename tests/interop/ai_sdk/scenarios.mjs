@@ -49,6 +49,19 @@ const scenarios = {
     }
   },
 
+  async approval_keeps_question_that_page_has_missed() {
+    for (const options of VARIANTS.map(newChat)) {
+      const page = await new Page({ ...options, isPassive: true }).load()
+      await new Page(options).chat.sendMessage({ text: "approved_tool ends 0" })
+      const stored = await storedMessages(options.id)
+      await page.chat.resumeStream()
+      await page.chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true })
+      await page.chat.sendMessage()
+      assert.deepEqual(await storedMessages(options.id), stored)
+      assert.match(page.errors.join(), /changed in another tab/)
+    }
+  },
+
   async ended_sync_leaves_response_running() {
     for (const options of VARIANTS.map(newChat)) {
       const page = new Page(options).sync()

@@ -79,6 +79,7 @@ export function applyRequest(transcript, request, responseId, clientTools) {
   let answer = { id: chooseAnswerId(transcript, request), role: "assistant", parts: [] };
   if (request.messages.at(-1)?.role === "assistant" && !isRegeneration) {
     validateContinuation(transcript, request, clientTools);
+    if (!request.knownIds) requireLastQuestion(transcript, messages);
     answer = /** @type {Message} */ (messages.pop());
   }
   return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
@@ -172,6 +173,16 @@ function requireKnown(transcript, messages, knownIds) {
   for (const message of transcript.messages) {
     requireCurrent(keptIds.has(message.id) || knownIds.has(message.id) || knownIds.has(responseIdOf(message)));
   }
+}
+
+/**
+ * Reject a continuation that would remove its own question. A resumed page can receive an answer without it.
+ * @param {Transcript} transcript
+ * @param {Message[]} messages
+ */
+function requireLastQuestion(transcript, messages) {
+  const question = transcript.messages.filter(({ role }) => role === "user").at(-1);
+  if (question) requireCurrent(messages.some(({ id }) => id === question.id));
 }
 
 /**
