@@ -27,6 +27,8 @@ READY_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 30.0
 LOOPBACK = "127.0.0.1"
 LISTENERS = ("http", "grpc", "peer", "ops")
+MIN_PORT = 10_081
+"""Browsers and Node.js refuse some lower ports. The highest is 10080 (Fetch standard, "Port blocking")."""
 _reserved_ports: set[int] = set()
 
 
@@ -37,7 +39,7 @@ class NotReadyError(AssertionError):
 def free_ports(count: int) -> list[int]:
     """Reserve free ports outside the ephemeral range, so that a restarted server can bind them again."""
     low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
-    below = range(10_000, max(low, 10_000))
+    below = range(MIN_PORT, max(low, MIN_PORT))
     above = range(min(high + 1, 65_000), 65_000)
     candidates = [*(below if len(below) > 1_000 else ()), *(above if len(above) > 1_000 else ())] or range(
         20_000, 60_000
