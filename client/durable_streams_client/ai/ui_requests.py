@@ -87,9 +87,9 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
         _require_last_message_as_target(body)
     if body["messages"][-1]["role"] == "assistant" and not is_regeneration:
         _validate_continuation(transcript, body, client_tools)
-        if "knownIds" not in body:
-            _require_last_question(transcript, messages)
         answer = messages.pop()
+        if "knownIds" not in body and _lacks_last_question(transcript, messages):
+            messages = _find_messages_before(transcript, answer["id"])
     else:
         answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
     metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
@@ -200,11 +200,10 @@ def _require_known(transcript: Transcript, messages: list[Message], known_ids: s
         _require_current(message["id"] in kept_ids or message["id"] in known_ids or _response_id(message) in known_ids)
 
 
-def _require_last_question(transcript: Transcript, messages: list[Message]) -> None:
-    """Reject a continuation that would remove its own question. A resumed page can receive an answer without it."""
+def _lacks_last_question(transcript: Transcript, messages: list[Message]) -> bool:
+    """Return whether a page lacks the latest stored question. A resume delivers another tab's answer without it."""
     question_ids = [message["id"] for message in transcript.messages if message["role"] == "user"]
-    if question_ids:
-        _require_current(any(message["id"] == question_ids[-1] for message in messages))
+    return bool(question_ids) and all(message["id"] != question_ids[-1] for message in messages)
 
 
 def _require_last_message_as_target(body: Chunk) -> None:

@@ -53,12 +53,11 @@ const scenarios = {
     for (const options of VARIANTS.map(newChat)) {
       const page = await new Page({ ...options, isPassive: true }).load()
       await new Page(options).chat.sendMessage({ text: "approved_tool ends 0" })
-      const stored = await storedMessages(options.id)
       await page.chat.resumeStream()
       await page.chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true })
       await page.chat.sendMessage()
-      assert.deepEqual(await storedMessages(options.id), stored)
-      assert.match(page.errors.join(), /changed in another tab/)
+      const texts = (await storedMessages(options.id)).map(textOf)
+      assert.deepEqual(texts, ["approved_tool ends 0", "Answer to approved_tool ends 0"])
     }
   },
 

@@ -11,6 +11,7 @@ const CHANGES = ["truncate", "remove", "rewrite", "forge", "clear", "switchBranc
 const LOSSES = [undefined, undefined, undefined, undefined, "request", "response"]
 const ENDINGS = ["ends", "ends", "ends", "ends", "slow", "slow", "slow", "hangs", "hangs", "fails", "dies"]
 const EXPECTED_ERROR = /scripted|The answer was interrupted|changed in another tab|newest message/
+const QUESTION_TEXT = /^\w+ \w+ \d+$/
 const ACTION_COUNT = 8
 const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
@@ -72,7 +73,14 @@ class Sequence {
     page.onSent = ({ body: { messages, messageId, trigger }, status, prompt, startedAt }) => {
       const last = messages.at(-1)
       page.hasContinuedEarlierMessage = trigger === "submit-message" && ![undefined, last.id].includes(messageId)
-      if (status === 200) this.accepted.push({ page, messages, prompt, startedAt, endedAt: performance.now() })
+      const isContinuation = last.role === "assistant" && trigger === "submit-message"
+      if (status === 200 && isContinuation && lacksLastQuestion(messages, prompt)) {
+        // Such a request must leave the questions of the previous one, which `settle` therefore expects.
+        count("continuations without their question")
+        page.isStale = true
+      } else if (status === 200) {
+        this.accepted.push({ page, messages, prompt, startedAt, endedAt: performance.now() })
+      }
       this.trace.push(`  ${status ?? "lost"} in tab ${tab} for ${last.role === "user" ? textOf(last) : "a continuation"}`)
       count(`${status ?? "lost"} for ${last.role} messages`)
       // A stock page learns of another tab's change, or recovers from a broken connection, only when it reloads.
@@ -260,6 +268,11 @@ class Sequence {
       assert.ok(removers.some(({ page }) => page.shownIds.has(question.id)), `${textOf(question)} was never shown`)
     }
   }
+}
+
+function lacksLastQuestion(messages, prompt) {
+  const question = prompt.findLast(({ text }) => QUESTION_TEXT.test(text))
+  return question !== undefined && messages.every(({ id }) => id !== question.id)
 }
 
 /** Add the result of a tool that a page ran just before its own stop. The page sends it with its next request. */

@@ -79,8 +79,10 @@ export function applyRequest(transcript, request, responseId, clientTools) {
   let answer = { id: chooseAnswerId(transcript, request), role: "assistant", parts: [] };
   if (request.messages.at(-1)?.role === "assistant" && !isRegeneration) {
     validateContinuation(transcript, request, clientTools);
-    if (!request.knownIds) requireLastQuestion(transcript, messages);
     answer = /** @type {Message} */ (messages.pop());
+    if (!request.knownIds && lacksLastQuestion(transcript, messages)) {
+      messages = findMessagesBefore(transcript, answer.id);
+    }
   }
   return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
 }
@@ -176,13 +178,13 @@ function requireKnown(transcript, messages, knownIds) {
 }
 
 /**
- * Reject a continuation that would remove its own question. A resumed page can receive an answer without it.
+ * Return whether a page lacks the latest stored question. A resume delivers another tab's answer without it.
  * @param {Transcript} transcript
  * @param {Message[]} messages
  */
-function requireLastQuestion(transcript, messages) {
+function lacksLastQuestion(transcript, messages) {
   const question = transcript.messages.filter(({ role }) => role === "user").at(-1);
-  if (question) requireCurrent(messages.some(({ id }) => id === question.id));
+  return question !== undefined && messages.every(({ id }) => id !== question.id);
 }
 
 /**
