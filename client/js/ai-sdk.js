@@ -59,6 +59,11 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   /** The ID of the answer to the user's latest request. */
   let requestedAnswerId = "";
   /**
+   * The ID of an answer during which the page has also received an earlier response. `Chat` tracks only one response,
+   * so it may have dropped the answer's tool results.
+   */
+  let overlappedAnswerId = "";
+  /**
    * @type {{error: unknown, questionIds: string[]} | undefined} Set if the user's latest request has failed. An earlier
    *   response that is still in flight overwrites `chat.status` and `chat.error`.
    */
@@ -170,7 +175,8 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const failedId = chat.status === "error" && responseIdOf(before.lastMessage);
     const hasOutdatedError = failedId && failedId !== responseIdOf(newest);
     const showsNewest = chat.messages.includes(newest);
-    const hasMissedTool = !loaded && newest?.parts.some(isPendingTool);
+    const hasMissedTool = (!loaded || newest?.id === overlappedAnswerId) && newest?.parts.some(isPendingTool);
+    overlappedAnswerId = "";
     const needsResume = isStreaming(newest) || hasOutdatedError || hasMissedError || hasMissedTool;
     loaded = { ...before, lastMessage: chat.messages.at(-1), isLive: showsNewest && isStreaming(newest) };
     if (!showsNewest || !needsResume) return;
@@ -183,7 +189,10 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   /** Follow the newest response. Return early if the user sends a request, because a refusal requires a new load. */
   async function resume() {
     const answerId = requestedAnswerId;
-    const response = chat.resumeStream().finally(restoreError);
+    const response = chat.resumeStream().finally(() => {
+      if (requestedAnswerId !== answerId) overlappedAnswerId = requestedAnswerId;
+      restoreError();
+    });
     const ended = response.then(() => true);
     while (requestedAnswerId === answerId && !signal.aborted) {
       if (await Promise.race([ended, sleep(CHECK_INTERVAL_MS)])) return;
@@ -245,6 +254,9 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     failure = undefined;
     const ownIds = new Set([...chat.messages.map(({ id }) => id), answerId]);
     return send({ ...options, body }).finally(() => {
+      // `Chat` continues only its last message, and appends an earlier answer again if the user has removed it.
+      const index = chat.messages.findIndex(({ id }) => id === requestedAnswerId);
+      if (index >= 0 && index < chat.messages.length - 1) overlappedAnswerId = requestedAnswerId;
       if (requestedAnswerId !== answerId) return restoreError();
       isRequesting = false;
       if (chat.status === "error") recordFailure(ownIds);

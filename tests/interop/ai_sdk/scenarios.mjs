@@ -7,6 +7,22 @@ const VARIANTS = [6, 7].flatMap((version) => config.transports.map((transport) =
 const newChat = ({ version = 7, ...options } = {}) => ({ id: newChatId(version), version, ...options })
 const showsText = (page) => eventually(() => assert.match(JSON.stringify(page.chat.lastMessage), /Answer to/))
 
+/** Hold back the chunks of a page's next response, starting at the first one of this type. */
+function holdResponse({ transport }, type) {
+  const hold = { isReached: false }
+  const released = new Promise((resolve) => (hold.release = resolve))
+  async function transform(chunk, output) {
+    hold.isReached ||= chunk.type === type
+    if (hold.isReached) await released
+    output.enqueue(chunk)
+  }
+  transport.sendMessages = async (options) => {
+    delete transport.sendMessages
+    return (await transport.sendMessages(options)).pipeThrough(new TransformStream({ transform }))
+  }
+  return hold
+}
+
 const scenarios = {
   async provider_recordings() {
     for (const version of [6, 7]) {
@@ -58,6 +74,53 @@ const scenarios = {
       await page.chat.sendMessage()
       const texts = (await storedMessages(options.id)).map(textOf)
       assert.deepEqual(texts, ["approved_tool ends 0", "Answer to approved_tool ends 0"])
+    }
+  },
+
+  async tool_result_survives_late_chunks_of_replaced_answer() {
+    for (const version of [6, 7]) {
+      const page = new Page(newChat({ version })).sync()
+      const { chat } = page
+      await eventually(() => assert.ok(page.loadCount > 0))
+      const earlier = holdResponse(chat, "text-start")
+      const replaced = chat.sendMessage({ text: "text ends 0" })
+      await eventually(() => assert.ok(earlier.isReached))
+      const latest = holdResponse(chat, "tool-input-available")
+      chat.sendMessage({ text: "client_tool ends 1", messageId: chat.messages[0].id })
+      await eventually(() => assert.ok(latest.isReached))
+      earlier.release()
+      await replaced
+      latest.release()
+      await eventually(() => assert.equal(textOf(chat.lastMessage), "Answer to client_tool ends 1"))
+      page.close()
+    }
+  },
+
+  async tool_result_survives_late_resume() {
+    for (const version of [6, 7]) {
+      const options = newChat({ version })
+      const sender = new Page(options)
+      sender.chat.sendMessage({ text: "text hangs 0" })
+      await showsText(sender)
+      const page = new Page(options)
+      const { chat } = page
+      let deliver
+      chat.transport.reconnectToStream = async (request) => {
+        delete chat.transport.reconnectToStream
+        const stream = await chat.transport.reconnectToStream(request)
+        await new Promise((resolve) => (deliver = resolve))
+        return stream
+      }
+      page.sync()
+      await eventually(() => assert.ok(deliver))
+      const latest = holdResponse(chat, "tool-input-available")
+      chat.sendMessage({ text: "client_tool ends 1" })
+      await eventually(() => assert.ok(latest.isReached))
+      deliver()
+      await eventually(() => assert.equal(chat.status, "ready"))
+      latest.release()
+      await eventually(() => assert.equal(textOf(chat.lastMessage), "Answer to client_tool ends 1"))
+      page.close()
     }
   },
 
