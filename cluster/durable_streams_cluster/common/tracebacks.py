@@ -9,12 +9,12 @@ def drop_tracebacks(error: BaseException) -> None:
     Each API therefore calls this function when it converts an error to a response.
     """
     pending: list[BaseException | None] = [error]
-    visited: set[BaseException] = set()  # An error that is raised again from its group has that group as its context.
+    visited_ids: set[int] = set()  # An error that is raised again from its group has that group as its context.
     while pending:
         current = pending.pop()
-        if current is None or current in visited:
+        if current is None or id(current) in visited_ids:
             continue
-        visited.add(current)
+        visited_ids.add(id(current))
         current.__traceback__ = None
         pending.append(current.__context__)
         if isinstance(current, BaseExceptionGroup):

@@ -24,3 +24,13 @@ def test_handles_error_whose_context_is_its_own_group() -> None:
     assert error.__traceback__ is None
     assert error.__context__ is not None
     assert error.__context__.__traceback__ is None
+
+
+def test_drops_traceback_of_unhashable_error() -> None:
+    class UnhashableError(Exception):
+        __hash__ = None  # type: ignore[assignment]
+
+    with pytest.raises(UnhashableError) as raised:
+        raise UnhashableError
+    drop_tracebacks(raised.value)
+    assert raised.value.__traceback__ is None
