@@ -93,6 +93,7 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
     [
         "change_between_history_and_resume",
         "approval_keeps_question_that_page_has_missed",
+        "approval_keeps_edit_that_page_has_missed",
         "tool_result_survives_late_chunks_of_replaced_answer",
         "tool_result_survives_late_resume",
         "ended_sync_leaves_response_running",

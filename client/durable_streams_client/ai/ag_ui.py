@@ -160,7 +160,7 @@ class OpenItems:
         self._needs_message = True
 
     def observe(self, event: Chunk) -> bool:
-        """Update the state with an event, and return whether the end events from before it are no longer sufficient."""
+        """Update the state with an event, and return whether the lease's final message must be updated."""
         event_type = str(event.get("type"))
         kind, _, phase = event_type.rpartition("_")
         missing_id = self._missing_message_id

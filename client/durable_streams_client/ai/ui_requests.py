@@ -201,9 +201,9 @@ def _require_known(transcript: Transcript, messages: list[Message], known_ids: s
 
 
 def _lacks_last_question(transcript: Transcript, messages: list[Message]) -> bool:
-    """Return whether a page lacks the latest stored question. A resume delivers another tab's answer without it."""
-    question_ids = [message["id"] for message in transcript.messages if message["role"] == "user"]
-    return bool(question_ids) and all(message["id"] != question_ids[-1] for message in messages)
+    """Return whether a page lacks the stored version of the last question. A resume delivers only the answer."""
+    questions = [message for message in transcript.messages if message["role"] == "user"]
+    return bool(questions) and not any(is_same(message, questions[-1]) for message in messages)
 
 
 def _require_last_message_as_target(body: Chunk) -> None:

@@ -77,6 +77,20 @@ const scenarios = {
     }
   },
 
+  async approval_keeps_edit_that_page_has_missed() {
+    for (const options of VARIANTS.map(newChat)) {
+      const { chat } = new Page(options)
+      await chat.sendMessage({ text: "text ends 0" })
+      const page = await new Page({ ...options, isPassive: true }).load()
+      await chat.sendMessage({ text: "approved_tool ends 1", messageId: chat.messages[0].id })
+      await page.chat.resumeStream()
+      await page.chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true })
+      await page.chat.sendMessage()
+      const texts = (await storedMessages(options.id)).map(textOf)
+      assert.deepEqual(texts, ["approved_tool ends 1", "Answer to approved_tool ends 1"])
+    }
+  },
+
   async tool_result_survives_late_chunks_of_replaced_answer() {
     for (const version of [6, 7]) {
       const page = new Page(newChat({ version })).sync()

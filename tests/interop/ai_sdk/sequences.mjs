@@ -272,7 +272,8 @@ class Sequence {
 
 function lacksLastQuestion(messages, prompt) {
   const question = prompt.findLast(({ text }) => QUESTION_TEXT.test(text))
-  return question !== undefined && messages.every(({ id }) => id !== question.id)
+  if (question === undefined) return false
+  return textOf(messages.find(({ id }) => id === question.id)) !== question.text
 }
 
 /** Add the result of a tool that a page ran just before its own stop. The page sends it with its next request. */

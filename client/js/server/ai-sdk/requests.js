@@ -178,13 +178,13 @@ function requireKnown(transcript, messages, knownIds) {
 }
 
 /**
- * Return whether a page lacks the latest stored question. A resume delivers another tab's answer without it.
+ * Return whether a page lacks the stored version of the last question. A resume delivers only the answer.
  * @param {Transcript} transcript
  * @param {Message[]} messages
  */
 function lacksLastQuestion(transcript, messages) {
   const question = transcript.messages.filter(({ role }) => role === "user").at(-1);
-  return question !== undefined && messages.every(({ id }) => id !== question.id);
+  return question !== undefined && !messages.some((message) => isSame(message, question));
 }
 
 /**
