@@ -1,4 +1,4 @@
-import { defineConfig } from "vitest/config"
+import { defineConfig } from "vitest/config";
 
 export default defineConfig({
   cacheDir: `.vite`,
@@ -12,4 +12,4 @@ export default defineConfig({
     allowOnly: false,
     reporters: [`./reporter.mjs`],
   },
-})
+});

@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
-import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk";
 import { connect, getJob } from "durable-streams-cluster";
+import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 
 const A = "http://a/v1/stream/";
@@ -260,7 +260,10 @@ test("a consumer that does not read is suspended, and later resumes without a ga
   const resumed = await nextRequest();
   assert.deepEqual(offsets(resumed), ["b@undefined", "a@3"]);
   await resumed.sendPage("a", "4", "4", { streamClosed: true });
-  assert.equal(payloads(await text).reduce((firsts, payload) => firsts + payload[0], ""), "1234");
+  assert.equal(
+    payloads(await text).reduce((firsts, payload) => firsts + payload[0], ""),
+    "1234",
+  );
 });
 
 test("readers with different credentials never share a request", async () => {
@@ -280,8 +283,14 @@ test("the token goes only to streams and Yjs documents", async () => {
     fetch(url);
     await advance();
   }
-  assert.deepEqual(requests.map((request) => request.url), urls);
-  assert.deepEqual(requests.map((request) => Boolean(request.authorization)), [true, true, true, false, false]);
+  assert.deepEqual(
+    requests.map((request) => request.url),
+    urls,
+  );
+  assert.deepEqual(
+    requests.map((request) => Boolean(request.authorization)),
+    [true, true, true, false, false],
+  );
 });
 
 test("live=true means long-poll for a Yjs document and SSE for its awareness", async () => {
@@ -302,7 +311,10 @@ test("concurrent 401 responses renew the token once, and a second 401 is final o
   await nextRequest();
   await requests[0].respond(401);
   await requests[1].respond(401);
-  assert.deepEqual(requests.slice(2).map((request) => request.authorization), ["Bearer t2", "Bearer t2"]);
+  assert.deepEqual(
+    requests.slice(2).map((request) => request.authorization),
+    ["Bearer t2", "Bearer t2"],
+  );
   assert.equal(new TextDecoder().decode(requests[3].init.body), "x");
   await requests[3].respond(401);
   await requests[2].respond(401);
@@ -333,7 +345,11 @@ test("a forbidden read is repeated once with a new token", async () => {
 
 test("a request with the old token cannot end a read whose token has been renewed", async () => {
   let resolveToken;
-  const token = mock.fn(() => new Promise((resolve) => (resolveToken = resolve)), () => "t1", { times: 1 });
+  const token = mock.fn(
+    () => new Promise((resolve) => (resolveToken = resolve)),
+    () => "t1",
+    { times: 1 },
+  );
   const { collectStream } = open({ token });
   const shared = collectStream("shared");
   await (await nextRequest()).send("shared", "error", FORBIDDEN);
@@ -347,13 +363,20 @@ test("a request with the old token cannot end a read whose token has been renewe
 });
 
 test("a forbidden request is repeated once, and a failed renewal keeps the previous token", async () => {
-  const token = mock.fn(() => Promise.reject(new Error("the backend is down")), () => "t1", { times: 1 });
+  const token = mock.fn(
+    () => Promise.reject(new Error("the backend is down")),
+    () => "t1",
+    { times: 1 },
+  );
   const { read } = open({ token });
   const write = read("a", { method: "POST", body: "x" });
   await (await nextRequest()).respond(403);
   await requests[1].respond(403);
   assert.equal((await write).status, 403);
-  assert.deepEqual(requests.map((request) => request.authorization), ["Bearer t1", "Bearer t1"]);
+  assert.deepEqual(
+    requests.map((request) => request.authorization),
+    ["Bearer t1", "Bearer t1"],
+  );
   assert.equal(token.mock.callCount(), 2);
 });
 
@@ -449,7 +472,10 @@ test("followStream resumes, ends with its stream, and throws an error", async ()
   request = await nextRequest();
   assert.deepEqual(offsets(request), ["a?data_encoding=base64@1"]);
   await request.sendPage("a", "", "1", { streamClosed: true });
-  assert.deepEqual(events, [{ type: "data", path: "a", data: [1], offset: "1" }, { type: "closed", path: "a" }]);
+  assert.deepEqual(events, [
+    { type: "data", path: "a", data: [1], offset: "1" },
+    { type: "closed", path: "a" },
+  ]);
   assert.equal(missing[0].status, 404);
 });
 
@@ -528,7 +554,8 @@ test("getJob keeps a final marker, and otherwise reports why the stream was clos
     [{ closed: true, jobMarker: jobMarker("failed") }, ["failed", 2, "OSError"]],
     [{ closed: true, leaseExpired: true, jobMarker: jobMarker("interrupted") }, ["failed", 2, "no worker"]],
   ];
-  for (const [stream, [status, attempt, reason]] of cases) assert.deepEqual(getJob(stream), { status, attempt, reason });
+  for (const [stream, [status, attempt, reason]] of cases)
+    assert.deepEqual(getJob(stream), { status, attempt, reason });
 });
 
 const FIREWALLS = {
@@ -606,7 +633,11 @@ test("syncChat holds no long poll while the page receives a response", async () 
   const chat = Object.create({ id: "1", status: "ready", messages: [] });
   const openPolls = () => requests.filter(({ url, init }) => url.includes("/changes") && !init.signal.aborted).length;
   const endSync = syncChat(chat, { fetch, onRetry });
-  for (const [status, expected] of [["ready", 1], ["streaming", 0], ["ready", 1]]) {
+  for (const [status, expected] of [
+    ["ready", 1],
+    ["streaming", 0],
+    ["ready", 1],
+  ]) {
     chat.status = status;
     await advance(1000);
     assert.equal(openPolls(), expected, status);
@@ -663,7 +694,10 @@ test("a read fails over to the next URL, but a write is never resent", async () 
   const write = read("a", { method: "POST", body: "x" });
   await (await nextRequest()).cut();
   await assert.rejects(write, TypeError);
-  assert.deepEqual(requests.map((request) => request.url), [`${A}a`, `${B}a`, `${B}a`]);
+  assert.deepEqual(
+    requests.map((request) => request.url),
+    [`${A}a`, `${B}a`, `${B}a`],
+  );
 });
 
 const FAILURES = {
@@ -784,7 +818,10 @@ test("a prefix resumes with the state of each stream", async () => {
   await request.cut();
   assert.equal((await nextRequest()).entries.prefixes[0].offset, undefined);
   assert.deepEqual(events[5], { type: "data", path: "p é/open", data: [1, 2], offset: "2" });
-  assert.deepEqual(events.slice(6).map((event) => event.type), ["closed", "deleted", "error", "listed"]);
+  assert.deepEqual(
+    events.slice(6).map((event) => event.type),
+    ["closed", "deleted", "error", "listed"],
+  );
 });
 
 test("a resumed prefix reports only the differences, whichever streams the server skips", async () => {
@@ -806,7 +843,10 @@ test("a resumed prefix reports only the differences, whichever streams the serve
   const replacement = ["deleted p/replaced", "created p/replaced"];
   assert.deepEqual(summary, ["data p/kept", ...replacement, "deleted p/deleted", "listed undefined"]);
   const { streams } = (await nextRequest()).entries;
-  assert.deepEqual(streams.map((stream) => `${stream.streamId}@${stream.offset}`), ["kept@1", "successor@-1"]);
+  assert.deepEqual(
+    streams.map((stream) => `${stream.streamId}@${stream.offset}`),
+    ["kept@1", "successor@-1"],
+  );
 });
 
 test("a prefix that reports only changes remembers no streams", async () => {

@@ -1,15 +1,15 @@
 // The routes of tanstack_backend.py on `createChatHandler`. It prints each unexpected error.
 // Usage: node backend.mjs LISTENER_FD HTTP_URL SIGNING_KEY
-import { createServer } from "node:http"
-import { Readable } from "node:stream"
-import { Cluster, mint, tenantPrefix } from "durable-streams-cluster/server"
-import { createChatHandler } from "durable-streams-cluster/server/tanstack"
-import { CLIENT_TOOLS, generate, PROVIDER_ERROR } from "./model.mjs"
+import { createServer } from "node:http";
+import { Readable } from "node:stream";
+import { Cluster, mint, tenantPrefix } from "durable-streams-cluster/server";
+import { createChatHandler } from "durable-streams-cluster/server/tanstack";
+import { CLIENT_TOOLS, generate, PROVIDER_ERROR } from "./model.mjs";
 
-const [listenerFd, url, signingKey] = process.argv.slice(2)
+const [listenerFd, url, signingKey] = process.argv.slice(2);
 /** The messages that the model has received, by the ID of the request. */
-const prompts = new Map()
-const authenticate = (request) => request.headers.get("cookie")?.replace("user=", "")
+const prompts = new Map();
+const authenticate = (request) => request.headers.get("cookie")?.replace("user=", "");
 
 const chats = createChatHandler({
   cluster: new Cluster({ url, signingKey }),
@@ -18,35 +18,35 @@ const chats = createChatHandler({
   clientTools: CLIENT_TOOLS,
   leaseSeconds: 30,
   generate(context) {
-    prompts.set(context.request.headers.get("request-id"), JSON.stringify(context.params.messages))
-    return generate(context)
+    prompts.set(context.request.headers.get("request-id"), JSON.stringify(context.params.messages));
+    return generate(context);
   },
   onError(error) {
-    if (!error.message.includes(PROVIDER_ERROR)) console.error(error)
+    if (!error.message.includes(PROVIDER_ERROR)) console.error(error);
   },
-})
+});
 
 async function serve(request) {
-  const [, route, id, action, messageId] = new URL(request.url).pathname.split("/").map(decodeURIComponent)
-  const user = authenticate(request)
-  if (route === "prompts") return new Response(prompts.get(id) ?? "null")
-  if (route === "token") return Response.json(await mint(signingKey, { read: tenantPrefix(user), ttlSeconds: 1 }))
-  if (action === "messages") return Response.json(await chats.messages(id, { user }))
-  if (action === "removed") return Response.json(await chats.removedMessages(id, { user }))
-  if (action !== "notices") return chats(request)
-  const notice = { id: messageId, role: "assistant", parts: [{ type: "text", content: "A notice" }] }
-  await chats.updateMessages(id, (messages) => [notice, ...messages], { user })
-  return new Response()
+  const [, route, id, action, messageId] = new URL(request.url).pathname.split("/").map(decodeURIComponent);
+  const user = authenticate(request);
+  if (route === "prompts") return new Response(prompts.get(id) ?? "null");
+  if (route === "token") return Response.json(await mint(signingKey, { read: tenantPrefix(user), ttlSeconds: 1 }));
+  if (action === "messages") return Response.json(await chats.messages(id, { user }));
+  if (action === "removed") return Response.json(await chats.removedMessages(id, { user }));
+  if (action !== "notices") return chats(request);
+  const notice = { id: messageId, role: "assistant", parts: [{ type: "text", content: "A notice" }] };
+  await chats.updateMessages(id, (messages) => [notice, ...messages], { user });
+  return new Response();
 }
 
 const server = createServer(async (incoming, outgoing) => {
-  const { method, headers } = incoming
-  const disconnect = new AbortController()
-  outgoing.on("close", () => disconnect.abort())
-  const body = method === "GET" ? undefined : Readable.toWeb(incoming)
-  const init = { method, headers, body, duplex: "half", signal: disconnect.signal }
-  const response = await serve(new Request(`http://${headers.host}${incoming.url}`, init))
-  outgoing.writeHead(response.status, Object.fromEntries(response.headers)).end(await response.text())
-})
-server.keepAliveTimeout = 3_600_000 // Closing an idle connection could race with its next request.
-server.listen({ fd: Number(listenerFd) })
+  const { method, headers } = incoming;
+  const disconnect = new AbortController();
+  outgoing.on("close", () => disconnect.abort());
+  const body = method === "GET" ? undefined : Readable.toWeb(incoming);
+  const init = { method, headers, body, duplex: "half", signal: disconnect.signal };
+  const response = await serve(new Request(`http://${headers.host}${incoming.url}`, init));
+  outgoing.writeHead(response.status, Object.fromEntries(response.headers)).end(await response.text());
+});
+server.keepAliveTimeout = 3_600_000; // Closing an idle connection could race with its next request.
+server.listen({ fd: Number(listenerFd) });

@@ -1,73 +1,73 @@
 // Opens each chat in several pages, built from the real TanStack AI client, and compares them.
 // Usage: node pages.mjs PACKAGE TRANSPORT BACKEND_URL READ_URL CASES_JSON
-import assert from "node:assert/strict"
-import { setTimeout as sleep } from "node:timers/promises"
-import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
-import { chatConnection } from "durable-streams-cluster/tanstack"
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport";
+import { chatConnection } from "durable-streams-cluster/tanstack";
 
-const [packageName, transport, backend, readUrl, cases] = process.argv.slice(2)
-const library = await import(packageName)
-const isIdle = (status) => status === "ready" || status === "error"
-const route = (name, id) => `${backend}/${name}/${encodeURIComponent(id)}`
+const [packageName, transport, backend, readUrl, cases] = process.argv.slice(2);
+const library = await import(packageName);
+const isIdle = (status) => status === "ready" || status === "error";
+const route = (name, id) => `${backend}/${name}/${encodeURIComponent(id)}`;
 
 async function call(method, name, id) {
-  const response = await fetch(route(name, id), { method })
-  assert.ok(response.ok, `${name}: status ${response.status}`)
-  return response.status === 204 ? null : response.json()
+  const response = await fetch(route(name, id), { method });
+  assert.ok(response.ok, `${name}: status ${response.status}`);
+  return response.status === 204 ? null : response.json();
 }
 
 async function eventually(check) {
   for (const deadline = Date.now() + 10_000; ; await sleep(100)) {
     try {
-      return check()
+      return check();
     } catch (error) {
-      if (Date.now() > deadline) throw error
+      if (Date.now() > deadline) throw error;
     }
   }
 }
 
 function comparable(messages) {
   // `createdAt` comes from the page's own clock.
-  const copy = JSON.parse(JSON.stringify(messages, (key, value) => (key === "createdAt" ? undefined : value)))
+  const copy = JSON.parse(JSON.stringify(messages, (key, value) => (key === "createdAt" ? undefined : value)));
   for (const message of copy) {
-    if (JSON.stringify(message.metadata?.tanstack) === "{}") delete message.metadata.tanstack
-    if (JSON.stringify(message.metadata) === "{}") delete message.metadata
-    if (packageName !== "tanstack-0") continue
+    if (JSON.stringify(message.metadata?.tanstack) === "{}") delete message.metadata.tanstack;
+    if (JSON.stringify(message.metadata) === "{}") delete message.metadata;
+    if (packageName !== "tanstack-0") continue;
     // Snapshots have the format of 1.x, which has more metadata and no step IDs.
-    delete message.metadata?.tanstack
-    delete message.metadata?.error
-    if (Object.keys(message.metadata ?? {}).length === 0) delete message.metadata
+    delete message.metadata?.tanstack;
+    delete message.metadata?.error;
+    if (Object.keys(message.metadata ?? {}).length === 0) delete message.metadata;
     for (const part of message.parts) {
-      delete part.stepId
-      delete part.redacted
-      if (part.type === "tool-result") delete part.metadata
+      delete part.stepId;
+      delete part.redacted;
+      if (part.type === "tool-result") delete part.metadata;
     }
   }
-  return copy
+  return copy;
 }
 
 async function connectOfficialTransport(id, replay) {
-  const { messages, offset, path } = await call("GET", "chats", id)
+  const { messages, offset, path } = await call("GET", "chats", id);
   const connection = durableStreamConnection({
     sendUrl: route("chats", id),
     readUrl: `${readUrl}/${path.split("/").map(encodeURIComponent).join("/")}`,
     initialOffset: replay ? "-1" : offset,
-  })
-  return { connection, initialMessages: replay ? [] : messages }
+  });
+  return { connection, initialMessages: replay ? [] : messages };
 }
 
 async function open(id, { tools, replay } = {}) {
   const options =
     transport === "official"
       ? await connectOfficialTransport(id, replay)
-      : { connection: chatConnection({ api: route("chats", id), url: readUrl }) }
-  let isLoaded = transport === "official"
-  const chat = new library.ChatClient({ id, threadId: id, tools, onChunk: () => (isLoaded = true), ...options })
-  chat.attach?.()
-  chat.subscribe()
-  await eventually(() => assert.ok(isLoaded))
+      : { connection: chatConnection({ api: route("chats", id), url: readUrl }) };
+  let isLoaded = transport === "official";
+  const chat = new library.ChatClient({ id, threadId: id, tools, onChunk: () => (isLoaded = true), ...options });
+  chat.attach?.();
+  chat.subscribe();
+  await eventually(() => assert.ok(isLoaded));
   // In a page that only watches, 0.x resets the status after the first run and never again.
-  const hasStatus = packageName !== "tanstack-0" || tools !== undefined
+  const hasStatus = packageName !== "tanstack-0" || tools !== undefined;
   return {
     send: (content) => chat.sendMessage(content),
     regenerate: () => chat.reload(),
@@ -75,65 +75,65 @@ async function open(id, { tools, replay } = {}) {
     isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || (hasStatus && !isIdle(chat.getStatus())),
     hasError: () => chat.getError() !== undefined,
     close: () => chat.unsubscribe(),
-  }
+  };
 }
 
 async function assertAgree(pages) {
   await eventually(() => {
     for (const [name, page] of Object.entries(pages)) {
-      assert.ok(!page.isBusy(), `the page "${name}" is still busy`)
-      assert.deepEqual({ [name]: page.messages() }, { [name]: pages.sender.messages() })
+      assert.ok(!page.isBusy(), `the page "${name}" is still busy`);
+      assert.deepEqual({ [name]: page.messages() }, { [name]: pages.sender.messages() });
     }
-  })
+  });
 }
 
 // The backend pauses the first response of a chat halfway. `action` is the request that lets it continue or ends it.
 async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates, comparesStore }) {
-  const id = `${name}:${packageName} ä%41?#&+@${crypto.randomUUID()}`
-  const toolInputs = []
-  const execute = async (input) => (toolInputs.push(input), { temperature: -7 })
-  const tools = hasTool ? [{ __toolSide: "client", name: "weather", description: "", execute }] : []
-  const pages = { sender: await open(id, { tools }) }
+  const id = `${name}:${packageName} ä%41?#&+@${crypto.randomUUID()}`;
+  const toolInputs = [];
+  const execute = async (input) => (toolInputs.push(input), { temperature: -7 });
+  const tools = hasTool ? [{ __toolSide: "client", name: "weather", description: "", execute }] : [];
+  const pages = { sender: await open(id, { tools }) };
   try {
-    pages.otherTab = await open(id)
-    const sent = pages.sender.send(message)
-    await call("GET", "paused", id)
-    pages.reloadedHalfway = await open(id)
-    await call("POST", action, id)
-    await sent
-    await assertAgree(pages)
+    pages.otherTab = await open(id);
+    const sent = pages.sender.send(message);
+    await call("GET", "paused", id);
+    pages.reloadedHalfway = await open(id);
+    await call("POST", action, id);
+    await sent;
+    await assertAgree(pages);
     await eventually(() => {
-      for (const page of Object.values(pages)) assert.equal(page.hasError(), fails)
-    })
-    if (hasTool) await eventually(() => assert.match(JSON.stringify(pages.sender.messages()), /Next answer/))
-    assert.deepEqual(toolInputs, hasTool ? [{ city: "Oslo" }] : [])
-    const shown = JSON.stringify(pages.sender.messages())
-    for (const text of shows) assert.ok(shown.includes(JSON.stringify(text).slice(1, -1)), `missing: ${text}`)
-    if (comparesStore) assert.deepEqual(comparable(await call("GET", "messages", id)), pages.sender.messages())
-    pages.reloadedAfterEnd = await open(id)
-    pages.replayed = await open(id, { replay: true })
-    await assertAgree(pages)
+      for (const page of Object.values(pages)) assert.equal(page.hasError(), fails);
+    });
+    if (hasTool) await eventually(() => assert.match(JSON.stringify(pages.sender.messages()), /Next answer/));
+    assert.deepEqual(toolInputs, hasTool ? [{ city: "Oslo" }] : []);
+    const shown = JSON.stringify(pages.sender.messages());
+    for (const text of shows) assert.ok(shown.includes(JSON.stringify(text).slice(1, -1)), `missing: ${text}`);
+    if (comparesStore) assert.deepEqual(comparable(await call("GET", "messages", id)), pages.sender.messages());
+    pages.reloadedAfterEnd = await open(id);
+    pages.replayed = await open(id, { replay: true });
+    await assertAgree(pages);
 
-    await (regenerates ? pages.sender.regenerate() : pages.sender.send("Next"))
-    assert.ok(!pages.sender.hasError())
-    assert.match(JSON.stringify(pages.sender.messages().at(-1)), /Next answer/)
-    pages.reloadedAfterNext = await open(id)
-    await assertAgree(pages)
+    await (regenerates ? pages.sender.regenerate() : pages.sender.send("Next"));
+    assert.ok(!pages.sender.hasError());
+    assert.match(JSON.stringify(pages.sender.messages().at(-1)), /Next answer/);
+    pages.reloadedAfterNext = await open(id);
+    await assertAgree(pages);
   } finally {
-    for (const page of Object.values(pages)) page.close()
+    for (const page of Object.values(pages)) page.close();
   }
 }
 
-let failures = 0
-const queue = JSON.parse(cases)
+let failures = 0;
+const queue = JSON.parse(cases);
 async function work() {
   for (let next; (next = queue.shift()); ) {
-    const timeout = sleep(60_000).then(() => assert.fail("a request of the page did not end"))
+    const timeout = sleep(60_000).then(() => assert.fail("a request of the page did not end"));
     await Promise.race([check(next), timeout]).catch((error) => {
-      failures++
-      console.log(`FAILED ${next.name} (${next.action}): ${error.message}`)
-    })
+      failures++;
+      console.log(`FAILED ${next.name} (${next.action}): ${error.message}`);
+    });
   }
 }
-await Promise.all(Array.from({ length: 3 }, work))
-process.exit(failures ? 1 : 0)
+await Promise.all(Array.from({ length: 3 }, work));
+process.exit(failures ? 1 : 0);

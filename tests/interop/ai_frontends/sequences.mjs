@@ -1,64 +1,64 @@
 // Drives two tabs through random actions, and compares them with each other, a fresh page and the stored messages.
 // Also compares each prompt that the model receives with the page that has sent the request.
 // Usage: node sequences.mjs python|typescript FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
-import assert from "node:assert/strict"
-import { createHash, randomInt, randomUUID } from "node:crypto"
-import { setTimeout as sleep } from "node:timers/promises"
-import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
-import { ChatClient } from "tanstack-1"
-import { chatConnection } from "durable-streams-cluster/tanstack"
+import assert from "node:assert/strict";
+import { createHash, randomInt, randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport";
+import { chatConnection } from "durable-streams-cluster/tanstack";
+import { ChatClient } from "tanstack-1";
 
-const [language, seeds, cluster, ...backends] = process.argv.slice(2)
+const [language, seeds, cluster, ...backends] = process.argv.slice(2);
 /** Only the Python backend has ReadProxy, and serves the official transport. */
-const IS_PYTHON = language === "python"
-const STEP_COUNT = 8
-const CONCURRENCY = 12
-const MAX_FAILURES = 5
-const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"]
-const ACTIONS = ["send", "send", "send", "send", "send", "stop", "approve", "reload", "lag", "notice", ...CHANGES]
-const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure", "blank"]
+const IS_PYTHON = language === "python";
+const STEP_COUNT = 8;
+const CONCURRENCY = 12;
+const MAX_FAILURES = 5;
+const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"];
+const ACTIONS = ["send", "send", "send", "send", "send", "stop", "approve", "reload", "lag", "notice", ...CHANGES];
+const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure", "blank"];
 /** The ways in which a request can fail. After "lost reply", the backend has stored the request. */
-const FAULTS = ["network", "overload", "lost reply"]
+const FAULTS = ["network", "overload", "lost reply"];
 /** The delays of requests and replies. A delayed read gets several changes at once. */
-const LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300]
-const FORGED_TEXT = "forged"
-const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs", "blank-hangs"]
-const AGENT_BEHAVIORS = ["server_tool", "server_approval", "server_approval"]
-const IMAGE = { type: "image", source: { type: "url", value: "https://example.com/cat.png" } }
-const TOOL = { __toolSide: "client", description: "", execute: async ({ city }) => ({ city, temperature: -7 }) }
+const LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300];
+const FORGED_TEXT = "forged";
+const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs", "blank-hangs"];
+const AGENT_BEHAVIORS = ["server_tool", "server_approval", "server_approval"];
+const IMAGE = { type: "image", source: { type: "url", value: "https://example.com/cat.png" } };
+const TOOL = { __toolSide: "client", description: "", execute: async ({ city }) => ({ city, temperature: -7 }) };
 const TOOLS = [
   { ...TOOL, name: "client_tool" },
   { ...TOOL, name: "client_approval", needsApproval: true },
-]
+];
 
-const counts = {}
-const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
+const counts = {};
+const count = (name) => (counts[name] = (counts[name] ?? 0) + 1);
 /** Return the texts of the questions. Another tab's question has no parts between its first two events. */
-const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0]?.content)
+const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0]?.content);
 
 /** Send a request over a network with uneven latency. */
 async function fetchWithLatency(url, init) {
-  const delay = () => sleep(LATENCIES_MS[randomInt(LATENCIES_MS.length)])
-  await delay()
-  const response = await fetch(url, init)
-  await delay()
-  return response
+  const delay = () => sleep(LATENCIES_MS[randomInt(LATENCIES_MS.length)]);
+  await delay();
+  const response = await fetch(url, init);
+  await delay();
+  return response;
 }
 
-const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking")
+const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking");
 
 /** Remove the page's own clock, and the empty metadata that TanStack AI adds after a run but not after a snapshot. */
 function comparable(messages) {
-  const isIgnored = (key, value) => key === "createdAt" || (["metadata", "tanstack"].includes(key) && isEmpty(value))
-  const isEmpty = (metadata) => ["{}", '{"tanstack":{}}'].includes(JSON.stringify(metadata))
-  const copy = JSON.parse(JSON.stringify(messages, (key, value) => (isIgnored(key, value) ? undefined : value)))
+  const isIgnored = (key, value) => key === "createdAt" || (["metadata", "tanstack"].includes(key) && isEmpty(value));
+  const isEmpty = (metadata) => ["{}", '{"tanstack":{}}'].includes(JSON.stringify(metadata));
+  const copy = JSON.parse(JSON.stringify(messages, (key, value) => (isIgnored(key, value) ? undefined : value)));
   // A snapshot merges a message that has only reasoning into an assistant message that follows it.
   return copy.filter((message, index) => {
-    const next = copy[index + 1]
-    if (!isOnlyThinking(message) || next?.role !== "assistant") return true
-    next.parts.unshift(...message.parts)
-    return false
-  })
+    const next = copy[index + 1];
+    if (!isOnlyThinking(message) || next?.role !== "assistant") return true;
+    next.parts.unshift(...message.parts);
+    return false;
+  });
 }
 
 /**
@@ -66,242 +66,252 @@ function comparable(messages) {
  * empty one in which pydantic-ai records a denied approval.
  */
 function withStoredId(message, prompt) {
-  if (message.role !== "assistant" || !/^msg-\d+-/.test(message.id)) return message
-  const reasoning = message.parts[0]?.content
+  if (message.role !== "assistant" || !/^msg-\d+-/.test(message.id)) return message;
+  const reasoning = message.parts[0]?.content;
   // With neither a stored ID nor stored content, the message is the page's own invention.
-  if (reasoning === FORGED_TEXT) return { ...message, id: FORGED_TEXT }
-  const stored = prompt.findLast(({ parts }) => parts[0]?.type === "thinking" && parts[0].content === reasoning)
-  count("answer without a stored ID")
-  return { ...message, id: stored?.id ?? message.id }
+  if (reasoning === FORGED_TEXT) return { ...message, id: FORGED_TEXT };
+  const stored = prompt.findLast(({ parts }) => parts[0]?.type === "thinking" && parts[0].content === reasoning);
+  count("answer without a stored ID");
+  return { ...message, id: stored?.id ?? message.id };
 }
 
 /** Return whether a snapshot has moved the reasoning of a page's message into a later message of the prompt. */
 function isMerged(message, prompt) {
-  if (!isOnlyThinking(message) || prompt.some(({ id }) => id === message.id)) return false
-  const storedParts = prompt.flatMap(({ parts }) => parts)
-  return message.parts.every(({ content }) => storedParts.some((part) => part.content === content))
+  if (!isOnlyThinking(message) || prompt.some(({ id }) => id === message.id)) return false;
+  const storedParts = prompt.flatMap(({ parts }) => parts);
+  return message.parts.every(({ content }) => storedParts.some((part) => part.content === content));
 }
 
 /** Check a prompt against the messages that its page showed. Only a stale page may lack some of the prompt. */
 function assertPrompt(prompt, shown, isCurrent) {
-  assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content")
-  const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }))
-  if (!isCurrent) return assert.equal(prompt.at(-1).id, shown.at(-1).id)
-  shown = shown.map((message) => withStoredId(message, prompt)).filter(({ id }) => id !== FORGED_TEXT)
-  shown = shown.filter((message) => !isMerged(message, prompt))
-  assert.deepEqual(outline(prompt), outline(shown))
+  assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content");
+  const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }));
+  if (!isCurrent) return assert.equal(prompt.at(-1).id, shown.at(-1).id);
+  shown = shown.map((message) => withStoredId(message, prompt)).filter(({ id }) => id !== FORGED_TEXT);
+  shown = shown.filter((message) => !isMerged(message, prompt));
+  assert.deepEqual(outline(prompt), outline(shown));
   // The page may not have read the end of an answer yet.
-  const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("")
+  const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("");
   for (const message of prompt) {
-    const text = textOf(shown.find(({ id }) => id === message.id))
-    assert.ok(text === FORGED_TEXT || textOf(message).startsWith(text), `the prompt lacks "${text}"`)
+    const text = textOf(shown.find(({ id }) => id === message.id));
+    assert.ok(text === FORGED_TEXT || textOf(message).startsWith(text), `the prompt lacks "${text}"`);
   }
 }
 
 /** Return an error's message, and both values of a failed comparison, because Node.js shortens their difference. */
 function describe({ message, operator, actual, expected }) {
-  if (operator !== "deepStrictEqual") return message
-  return `${message}\nactual: ${JSON.stringify(actual)}\nexpected: ${JSON.stringify(expected)}`
+  if (operator !== "deepStrictEqual") return message;
+  return `${message}\nactual: ${JSON.stringify(actual)}\nexpected: ${JSON.stringify(expected)}`;
 }
 
 async function eventually(check) {
   for (let delayMs = 20, deadline = Date.now() + 20_000; ; await sleep((delayMs *= 1.3))) {
     try {
-      return await check()
+      return await check();
     } catch (error) {
-      if (Date.now() > deadline) throw error
+      if (Date.now() > deadline) throw error;
     }
   }
 }
 
 /** A chat, and what its users have asked for. The text of each question is unique. */
 class Chat {
-  accepted = new Set()
+  accepted = new Set();
   /** The questions that a user has seen and then edited or discarded. No others may disappear. */
-  removable = new Set()
+  removable = new Set();
   /** The conversations that a tab has shown, to which it can return. */
-  branches = []
+  branches = [];
   /** Whether the tabs have agreed since the last action, so that the next request comes from a current page. */
-  isSettled = false
-  requestCount = 0
-  errors = []
+  isSettled = false;
+  requestCount = 0;
+  errors = [];
 
   constructor(id, user) {
-    this.path = `/chats/${encodeURIComponent(id)}`
-    this.cookie = `user=${user}`
+    this.path = `/chats/${encodeURIComponent(id)}`;
+    this.cookie = `user=${user}`;
   }
 
-  get = async (path) => (await fetch(backends[0] + path, { headers: { cookie: this.cookie } })).json()
+  get = async (path) => (await fetch(backends[0] + path, { headers: { cookie: this.cookie } })).json();
 
   /** Let the backend insert a message at the start of the chat. */
   async addNotice() {
-    this.requestCount++
-    const url = `${backends[0]}${this.path}/notices/${randomUUID()}`
-    const response = await fetch(url, { method: "POST", headers: { cookie: this.cookie } })
-    this.requestCount--
-    assert.ok(response.ok)
+    this.requestCount++;
+    const url = `${backends[0]}${this.path}/notices/${randomUUID()}`;
+    const response = await fetch(url, { method: "POST", headers: { cookie: this.cookie } });
+    this.requestCount--;
+    assert.ok(response.ok);
   }
 }
 
 /** A page. Tab 0 reads through the backend with a cookie, and tab 1 from the cluster with short-lived tokens. */
 class Tab {
-  tokenCount = 0
-  isLoaded = false
+  tokenCount = 0;
+  isLoaded = false;
   /** The way in which the next question fails, if any. */
-  fault
+  fault;
   /** Whether the tab's request must be accepted, because the tab was current and no other action has begun since. */
-  isCurrent = false
-  #lag
-  catchUp = () => {}
+  isCurrent = false;
+  #lag;
+  catchUp = () => {};
 
   /** With a `history`, the tab uses the official transport, and reads through ReadProxy. */
   constructor(chat, index, history) {
-    this.chat = chat
-    const token = () => (this.tokenCount++, chat.get("/token"))
-    const proxyUrl = IS_PYTHON ? `${backends[0]}/streams` : undefined
-    const reads = index === 0 ? { url: proxyUrl } : { url: `${cluster}/v1/stream/`, token }
-    const api = backends[index] + chat.path
+    this.chat = chat;
+    const token = () => (this.tokenCount++, chat.get("/token"));
+    const proxyUrl = IS_PYTHON ? `${backends[0]}/streams` : undefined;
+    const reads = index === 0 ? { url: proxyUrl } : { url: `${cluster}/v1/stream/`, token };
+    const api = backends[index] + chat.path;
     const options = history
       ? this.#useOfficialTransport(api, `${backends[index]}/streams`, history)
-      : { connection: chatConnection({ api, ...reads, fetch: this.#fetch }) }
-    this.stop ??= options.connection.stop
+      : { connection: chatConnection({ api, ...reads, fetch: this.#fetch }) };
+    this.stop ??= options.connection.stop;
     const onChunk = (event) => {
-      this.isLoaded ||= event.type === "MESSAGES_SNAPSHOT"
-      if (event.type === "RUN_ERROR" && !/provider has failed|was interrupted/.test(event.message)) chat.errors.push(event.message)
-    }
-    this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, onChunk, ...options })
-    this.client.attach()
-    this.client.subscribe()
+      this.isLoaded ||= event.type === "MESSAGES_SNAPSHOT";
+      if (event.type === "RUN_ERROR" && !/provider has failed|was interrupted/.test(event.message))
+        chat.errors.push(event.message);
+    };
+    this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, onChunk, ...options });
+    this.client.attach();
+    this.client.subscribe();
   }
 
   #useOfficialTransport(sendUrl, root, { messages, path, offset, lastResponseId }) {
-    const forwardedProps = { lastResponseId }
-    const readUrl = `${root}/${path.split("/").map(encodeURIComponent).join("/")}`
-    const headers = { cookie: this.chat.cookie }
-    this.isLoaded = true
-    this.stop = () => this.#fetch(`${sendUrl}/stop/${forwardedProps.lastResponseId || "none"}`, { method: "POST" })
+    const forwardedProps = { lastResponseId };
+    const readUrl = `${root}/${path.split("/").map(encodeURIComponent).join("/")}`;
+    const headers = { cookie: this.chat.cookie };
+    this.isLoaded = true;
+    this.stop = () => this.#fetch(`${sendUrl}/stop/${forwardedProps.lastResponseId || "none"}`, { method: "POST" });
     return {
-      connection: durableStreamConnection({ sendUrl, readUrl, headers, initialOffset: offset, fetchClient: this.#fetch }),
+      connection: durableStreamConnection({
+        sendUrl,
+        readUrl,
+        headers,
+        initialOffset: offset,
+        fetchClient: this.#fetch,
+      }),
       initialMessages: messages,
       forwardedProps,
       onCustomEvent(name, value) {
-        if (name === "durable-streams.response-started") forwardedProps.lastResponseId = value
+        if (name === "durable-streams.response-started") forwardedProps.lastResponseId = value;
       },
-    }
+    };
   }
 
   #fetch = async (url, init) => {
-    const { chat } = this
-    const headers = new Headers(init.headers)
-    if (!url.startsWith(cluster)) headers.set("cookie", chat.cookie)
+    const { chat } = this;
+    const headers = new Headers(init.headers);
+    if (!url.startsWith(cluster)) headers.set("cookie", chat.cookie);
     if (!url.includes(chat.path) || url.includes("/events?")) {
-      const response = await fetchWithLatency(url, { ...init, headers })
-      if (!response.body) return response
-      const transform = async (bytes, output) => (await this.#lag, output.enqueue(bytes))
-      return new Response(response.body.pipeThrough(new TransformStream({ transform })), response)
+      const response = await fetchWithLatency(url, { ...init, headers });
+      if (!response.body) return response;
+      const transform = async (bytes, output) => (await this.#lag, output.enqueue(bytes));
+      return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
     }
-    chat.requestCount++
+    chat.requestCount++;
     try {
-      const response = await (init.body ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }))
-      if (![200, 202, 204, 409, 429].includes(response.status)) chat.errors.push(`status ${response.status}`)
-      return response
+      const response = await (init.body ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }));
+      if (![200, 202, 204, 409, 429].includes(response.status)) chat.errors.push(`status ${response.status}`);
+      return response;
     } finally {
-      chat.requestCount--
+      chat.requestCount--;
     }
-  }
+  };
 
   async #post(url, init) {
-    const { chat, fault } = this
-    const { messages, resume, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body)
-    const [question] = questionsOf(messages.slice(-1))
-    this.fault = undefined
-    if (fault) count(fault)
-    if (fault === "network") throw new TypeError("fetch failed")
-    if (fault === "overload") return new Response("overloaded", { status: 429 })
-    const requestId = randomUUID()
-    init.headers.set("request-id", requestId)
-    const response = await fetchWithLatency(url, init)
-    const { isCurrent } = this
-    this.isCurrent = false
-    count(`${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`)
-    if (isCurrent && question && !response.ok) chat.errors.push(`a current page could not send "${question}"`)
+    const { chat, fault } = this;
+    const { messages, resume, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body);
+    const [question] = questionsOf(messages.slice(-1));
+    this.fault = undefined;
+    if (fault) count(fault);
+    if (fault === "network") throw new TypeError("fetch failed");
+    if (fault === "overload") return new Response("overloaded", { status: 429 });
+    const requestId = randomUUID();
+    init.headers.set("request-id", requestId);
+    const response = await fetchWithLatency(url, init);
+    const { isCurrent } = this;
+    this.isCurrent = false;
+    count(`${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`);
+    if (isCurrent && question && !response.ok) chat.errors.push(`a current page could not send "${question}"`);
     if (response.ok) {
-      const { previousResponseId } = await response.clone().json()
-      const prompt = await (await fetch(new URL(`/prompts/${requestId}`, url))).json()
-      const hasSeenAll = isCurrent || previousResponseId === lastResponseId
-      count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page")
-      for (const text of questionsOf(hasSeenAll ? messages : prompt)) chat.accepted.add(text)
+      const { previousResponseId } = await response.clone().json();
+      const prompt = await (await fetch(new URL(`/prompts/${requestId}`, url))).json();
+      const hasSeenAll = isCurrent || previousResponseId === lastResponseId;
+      count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page");
+      for (const text of questionsOf(hasSeenAll ? messages : prompt)) chat.accepted.add(text);
       try {
-        assertPrompt(prompt, messages, hasSeenAll)
+        assertPrompt(prompt, messages, hasSeenAll);
       } catch (error) {
-        chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`)
+        chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`);
       }
     }
-    if (fault === "lost reply") throw new TypeError("fetch failed")
-    return response
+    if (fault === "lost reply") throw new TypeError("fetch failed");
+    return response;
   }
 
   /** Delay the tab's reads until `catchUp`, which makes it stale. */
   lag() {
-    this.catchUp()
-    this.#lag = new Promise((resolve) => (this.catchUp = resolve))
+    this.catchUp();
+    this.#lag = new Promise((resolve) => (this.catchUp = resolve));
   }
 
   close() {
-    this.catchUp()
-    this.client.unsubscribe()
+    this.catchUp();
+    this.client.unsubscribe();
   }
 
   get state() {
-    const { client } = this
+    const { client } = this;
     const conditions = {
       history: !this.isLoaded,
       status: ["submitted", "streaming"].includes(client.getStatus()),
       resuming: client.getInterruptState().resuming,
       isLoading: client.getIsLoading(),
       sessionGenerating: client.getSessionGenerating(),
-    }
+    };
     return {
       messages: comparable(client.getMessages()),
       approvals: client.getInterrupts().map(({ id }) => id),
       busyReasons: Object.keys(conditions).filter((name) => conditions[name]),
-    }
+    };
   }
 }
 
 /** Wait until all tabs are idle and show the stored messages. Stop a response that would never end. */
 async function assertAgree(chat, tabs) {
-  for (const tab of tabs) tab.catchUp()
+  for (const tab of tabs) tab.catchUp();
   await eventually(async () => {
-    const { busyReasons, messages } = tabs[0].state
-    if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop()
-    assert.equal(chat.requestCount, 0)
-    const expected = { ...tabs[0].state, busyReasons: [] }
-    for (const tab of tabs) assert.deepEqual(tab.state, expected)
-    assert.deepEqual(comparable(await chat.get(`${chat.path}/messages`)), expected.messages)
-    const shown = questionsOf(expected.messages)
-    const lost = [...chat.accepted].filter((text) => !shown.includes(text) && !chat.removable.has(text))
-    assert.deepEqual({ lost, shown }, { lost: [], shown: [...new Set(shown)].filter((q) => chat.accepted.has(q)) })
-  })
-  assert.ok(chat.errors.length === 0, chat.errors.join("\n"))
-  chat.isSettled = true
-  chat.branches.push(tabs[0].client.getMessages())
+    const { busyReasons, messages } = tabs[0].state;
+    if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
+    assert.equal(chat.requestCount, 0);
+    const expected = { ...tabs[0].state, busyReasons: [] };
+    for (const tab of tabs) assert.deepEqual(tab.state, expected);
+    assert.deepEqual(comparable(await chat.get(`${chat.path}/messages`)), expected.messages);
+    const shown = questionsOf(expected.messages);
+    const lost = [...chat.accepted].filter((text) => !shown.includes(text) && !chat.removable.has(text));
+    assert.deepEqual({ lost, shown }, { lost: [], shown: [...new Set(shown)].filter((q) => chat.accepted.has(q)) });
+  });
+  assert.ok(chat.errors.length === 0, chat.errors.join("\n"));
+  chat.isSettled = true;
+  chat.branches.push(tabs[0].client.getMessages());
 }
 
 /** Check that each accepted question is in the conversation, or can be recovered. */
 async function assertRecoverable(chat) {
-  const stored = questionsOf([...(await chat.get(`${chat.path}/messages`)), ...(await chat.get(`${chat.path}/removed`))])
-  assert.deepEqual(new Set(stored), chat.accepted)
+  const stored = questionsOf([
+    ...(await chat.get(`${chat.path}/messages`)),
+    ...(await chat.get(`${chat.path}/removed`)),
+  ]);
+  assert.deepEqual(new Set(stored), chat.accepted);
 }
 
 /** Return the messages after a change through `setMessages`. `index` is the position of a question. */
 function change(chat, messages, action, index, parts, pick) {
-  const edited = { ...messages[index], parts }
+  const edited = { ...messages[index], parts };
   const forgedParts = [
     { type: "text", content: FORGED_TEXT },
     { type: "structured-output", status: "complete", raw: FORGED_TEXT },
-  ]
-  const forge = (message) => (message.role === "assistant" ? { ...message, parts: forgedParts } : message)
+  ];
+  const forge = (message) => (message.role === "assistant" ? { ...message, parts: forgedParts } : message);
   const changes = {
     edit: () => [...messages.slice(0, index), edited],
     replace: () => messages.slice(0, index),
@@ -314,118 +324,118 @@ function change(chat, messages, action, index, parts, pick) {
       { id: FORGED_TEXT, role: "assistant", parts: forgedParts },
       ...messages.filter(({ id }) => id !== FORGED_TEXT).map(forge),
     ],
-  }
-  return changes[action]()
+  };
+  return changes[action]();
 }
 
 /** Perform an action. The sequence does not wait for its result. */
 async function act(tab, action, text, pick) {
-  const { chat, client } = tab
-  const messages = client.getMessages()
-  const [approval] = client.getInterrupts()
-  const index = pick(messages.flatMap(({ role }, index) => (role === "user" ? [index] : [])))
-  const parts = [{ type: "text", content: text }, ...pick([[], [], [], [IMAGE]])]
-  const send = (whenBusy) => client.sendMessage({ content: parts }, undefined, { whenBusy })
-  if (action === "notice") return chat.addNotice()
-  if (action === "lag") return tab.lag()
-  if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop()
+  const { chat, client } = tab;
+  const messages = client.getMessages();
+  const [approval] = client.getInterrupts();
+  const index = pick(messages.flatMap(({ role }, index) => (role === "user" ? [index] : [])));
+  const parts = [{ type: "text", content: text }, ...pick([[], [], [], [IMAGE]])];
+  const send = (whenBusy) => client.sendMessage({ content: parts }, undefined, { whenBusy });
+  if (action === "notice") return chat.addNotice();
+  if (action === "lag") return tab.lag();
+  if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop();
   // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
-  if (client.getInterruptState().resuming) return client.reload()
+  if (client.getInterruptState().resuming) return client.reload();
   // It also refuses one until the user has answered an approval that it can resolve.
   if (approval && (action === "approve" || (action === "send" && approval.canResolve))) {
-    const approved = pick([true, false])
-    if (approval.canResolve) return approval.resolveInterrupt(approved)
-    return client.resumeInterruptsUnsafe([{ interruptId: approval.id, status: "resolved", payload: { approved } }])
+    const approved = pick([true, false]);
+    if (approval.canResolve) return approval.resolveInterrupt(approved);
+    return client.resumeInterruptsUnsafe([{ interruptId: approval.id, status: "resolved", payload: { approved } }]);
   }
-  if (action === "send" || action === "approve" || index === undefined) return send(pick(["queue", "interrupt"]))
-  const changed = change(chat, messages, action, index, parts, pick)
-  const kept = questionsOf(changed)
-  for (const question of questionsOf(messages)) if (!kept.includes(question)) chat.removable.add(question)
-  client.setMessagesManually(changed)
-  return action === "edit" || action === "regenerate" ? client.reload() : send("interrupt")
+  if (action === "send" || action === "approve" || index === undefined) return send(pick(["queue", "interrupt"]));
+  const changed = change(chat, messages, action, index, parts, pick);
+  const kept = questionsOf(changed);
+  for (const question of questionsOf(messages)) if (!kept.includes(question)) chat.removable.add(question);
+  client.setMessagesManually(changed);
+  return action === "edit" || action === "regenerate" ? client.reload() : send("interrupt");
 }
 
 /** Perform an action whose request fails, and then retry it as a user would. */
 async function failAndRetry(tab, action, text, pick) {
-  const fault = pick(FAULTS)
-  tab.fault = fault
-  await act(tab, action, text, pick)
-  const shown = questionsOf(tab.client.getMessages())
-  await sleep(pick([0, 100]))
-  if (fault !== "lost reply") assert.deepEqual(questionsOf(tab.client.getMessages()), shown)
-  tab.client.reload().catch((error) => tab.chat.errors.push(error.message))
+  const fault = pick(FAULTS);
+  tab.fault = fault;
+  await act(tab, action, text, pick);
+  const shown = questionsOf(tab.client.getMessages());
+  await sleep(pick([0, 100]));
+  if (fault !== "lost reply") assert.deepEqual(questionsOf(tab.client.getMessages()), shown);
+  tab.client.reload().catch((error) => tab.chat.errors.push(error.message));
 }
 
 async function runSequence(seed, trace) {
   // The Python backend uses pydantic-ai for these chats.
-  const isAgent = seed % 3 === 0
-  const chat = new Chat(`${isAgent ? "agent" : "model"} ä%41?#${seed}`, `user${seed}`)
+  const isAgent = seed % 3 === 0;
+  const chat = new Chat(`${isAgent ? "agent" : "model"} ä%41?#${seed}`, `user${seed}`);
   // The official transport sends neither tools nor approvals, and its page must reload after a conflict.
-  const isOfficial = IS_PYTHON && seed % 5 === 4
+  const isOfficial = IS_PYTHON && seed % 5 === 4;
   // The library's own `stop` disables client tools and approvals in its tab, and does not tell the connection.
-  chat.usesLibraryStop = seed % 10 === 3
+  chat.usesLibraryStop = seed % 10 === 3;
   const behaviors = [...BEHAVIORS, ...HANGING_BEHAVIORS, ...(isAgent ? AGENT_BEHAVIORS : [])].filter(
     (name) => !(isOfficial || chat.usesLibraryStop) || !/client_tool$|approval/.test(name),
-  )
-  const open = async (index) => new Tab(chat, index, isOfficial && (await chat.get(chat.path)))
-  const tabs = [await open(0), await open(1)]
+  );
+  const open = async (index) => new Tab(chat, index, isOfficial && (await chat.get(chat.path)));
+  const tabs = [await open(0), await open(1)];
   try {
     for (let step = 0; step < STEP_COUNT; step++) {
-      const bytes = [...createHash("sha256").update(`${seed} ${step}`).digest()]
-      const pick = (choices) => choices[bytes.pop() % choices.length]
-      const index = pick([0, 1])
-      const action = pick(tabs[index].state.approvals.length ? [...ACTIONS, ...ACTIONS.map(() => "approve")] : ACTIONS)
-      const text = `${step} ${pick(behaviors)}`
-      const pause = isOfficial ? "settle" : pick([0, 20, 100, 300, "settle", "settle"])
-      trace.push(`tab ${index}: ${action} (${text}), then ${pause}`)
-      count(tabs[index].state.busyReasons.length > 0 ? "action while busy" : "action while idle")
-      const canFail = chat.isSettled && !isOfficial && (action === "send" || CHANGES.includes(action))
-      const isWaiting = /"(input-complete|approval-requested)"/.test(JSON.stringify(tabs[index].state.messages))
-      for (const tab of tabs) tab.isCurrent = chat.isSettled && tab === tabs[index] && CHANGES.includes(action)
-      chat.isSettled = false
+      const bytes = [...createHash("sha256").update(`${seed} ${step}`).digest()];
+      const pick = (choices) => choices[bytes.pop() % choices.length];
+      const index = pick([0, 1]);
+      const action = pick(tabs[index].state.approvals.length ? [...ACTIONS, ...ACTIONS.map(() => "approve")] : ACTIONS);
+      const text = `${step} ${pick(behaviors)}`;
+      const pause = isOfficial ? "settle" : pick([0, 20, 100, 300, "settle", "settle"]);
+      trace.push(`tab ${index}: ${action} (${text}), then ${pause}`);
+      count(tabs[index].state.busyReasons.length > 0 ? "action while busy" : "action while idle");
+      const canFail = chat.isSettled && !isOfficial && (action === "send" || CHANGES.includes(action));
+      const isWaiting = /"(input-complete|approval-requested)"/.test(JSON.stringify(tabs[index].state.messages));
+      for (const tab of tabs) tab.isCurrent = chat.isSettled && tab === tabs[index] && CHANGES.includes(action);
+      chat.isSettled = false;
       if (canFail && !isWaiting && pick([true, false, false])) {
-        trace.push("the request fails and is retried")
-        await failAndRetry(tabs[index], action, text, pick)
+        trace.push("the request fails and is retried");
+        await failAndRetry(tabs[index], action, text, pick);
       } else if (action === "reload") {
-        tabs[index].close()
-        tabs[index] = await open(index)
+        tabs[index].close();
+        tabs[index] = await open(index);
       } else {
-        act(tabs[index], action, text, pick).catch((error) => chat.errors.push(error.message))
+        act(tabs[index], action, text, pick).catch((error) => chat.errors.push(error.message));
       }
-      await (pause === "settle" ? assertAgree(chat, tabs) : sleep(pause))
+      await (pause === "settle" ? assertAgree(chat, tabs) : sleep(pause));
     }
-    await assertAgree(chat, tabs)
-    trace.push("fresh page")
-    tabs.push(await open(seed % 2))
-    await assertAgree(chat, tabs)
-    await assertRecoverable(chat)
-    count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "backend tools" : "a model"}`)
+    await assertAgree(chat, tabs);
+    trace.push("fresh page");
+    tabs.push(await open(seed % 2));
+    await assertAgree(chat, tabs);
+    await assertRecoverable(chat);
+    count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "backend tools" : "a model"}`);
   } finally {
-    for (const tab of tabs) tab.close()
+    for (const tab of tabs) tab.close();
   }
 }
 
 async function checkTokenExpiryDuringAnswer() {
-  const tab = new Tab(new Chat("expiry", "ann"), 1)
-  await tab.client.sendMessage("slow")
-  assert.equal(tab.state.messages[1].parts[0].content, "01234567")
-  assert.ok(tab.tokenCount > 1, "the first token has not expired")
-  tab.close()
+  const tab = new Tab(new Chat("expiry", "ann"), 1);
+  await tab.client.sendMessage("slow");
+  assert.equal(tab.state.messages[1].parts[0].content, "01234567");
+  assert.ok(tab.tokenCount > 1, "the first token has not expired");
+  tab.close();
 }
 
 // A backend answers once it has started.
-await Promise.all(backends.map((url) => fetch(`${url}/prompts/none`)))
-let [nextSeed, endSeed] = seeds.split(":").map(Number)
-let failures = 0
+await Promise.all(backends.map((url) => fetch(`${url}/prompts/none`)));
+let [nextSeed, endSeed] = seeds.split(":").map(Number);
+let failures = 0;
 async function work() {
   while (nextSeed < endSeed && failures < MAX_FAILURES) {
-    const [seed, trace] = [nextSeed++, []]
+    const [seed, trace] = [nextSeed++, []];
     await runSequence(seed, trace).catch((error) => {
-      failures++
-      console.log(`FAILED seed ${seed}:\n${trace.join("\n")}\n${describe(error)}`)
-    })
+      failures++;
+      console.log(`FAILED seed ${seed}:\n${trace.join("\n")}\n${describe(error)}`);
+    });
   }
 }
-await Promise.all([checkTokenExpiryDuringAnswer(), ...Array.from({ length: CONCURRENCY }, work)])
-console.log(counts)
-process.exit(failures ? 1 : 0)
+await Promise.all([checkTokenExpiryDuringAnswer(), ...Array.from({ length: CONCURRENCY }, work)]);
+console.log(counts);
+process.exit(failures ? 1 : 0);

@@ -1,71 +1,71 @@
 // The routes of backend.py on `createChatHandler`, with the real `streamText` and a scripted model.
-import { setTimeout as sleep } from "node:timers/promises"
-import { convertToModelMessages, jsonSchema, stepCountIs, streamText, tool } from "ai"
-import { Cluster, mint, tenantPrefix } from "durable-streams-cluster/server"
-import { createChatHandler } from "durable-streams-cluster/server/ai-sdk"
+import { setTimeout as sleep } from "node:timers/promises";
+import { convertToModelMessages, jsonSchema, stepCountIs, streamText, tool } from "ai";
+import { Cluster, mint, tenantPrefix } from "durable-streams-cluster/server";
+import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
 
-const [url, signingKey] = process.argv.slice(2)
-const USER = "alice"
-const PAUSES_MS = { hangs: 3_600_000, dies: 300, lasts: 16_000, slow: 300 }
-const USAGE = { inputTokens: { total: 1 }, outputTokens: { total: 1 } }
-const inputSchema = jsonSchema({ type: "object", properties: { city: { type: "string" } } })
-const textOf = (message) => message.parts.map((part) => part.text ?? "").join("")
-const questionOf = (messages) => messages.findLast(({ role }) => role === "user")?.parts[0].text ?? ""
+const [url, signingKey] = process.argv.slice(2);
+const USER = "alice";
+const PAUSES_MS = { hangs: 3_600_000, dies: 300, lasts: 16_000, slow: 300 };
+const USAGE = { inputTokens: { total: 1 }, outputTokens: { total: 1 } };
+const inputSchema = jsonSchema({ type: "object", properties: { city: { type: "string" } } });
+const textOf = (message) => message.parts.map((part) => part.text ?? "").join("");
+const questionOf = (messages) => messages.findLast(({ role }) => role === "user")?.parts[0].text ?? "";
 /** Receives the messages that `generate` gets for a request. */
-const promptListeners = new WeakMap()
+const promptListeners = new WeakMap();
 
 async function applyEnding(ending, signal) {
-  if (ending === "fails") throw new Error("scripted failure")
-  await sleep(PAUSES_MS[ending] ?? 0, undefined, { signal })
+  if (ending === "fails") throw new Error("scripted failure");
+  await sleep(PAUSES_MS[ending] ?? 0, undefined, { signal });
 }
 
 /** Yield the parts of one model call. The ending says what happens after the first delta. */
 async function* play(kind, ending, question, signal) {
-  const id = crypto.randomUUID()
+  const id = crypto.randomUUID();
   if (kind === "text") {
-    yield { type: "text-start", id }
-    yield { type: "text-delta", id, delta: "Answer to " }
-    await applyEnding(ending, signal)
-    yield { type: "text-delta", id, delta: question }
-    yield { type: "text-end", id }
+    yield { type: "text-start", id };
+    yield { type: "text-delta", id, delta: "Answer to " };
+    await applyEnding(ending, signal);
+    yield { type: "text-delta", id, delta: question };
+    yield { type: "text-end", id };
   } else {
-    yield { type: "tool-input-start", id, toolName: kind }
-    yield { type: "tool-input-delta", id, delta: '{"city":"Os' }
-    await applyEnding(ending, signal)
-    yield { type: "tool-input-delta", id, delta: 'lo"}' }
-    yield { type: "tool-input-end", id }
-    yield { type: "tool-call", toolCallId: id, toolName: kind, input: '{"city":"Oslo"}' }
+    yield { type: "tool-input-start", id, toolName: kind };
+    yield { type: "tool-input-delta", id, delta: '{"city":"Os' };
+    await applyEnding(ending, signal);
+    yield { type: "tool-input-delta", id, delta: 'lo"}' };
+    yield { type: "tool-input-end", id };
+    yield { type: "tool-call", toolCallId: id, toolName: kind, input: '{"city":"Oslo"}' };
   }
-  yield { type: "finish", finishReason: { unified: kind === "text" ? "stop" : "tool-calls" }, usage: USAGE }
+  yield { type: "finish", finishReason: { unified: kind === "text" ? "stop" : "tool-calls" }, usage: USAGE };
 }
 
 async function generate({ messages, signal, request }) {
-  promptListeners.get(request)(messages)
-  const question = questionOf(messages) || "text ends 0" // A page can remove the question while a tool runs.
-  const [kind, ending, number] = question.split(" ")
+  promptListeners.get(request)(messages);
+  const question = questionOf(messages) || "text ends 0"; // A page can remove the question while a tool runs.
+  const [kind, ending, number] = question.split(" ");
   // In half of the tool calls, the ending applies to what follows the call.
-  const isEndingLate = kind !== "text" && number % 2 === 1 && ending !== "dies"
-  let isFirstStep = messages.at(-1).role !== "assistant"
+  const isEndingLate = kind !== "text" && number % 2 === 1 && ending !== "dies";
+  let isFirstStep = messages.at(-1).role !== "assistant";
   const model = {
     specificationVersion: "v3",
     provider: "scripted",
     modelId: "scripted",
     supportedUrls: {},
     async doStream({ abortSignal }) {
-      const stepEnding = isFirstStep && isEndingLate ? "ends" : ending
-      const parts = play(isFirstStep ? kind : "text", stepEnding, question, abortSignal)
-      isFirstStep = false
-      return { stream: ReadableStream.from(parts) }
+      const stepEnding = isFirstStep && isEndingLate ? "ends" : ending;
+      const parts = play(isFirstStep ? kind : "text", stepEnding, question, abortSignal);
+      isFirstStep = false;
+      return { stream: ReadableStream.from(parts) };
     },
-  }
+  };
   const tools = {
     client_tool: tool({ inputSchema }),
     approved_tool: tool({ inputSchema, needsApproval: true, execute: ({ city }) => city }),
     server_tool: tool({ inputSchema, execute: ({ city }) => applyEnding(ending, signal).then(() => city) }),
-  }
-  const prompt = await convertToModelMessages(messages, { tools })
-  const options = { model, tools, messages: prompt, stopWhen: stepCountIs(2), abortSignal: signal, onError() {} }
-  return streamText(options).toUIMessageStream({ onError: (error) => String(error) })
+  };
+  const prompt = await convertToModelMessages(messages, { tools });
+  const options = { model, tools, messages: prompt, stopWhen: stepCountIs(2), abortSignal: signal, onError() {} };
+  return streamText(options).toUIMessageStream({ onError: (error) => String(error) });
 }
 
 /** Return a handler for each transport. */
@@ -76,49 +76,49 @@ function createHandlers(options) {
     generate,
     clientTools: ["client_tool"],
     onError(error) {
-      if (!/scripted/.test(error)) console.error(error)
+      if (!/scripted/.test(error)) console.error(error);
     },
     ...options,
-  }
-  return { default: createChatHandler(common), direct: createChatHandler({ ...common, readUrl: url }) }
+  };
+  return { default: createChatHandler(common), direct: createChatHandler({ ...common, readUrl: url }) };
 }
 
-const handlers = createHandlers()
+const handlers = createHandlers();
 
 /** Return handlers whose writer is as silent as a dead process: its appends and heartbeats never arrive. */
 function createDyingHandlers() {
   function fetchUnlessWriter(target, init) {
-    const isWriter = init.headers.has("producer-id") || init.headers.has("stream-lease")
-    return isWriter ? new Promise(() => {}) : fetch(target, init)
+    const isWriter = init.headers.has("producer-id") || init.headers.has("stream-lease");
+    return isWriter ? new Promise(() => {}) : fetch(target, init);
   }
-  return createHandlers({ cluster: new Cluster({ url, signingKey, fetch: fetchUnlessWriter }), leaseSeconds: 3 })
+  return createHandlers({ cluster: new Cluster({ url, signingKey, fetch: fetchUnlessWriter }), leaseSeconds: 3 });
 }
 
 async function send(transport, request) {
-  const prompt = new Promise((resolve) => promptListeners.set(request, resolve))
-  const { messages } = await request.clone().json()
-  const dies = questionOf(messages).includes(" dies ")
-  const response = await (dies ? createDyingHandlers() : handlers)[transport](request)
-  if (response.status !== 200) return response
-  const received = (await prompt).map((message) => ({ id: message.id, text: textOf(message) }))
-  response.headers.set("x-prompt", JSON.stringify(received))
-  return response
+  const prompt = new Promise((resolve) => promptListeners.set(request, resolve));
+  const { messages } = await request.clone().json();
+  const dies = questionOf(messages).includes(" dies ");
+  const response = await (dies ? createDyingHandlers() : handlers)[transport](request);
+  if (response.status !== 200) return response;
+  const received = (await prompt).map((message) => ({ id: message.id, text: textOf(message) }));
+  response.headers.set("x-prompt", JSON.stringify(received));
+  return response;
 }
 
 export async function serve(request) {
-  const { pathname, searchParams } = new URL(request.url)
-  const [, , , id, action] = pathname.split("/")
-  const transport = request.headers.get("x-transport") ?? "default"
-  const chats = handlers.default
+  const { pathname, searchParams } = new URL(request.url);
+  const [, , , id, action] = pathname.split("/");
+  const transport = request.headers.get("x-transport") ?? "default";
+  const chats = handlers.default;
   if (pathname === "/token") {
-    const ttlSeconds = Number(searchParams.get("ttl_s"))
-    return new Response(await mint(signingKey, { read: tenantPrefix(USER), ttlSeconds }))
+    const ttlSeconds = Number(searchParams.get("ttl_s"));
+    return new Response(await mint(signingKey, { read: tenantPrefix(USER), ttlSeconds }));
   }
-  if (request.method === "POST" && !id) return send(transport, request)
-  if (action === "removed") return Response.json(await chats.removedMessages(id, { user: USER }))
-  if (action !== "messages") return handlers[transport](request)
-  if (request.method === "GET") return Response.json(await chats.messages(id, { user: USER }))
-  const messages = await request.json()
-  await chats.updateMessages(id, () => messages, { user: USER })
-  return new Response()
+  if (request.method === "POST" && !id) return send(transport, request);
+  if (action === "removed") return Response.json(await chats.removedMessages(id, { user: USER }));
+  if (action !== "messages") return handlers[transport](request);
+  if (request.method === "GET") return Response.json(await chats.messages(id, { user: USER }));
+  const messages = await request.json();
+  await chats.updateMessages(id, () => messages, { user: USER });
+  return new Response();
 }
