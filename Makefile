@@ -343,7 +343,7 @@ lock: $(VENV)/.serve ## Update the lock files after a change of dependencies (AR
 	$(BIN)/python -m tests.support.npm
 
 clean: ## Remove everything that was built or downloaded; keeps ./data
-	rm -rf $(VENV) .cache dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .cache client/js/node_modules dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -not -path './.git/*' -prune -exec rm -rf {} +
 
 # Parts of `make test`. Two processes need less CPU time than two pytest-xdist workers, which both import every module.

@@ -44,7 +44,8 @@ def build(example: Path) -> None:
     """Install the npm dependencies and bundle the pages, unless the bundle is newer than its sources."""
     outputs = [*example.glob("built/*"), *example.glob(".next/BUILD_ID")]
     built_at = max((path.stat().st_mtime for path in outputs), default=0)
-    sources = [example / "package.json", *HERE.parent.glob("client/js/**/*.js")]
+    sources = [example / "package.json"]
+    sources += [path for path in HERE.parent.glob("client/js/**/*.js") if "node_modules" not in path.parts]
     for directory in ("pages", "app", "lib"):
         sources += example.glob(f"{directory}/**/*")
     if all(path.stat().st_mtime <= built_at for path in sources):

@@ -28,7 +28,8 @@ def run_tool(name: str, *arguments: str | Path, directory: Path = npm.ROOT) -> N
 
 def generate(directory: Path) -> None:
     """Check the types of a copy of the package, and write its generated files below ``directory``."""
-    shutil.copytree(npm.ROOT / PACKAGE, directory / PACKAGE, ignore=shutil.ignore_patterns(DECLARATIONS.name))
+    npm.copy_package(directory / PACKAGE)
+    shutil.rmtree(directory / DECLARATIONS)
     run_tool("tsc", "--project", PACKAGE, directory=directory)
     options = ["--bundle", "--format=esm", "--log-level=warning", f"--banner:js={BUNDLE_BANNER}", f"--outfile={BUNDLE}"]
     run_tool("esbuild", PACKAGE / "durable-streams.js", *options, directory=directory)

@@ -49,10 +49,10 @@ def run(
     started_at = time.monotonic()
     if probe_error := _probe(url):
         return Outcome(expected, 0, 1, 0, (probe_error,), (), time.monotonic() - started_at)
-    with npm.workspace(suite, HERE / "vitest.config.mjs", HERE / "reporter.mjs") as folder:
+    with npm.workspace(suite, HERE / "vitest.config.mjs", HERE / "reporter.mjs", project=npm.HERE) as folder:
         report = folder / "report.jsonl"
         variables = {"CONFORMANCE_URL": url, "CONFORMANCE_SUITE": suite.name, "CONFORMANCE_REPORT": str(report)}
-        vitest = npm.packages() / "node_modules" / "vitest" / "vitest.mjs"
+        vitest = npm.packages(npm.HERE) / "node_modules" / "vitest" / "vitest.mjs"
         command = [*npm.commands()[0], str(vitest), "run", "--root", str(folder)]
         problems = _run_vitest(command, npm.environment() | variables, folder, timeout_s)
         records = [json.loads(line) for line in report.read_text().splitlines()] if report.exists() else []

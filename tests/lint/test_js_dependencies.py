@@ -1,13 +1,13 @@
 """Installing the JavaScript package installs nothing else: each entry point's packages are optional peers."""
 
-import json
 import re
+from pathlib import Path
 
 import pytest
 
 from tests.support import npm
 
-MANIFEST = json.loads((npm.JS_PACKAGE / "package.json").read_text())
+MANIFEST = npm.read_manifest(npm.JS_PACKAGE)
 IMPORT = re.compile(r"""\b(?:from|import)[\s(*]*["'](?P<package>(?:@[\w.-]+/)?\w[\w.-]*)(?:/[^"']*)?["']""")
 
 
@@ -32,8 +32,9 @@ def test_finds_imported_packages(source: str, expected: set[str]) -> None:
     assert find_packages(source) == expected
 
 
-def test_imported_packages_are_peer_dependencies() -> None:
-    for path in npm.JS_PACKAGE.rglob("*.[jt]s"):
+def test_imported_packages_are_peer_dependencies(tmp_path: Path) -> None:
+    npm.copy_package(tmp_path)
+    for path in tmp_path.rglob("*.[jt]s"):
         missing = find_packages(path.read_text()) - MANIFEST.get("peerDependencies", {}).keys()
         assert not missing, f"{path} imports {sorted(missing)}; add them to peerDependencies in package.json"
 

@@ -41,5 +41,5 @@ def apply_patch(bug: str, sources: Path) -> None:
 def plant(bug: str, sources: Path) -> None:
     """Copy the source roots to ``sources`` and apply the bug's patch there."""
     for root in SOURCE_ROOTS:
-        shutil.copytree(ROOT / root, sources / root)
+        shutil.copytree(ROOT / root, sources / root, ignore=shutil.ignore_patterns("node_modules"))
     apply_patch(bug, sources)

@@ -72,6 +72,8 @@ def test_tarball_installs_loads_and_has_types() -> None:
         assert "private" not in manifest
         assert (installed / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
         assert (installed / "README.md").exists()
+        assert not (installed / "test").exists()
+        assert not (installed / "node_modules").exists()
         for entry_point, files in manifest["exports"].items():
             assert (installed / files["types"]).exists()
             run(directory, *node, "--eval", f"import('{manifest['name']}{entry_point.removeprefix('.')}')")

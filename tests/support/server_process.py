@@ -310,7 +310,7 @@ class ReferenceServer(Server):
 
     def command(self) -> list[str]:
         source = npm.HERE / "reference.mjs"
-        script = npm.packages() / "reference.mjs"
+        script = npm.packages(npm.HERE) / "reference.mjs"
         if not script.exists() or script.read_bytes() != source.read_bytes():
             shutil.copy(source, script)
         data_dir_args = [str(self.folder / "data")] if self.durable else []

@@ -45,7 +45,7 @@ def test_tokens_and_tenant_prefixes_equal_those_of_python(monkeypatch: pytest.Mo
     assert output["prefixes"] == [tenant_prefix(tenant) for tenant in TENANTS]
 
 
-@pytest.mark.nightly(part="interop")
+@pytest.mark.integration
 def test_protected_helpers_survive_faults(tmp_path: Path) -> None:
     auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)

@@ -1,4 +1,4 @@
-"""The JavaScript module in ``client/js``: its logic and its use with the official clients."""
+"""The JavaScript module in ``client/js``, with the official clients."""
 
 import asyncio
 import contextlib
@@ -16,18 +16,6 @@ from tests.support.server_process import ReferenceServer, running, running_serve
 pytestmark = pytest.mark.integration
 
 HERE = Path(__file__).parent
-
-
-def test_behavior_against_scripted_server() -> None:
-    npm.run_script(HERE / "module.test.mjs", [])
-
-
-def test_verifies_webhook_requests() -> None:
-    npm.run_script(HERE / "webhooks.test.mjs", [])
-
-
-def test_chat_list_pauses_in_hidden_tab() -> None:
-    npm.run_script(HERE / "chat_list.test.mjs", [])
 
 
 def test_official_client_shares_one_request() -> None:

@@ -7,7 +7,7 @@ import pytest
 from tests.support import npm
 from tests.support.server_process import running_server
 
-pytestmark = pytest.mark.nightly(part="interop")
+pytestmark = pytest.mark.integration
 
 KEY = "k" * 40
 

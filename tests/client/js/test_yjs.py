@@ -13,10 +13,10 @@ from durable_streams_client import tokens
 from tests.support import npm
 from tests.support.server_process import running_server
 
-pytestmark = pytest.mark.nightly(part="interop")
+pytestmark = pytest.mark.integration
 
 HERE = Path(__file__).parent
-EDITS = HERE / "yjs_edits.mjs"
+EDITS = npm.JS_PACKAGE / "test" / "yjs_edits.mjs"
 KEY = "k" * 40
 SEEDS = [os.environ.get("YJS_SEED", "1"), os.environ.get("YJS_SEEDS", "5")]
 
@@ -24,10 +24,6 @@ SEEDS = [os.environ.get("YJS_SEED", "1"), os.environ.get("YJS_SEEDS", "5")]
 def mint_expired_token() -> str:
     claims = jwt.decode(tokens.mint(KEY, all="*"), options={"verify_signature": False})
     return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3600}, KEY)
-
-
-def test_divides_large_updates() -> None:
-    npm.run_script(HERE / "yjs_updates.test.mjs", [], imports=[EDITS])
 
 
 def test_sessions_survive_faults(tmp_path: Path) -> None:

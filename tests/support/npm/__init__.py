@@ -1,22 +1,32 @@
-"""Node.js and the pinned npm packages, for tests and benchmarks that run the official JavaScript programs."""
+"""Node.js and the pinned npm packages, for tests and benchmarks that run the official JavaScript programs.
+
+The default project is ``client/js``. The project in this directory has the reference server and the official suite.
+With ``LOWEST_PEERS=1``, every project gets the lowest versions that the peer dependencies of ``client/js`` allow.
+"""
 
 import contextlib
 import fcntl
 import functools
 import hashlib
 import importlib.util
+import json
 import os
 import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
+
+from tests.support.npm.lowest import lower_pins
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 CACHE = ROOT / ".cache" / "npm"
 JS_PACKAGE = ROOT / "client" / "js"
 MIN_NODE_VERSION = 20
+PINNED_FIELDS = ("dependencies", "devDependencies")
+INSTALLED_FIELDS = (*PINNED_FIELDS, "overrides", "type")
 
 
 class NoNodeError(RuntimeError):
@@ -55,9 +65,23 @@ def environment() -> dict[str, str]:
     return env | {"PATH": path, "NO_COLOR": "1", "NEXT_TELEMETRY_DISABLED": "1"}
 
 
-def packages(project: Path = HERE) -> Path:
+def read_manifest(project: Path) -> dict[str, Any]:
+    """Return the contents of a project's package.json."""
+    manifest: dict[str, Any] = json.loads((project / "package.json").read_text())
+    return manifest
+
+
+def packages(project: Path = JS_PACKAGE) -> Path:
     """Install the packages in a project's lock file, cached by its hash. Return the parent of node_modules."""
-    manifest = (project / "package.json").read_bytes()
+    # Other fields, such as `exports`, would apply to the scripts that run below the installation.
+    fields = {key: value for key, value in read_manifest(project).items() if key in INSTALLED_FIELDS}
+    command = "ci"
+    if os.environ.get("LOWEST_PEERS") == "1":
+        command = "install"  # The other packages keep their locked versions.
+        peers = read_manifest(JS_PACKAGE)["peerDependencies"]
+        for key in fields.keys() & PINNED_FIELDS:
+            fields[key] = lower_pins(fields[key], peers)
+    manifest = json.dumps(fields).encode()
     versions = (project / "package-lock.json").read_bytes()
     directory = CACHE / hashlib.sha256(manifest + versions).hexdigest()[:16]
     if (directory / "node_modules").is_dir():
@@ -73,7 +97,7 @@ def packages(project: Path = HERE) -> Path:
             (staging / "package.json").write_bytes(manifest)
             (staging / "package-lock.json").write_bytes(versions)
             options = ["--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
-            subprocess.run([*commands()[1], "ci", *options], cwd=staging, env=environment(), timeout=300, check=True)
+            subprocess.run([*commands()[1], command, *options], cwd=staging, env=environment(), timeout=300, check=True)
             shutil.rmtree(directory, ignore_errors=True)
             staging.rename(directory)
     return directory
@@ -92,8 +116,13 @@ def run_tsc(*arguments: str | Path) -> None:
     subprocess.run([*commands()[0], compiler, *arguments], env=environment(), timeout=120, check=True)
 
 
+def copy_package(destination: Path) -> None:
+    """Copy ``client/js`` without its tests and its development dependencies."""
+    shutil.copytree(JS_PACKAGE, destination, ignore=shutil.ignore_patterns("node_modules", "test"), dirs_exist_ok=True)
+
+
 @contextlib.contextmanager
-def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
+def workspace(*sources: Path, project: Path = JS_PACKAGE) -> Iterator[Path]:
     """Yield a temporary directory with copies of ``sources``. Node.js finds the packages in its parent.
 
     It also finds ``client/js`` by its package name, ``durable-streams-cluster``.
@@ -102,12 +131,17 @@ def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
         for source in sources:
             shutil.copy(source, folder)
         # Through a symbolic link, the package would not find its peer dependencies.
-        shutil.copytree(JS_PACKAGE, Path(folder, "node_modules", "durable-streams-cluster"))
+        copy_package(Path(folder, "node_modules", "durable-streams-cluster"))
         yield Path(folder)
 
 
 def run_script(
-    script: Path, arguments: Sequence[str], timeout_s: float = 60, project: Path = HERE, *, imports: Sequence[Path] = ()
+    script: Path,
+    arguments: Sequence[str],
+    timeout_s: float = 60,
+    project: Path = JS_PACKAGE,
+    *,
+    imports: Sequence[Path] = (),
 ) -> str:
     """Run a script in Node.js and return its output. On failure, raise AssertionError with the output.
 

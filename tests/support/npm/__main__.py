@@ -1,15 +1,16 @@
-"""Update the lock file of every npm project in ``tests/`` and ``tools/``."""
+"""Update the lock file of every npm project in ``client/``, ``tests/`` and ``tools/``."""
 
 import subprocess
 
-from tests.support.npm import ROOT, commands, environment
+from tests.support.npm import JS_PACKAGE, ROOT, commands, environment
 
 # Without the URLs of the packages, a lock file works with any registry.
 OPTIONS = ["--package-lock-only", "--omit-lockfile-registry-resolved", "--no-audit", "--no-fund", "--loglevel=error"]
 
 
 def main() -> None:
-    for manifest in sorted([*ROOT.glob("tests/**/package.json"), *ROOT.glob("tools/**/package.json")]):
+    manifests = [JS_PACKAGE / "package.json", *ROOT.glob("tests/**/package.json"), *ROOT.glob("tools/**/package.json")]
+    for manifest in sorted(manifests):
         if "node_modules" not in manifest.parts:
             print(manifest.relative_to(ROOT), flush=True)
             subprocess.run([*commands()[1], "install", *OPTIONS], cwd=manifest.parent, env=environment(), check=True)

@@ -4,7 +4,6 @@
 """
 
 import argparse
-import json
 import shutil
 import subprocess
 import sys
@@ -28,7 +27,7 @@ PAGE = """\
 
 def list_entry_points() -> dict[str, Path]:
     """Return the source file of each entry point, by the name under which applications import it."""
-    manifest = json.loads((npm.JS_PACKAGE / "package.json").read_text())
+    manifest = npm.read_manifest(npm.JS_PACKAGE)
     exports = manifest["exports"]
     return {manifest["name"] + subpath.removeprefix("."): Path(exports[subpath]["default"]) for subpath in exports}
 
@@ -42,7 +41,7 @@ def render() -> dict[Path, str]:
         npm.workspace(HERE / "typedoc.json", HERE / "jsdoc-plugin.mjs", project=HERE) as options,
         tempfile.TemporaryDirectory(dir=npm.packages(), prefix="typedoc-") as folder,
     ):
-        shutil.copytree(npm.JS_PACKAGE, folder, dirs_exist_ok=True)
+        npm.copy_package(Path(folder))
         command: list[str | Path] = [typedoc, "--options", options, "--out", "pages", *entry_points.values()]
         if subprocess.run(command, cwd=folder, env=npm.environment(), check=False).returncode:
             sys.exit("typedoc failed. An entry point must export each type that its signatures name.")

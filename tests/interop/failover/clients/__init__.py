@@ -19,7 +19,7 @@ class Client:
 
     name: str
     program: str
-    npm_project: Path = npm.HERE
+    npm_project: Path = npm.JS_PACKAGE
     url_template: str = "/v1/stream/{}"
     stream_template: str = "{}"
     """The path of the stream on the server, which determines its shard."""

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
 import { connect, getJob } from "durable-streams-cluster";
-import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk";
+import { directFetch } from "durable-streams-cluster/ai-sdk";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 
 const A = "http://a/v1/stream/";
@@ -594,18 +594,12 @@ test("keeps one large request after an outage", async () => {
   assert.equal(offsets(await nextRequest()).length, 50);
 });
 
-test("the chat adapters report and repeat a request that gets no response", async () => {
+test("chatConnection reports and repeats a request that gets no response", async () => {
   const onRetry = mock.fn();
   chatConnection({ api: "/history", url: A, fetch, onRetry }).subscribe(stop.signal).next();
-  const chat = Object.create({ id: "1", status: "ready", messages: [] });
-  const endSync = syncChat(chat, { fetch, onRetry });
   await advance(61_500);
-  endSync();
-  const urls = requests.map((request) => request.url);
-  assert.equal(urls.filter((url) => url === "/history").length, 2);
-  assert.equal(urls.filter((url) => url.includes("/changes")).length, 2);
-  assert.equal(urls.filter((url) => url === "/api/chat/1").length, 2);
-  assert.equal(onRetry.mock.callCount(), 4);
+  assert.equal(requests.filter((request) => request.url === "/history").length, 2);
+  assert.equal(onRetry.mock.callCount(), 2);
 });
 
 test("chatConnection closes the backend's dead connections after any request times out", async (context) => {
@@ -626,47 +620,6 @@ test("chatConnection closes the backend's dead connections after any request tim
     await advance(30_500);
     assert.deepEqual(urls, ["/chat", ...Array(6).fill("http://app/durable-streams.js")]);
   }
-});
-
-test("syncChat holds no long poll while the page receives a response", async () => {
-  const onRetry = mock.fn();
-  const chat = Object.create({ id: "1", status: "ready", messages: [] });
-  const openPolls = () => requests.filter(({ url, init }) => url.includes("/changes") && !init.signal.aborted).length;
-  const endSync = syncChat(chat, { fetch, onRetry });
-  for (const [status, expected] of [
-    ["ready", 1],
-    ["streaming", 0],
-    ["ready", 1],
-  ]) {
-    chat.status = status;
-    await advance(1000);
-    assert.equal(openPolls(), expected, status);
-  }
-  endSync();
-  assert.equal(onRetry.mock.callCount(), 0);
-});
-
-test("syncChat ends a response only after the backend's comments have stopped", async () => {
-  const chat = Object.create({ id: "1", status: "streaming", messages: [], transport: { fetch } });
-  const endSync = syncChat(chat, { fetch });
-  const outcomes = [];
-  const answer = chat.transport.fetch("/api/chat").then((response) => response.text());
-  answer.catch((error) => outcomes.push(error.name));
-  await requests[0].keepAlive(60_000);
-  assert.deepEqual(outcomes, []);
-  await advance(10_000);
-  assert.deepEqual(outcomes, ["TypeError"]);
-  endSync();
-});
-
-test("syncChat ends a request of the chat that gets no response", async () => {
-  const chat = Object.create({ id: "1", status: "submitted", messages: [], transport: { fetch } });
-  const endSync = syncChat(chat, { fetch });
-  const outcomes = [];
-  chat.transport.fetch("/api/chat", { method: "POST", body: "{}" }).catch((error) => outcomes.push(error.name));
-  await advance(61_000);
-  endSync();
-  assert.deepEqual(outcomes, ["TypeError"]);
 });
 
 test("directFetch reads an answer with the token, and continues it after a broken connection", async () => {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import * as Y from "yjs";
-import { splitUpdate } from "./node_modules/durable-streams-cluster/yjs/updates.js";
+import { splitUpdate } from "../yjs/updates.js";
 import { createRandom, describe, editRandomly } from "./yjs_edits.mjs";
 
 test("the parts of an update have no effect until the last one, which completes it", () => {
