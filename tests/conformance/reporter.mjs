@@ -3,7 +3,7 @@
 // that an interrupted run still reports its failures.
 import { appendFileSync } from "node:fs";
 
-const write = (record) => appendFileSync(process.env.CONFORMANCE_REPORT, JSON.stringify(record) + `\n`);
+const write = (record) => appendFileSync(process.env.CONFORMANCE_REPORT, `${JSON.stringify(record)}\n`);
 const text = (errors) => errors.map((error) => String(error?.stack ?? error?.message ?? error)).join(`\n`);
 
 export default class Reporter {

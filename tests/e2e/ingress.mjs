@@ -44,5 +44,5 @@ await check("delivers an append to each of 20 concurrent live reads", async () =
   if (mismatches.length) throw new Error(JSON.stringify(mismatches));
   if (sources.some((source) => source.readyState !== EventSource.OPEN)) throw new Error("a live read was disconnected");
 });
-sources.forEach((source) => source.close());
+for (const source of sources) source.close();
 await report({ done: true, count: 2 });

@@ -30,7 +30,10 @@ async function followChat(connection, number) {
 async function followRuns(connection) {
   const runs = {};
   for await (const { type, path, data } of connection.follow("runs/")) {
-    if (path) (runs[path] ??= []).push(...(data ?? [type]));
+    if (path) {
+      runs[path] ??= [];
+      runs[path].push(...(data ?? [type]));
+    }
     const finished = Object.values(runs).filter((events) => ["closed", "deleted"].includes(events.at(-1)));
     if (finished.length === Number(query.get("runs"))) return runs;
   }

@@ -14,7 +14,10 @@ const {
   seed,
 } = JSON.parse(inBrowser ? decodeURIComponent(location.hash.slice(1)) : process.argv[2]);
 let state = seed;
-const random = () => (state = (state * 1103515245 + 12345) % 2147483648) / 2147483648;
+function random() {
+  state = (state * 1103515245 + 12345) % 2147483648;
+  return state / 2147483648;
+}
 const wait = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const written = [];
 const errors = [];

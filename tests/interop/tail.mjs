@@ -5,7 +5,10 @@ import { DurableStream } from "@durable-streams/client";
 
 const [base, live] = process.argv.slice(2);
 let requests = 0;
-const countingFetch = (...args) => (requests++, fetch(...args));
+function countingFetch(...args) {
+  requests++;
+  return fetch(...args);
+}
 
 const kinds = {
   "application/json": { write: (n) => JSON.stringify({ n, text: `zwölf\n☂` }), subscribe: `subscribeJson` },

@@ -7,7 +7,10 @@ import * as Y from "yjs";
 
 const [command, file, seed, count] = process.argv.slice(2);
 let state = Number(seed);
-const random = (limit) => Math.floor(((state = (state * 1103515245 + 12345) % 2147483648) / 2147483648) * limit);
+function random(limit) {
+  state = (state * 1103515245 + 12345) % 2147483648;
+  return Math.floor((state / 2147483648) * limit);
+}
 const pick = (...choices) => choices[random(choices.length)];
 const bytes = (text) => Buffer.from(text, "base64");
 const toBase64 = (update) => Buffer.from(update).toString("base64");
@@ -115,7 +118,7 @@ function render(...updates) {
     doc.getArray("list").toJSON(),
     doc.getXmlFragment("xml").toString(),
   ];
-  const replacer = (key, value) =>
+  const replacer = (_key, value) =>
     typeof value === "bigint"
       ? `${value}n`
       : value instanceof Y.Doc

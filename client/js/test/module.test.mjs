@@ -842,7 +842,10 @@ test("followNewest ignores changes below the page, repeats a listing that hangs,
 for (let seed = 1; seed <= 5; seed++) {
   test(`followNewest converges and never goes back, with seed ${seed}`, async () => {
     let state = seed;
-    const random = (count) => (state = (state * 48271) % 2147483647) % count;
+    function random(count) {
+      state = (state * 48271) % 2147483647;
+      return state % count;
+    }
     // In descending UTF-8 order. In UTF-16, the first two would be swapped.
     const paths = ["p/😀", "p/\uffee", "p/c", "p/b/1", "p/b", "p/a"];
     const limit = 1 + (seed % 3);

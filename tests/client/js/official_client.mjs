@@ -32,7 +32,9 @@ async function checkBytes(live, contentType, chunks) {
   const stream = await create(`${live}/${contentType}`, contentType);
   const response = await read(`${live}/${contentType}`, live);
   let received = Buffer.of();
-  response.subscribeBytes((chunk) => void (received = Buffer.concat([received, chunk.data])));
+  response.subscribeBytes((chunk) => {
+    received = Buffer.concat([received, chunk.data]);
+  });
   let sent = Buffer.of();
   for (const chunk of chunks) {
     await stream.append(chunk);
@@ -46,7 +48,8 @@ async function checkBytes(live, contentType, chunks) {
 
 /** A hidden tab pauses its reads. They must resume without a gap, and report the deletion of their stream. */
 async function checkPauseAndDeletion(live) {
-  const document = (globalThis.document = Object.assign(new EventTarget(), { hidden: false }));
+  const document = Object.assign(new EventTarget(), { hidden: false });
+  globalThis.document = document;
   const setHidden = (hidden) => Object.assign(document, { hidden }).dispatchEvent(new Event("visibilitychange"));
   const stream = await create(`${live}/json`, "application/json");
   const response = await read(`${live}/json`, live);
