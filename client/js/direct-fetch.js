@@ -7,7 +7,7 @@ import { connect } from "./durable-streams.js";
 const KEEP_ALIVE_INTERVAL_MS = 5000;
 
 /**
- * Create the `fetch` option of the AI SDK's `DefaultChatTransport`, for a backend that responds with the URL of an
+ * Create the `fetch` option of `createChat` or `DefaultChatTransport`, for a backend that responds with the URL of an
  * answer's stream. The answer is read with the page's token, and continues after a broken connection.
  * @param {Options} options The options of `connect`. `fetch` and `credentials` also apply to the backend.
  * @returns {typeof fetch}
@@ -19,6 +19,8 @@ export function directFetch(options) {
   return async (input, init = {}) => {
     const credentials = init.credentials ?? options.credentials;
     const response = await (options.fetch ?? fetch)(input, { ...init, credentials });
+    // `createChat` also sends its other requests through this function.
+    if (new Headers(init.headers).get("accept") === "application/json") return response;
     if (!response.ok || !response.headers.get("content-type")?.startsWith("application/json")) return response;
     const { streamUrl } = await response.json();
     const path = toStreamPath(streamUrl, roots);
@@ -52,7 +54,7 @@ function toEventStream(events, signal, cancel) {
   const encoder = new TextEncoder();
   return new ReadableStream({
     async pull(controller) {
-      // The connection recovers from a dead network by itself, so `syncChat` must not end this response.
+      // The connection recovers from a dead network by itself, so `createChat` must not end this response.
       const timer = setInterval(() => controller.enqueue(encoder.encode(": keep-alive\n\n")), KEEP_ALIVE_INTERVAL_MS);
       const { value: event } = await events.next().finally(() => clearInterval(timer));
       signal.throwIfAborted();

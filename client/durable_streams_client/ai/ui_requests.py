@@ -1,12 +1,15 @@
 """The effect of a request of Vercel's AI SDK or of an update by the backend on the stored messages, without I/O.
 
 A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so it
-supplies only the order of the messages, the user's messages, and the answers to pending tool calls.
+supplies only the order of the messages, the user's messages, and the answers to pending tool calls. It may remove
+any message if its ``lastResponseId`` proves that the page has shown the whole chat. Without that field, it may remove
+only the message that it edits or regenerates, and the later ones.
 """
 
 from collections.abc import Container
 from copy import deepcopy
 from http import HTTPStatus
+from itertools import pairwise
 from typing import Any
 from uuid import uuid4
 
@@ -25,6 +28,10 @@ from durable_streams_client.ai.ui_messages import (
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
+UNSHOWN_TEXT = (
+    "The chat has messages that this page does not show. Reload the page and try again. "
+    "To remove messages or switch branches, the page must use createChat."
+)
 REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again."
 
 
@@ -37,11 +44,9 @@ def parse_request(body: Any) -> Chunk:
     if isinstance(body, dict) and "message" in body:
         body = {"messages": [body["message"]], **body}
     validate_messages(body, _is_message)
-    for name in ("messageId", "answerId"):
+    for name in ("messageId", "answerId", "lastResponseId"):
         if not isinstance(body.get(name), str | None):
             raise RequestError(f'"{name}" must be a string')
-    if not isinstance(body.get("knownIds", []), list):
-        raise RequestError('"knownIds" must be an array')
     request: Chunk = body
     return request
 
@@ -76,21 +81,27 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
     Raises:
         RequestError: The request is based on an outdated copy of the chat, or supplies what only the backend may.
     """
+    has_proof = body.get("lastResponseId") is not None
+    if has_proof:
+        _require_current(body["lastResponseId"] == transcript.newest_id)
     resolved = (_resolve(transcript, sent, client_tools) for sent in body["messages"])
     messages = [message for message in resolved if message is not None]
     if _has_only_last_message(body):
         messages = [*_find_messages_before(transcript, body["messages"][0]["id"]), *messages]
-    if "knownIds" in body:
-        _require_known(transcript, messages, set(map(str, body["knownIds"])))
     is_regeneration = body.get("trigger") == "regenerate-message"
     if not is_regeneration:
         _require_last_message_as_target(body)
     if body["messages"][-1]["role"] == "assistant" and not is_regeneration:
         _validate_continuation(transcript, body, client_tools)
         answer = messages.pop()
-        if "knownIds" not in body and _lacks_last_question(transcript, messages):
-            messages = _find_messages_before(transcript, answer["id"])
+        if not has_proof:
+            _require_current([message["id"] for message in transcript.messages[-1:]] == [answer["id"]])
+            messages = transcript.messages[:-1]
     else:
+        if not has_proof:
+            kept = transcript.messages[: _find_first_replaced(transcript, body)]
+            messages = _with_missed_answers(messages, kept)
+            _require_kept(messages, kept)
         answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
     metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
     return [*messages, {**answer, "metadata": metadata}]
@@ -191,19 +202,48 @@ def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]
     return message
 
 
-def _require_known(transcript: Transcript, messages: list[Message], known_ids: set[str]) -> None:
-    """Reject a request if its page has missed an update, or has never shown a message that the request removes."""
-    if transcript.ids_since_update:
-        _require_current(not known_ids.isdisjoint(transcript.ids_since_update))
-    kept_ids = {message["id"] for message in messages}
-    for message in transcript.messages:
-        _require_current(message["id"] in kept_ids or message["id"] in known_ids or _response_id(message) in known_ids)
+def _find_first_replaced(transcript: Transcript, body: Chunk) -> int:
+    """Return the index of the stored message that a request edits or regenerates, or else the number of messages."""
+    stored = transcript.messages
+    ids = [message["id"] for message in stored]
+    if body.get("messageId") in ids:
+        return ids.index(body["messageId"])
+    last = body["messages"][-1]
+    if last["id"] not in ids:
+        return len(stored)
+    last_index = ids.index(last["id"])
+    if last["role"] == "user" and not transcript.has_stored(repair_surrogates(last)):
+        return last_index
+    # `regenerate()` names no message, and means the last answer.
+    precedes_last_answer = last_index == len(stored) - 2 and stored[-1]["role"] == "assistant"
+    return last_index + 1 if precedes_last_answer and not body.get("messageId") else len(stored)
 
 
-def _lacks_last_question(transcript: Transcript, messages: list[Message]) -> bool:
-    """Return whether a page lacks the stored version of the last question. A resume delivers only the answer."""
-    questions = [message for message in transcript.messages if message["role"] == "user"]
-    return bool(questions) and not any(is_same(message, questions[-1]) for message in messages)
+def _with_missed_answers(messages: list[Message], stored: list[Message]) -> list[Message]:
+    """Add the stored answer to each question that a page shows without one, for example after a network error."""
+    sent_ids = {message["id"] for message in messages}
+    missed_answers = {
+        message["id"]: successor
+        for message, successor in pairwise(stored)
+        if successor["role"] == "assistant" and successor["id"] not in sent_ids
+    }
+    completed = messages[:1]
+    for previous, message in pairwise(messages):
+        if previous["role"] == message["role"] == "user" and previous["id"] in missed_answers:
+            completed.append(missed_answers[previous["id"]])
+        completed.append(message)
+    return completed
+
+
+def _require_kept(messages: list[Message], kept: list[Message]) -> None:
+    """Reject a request that would remove, replace or reorder any of the messages in ``kept``."""
+    kept_ids = {message["id"] for message in kept}
+    copies = (message for message in messages if message["id"] in kept_ids)
+    for message in kept:
+        copy = next(copies, {})
+        is_kept = is_same(message, copy) if message["role"] == "user" else message["id"] == copy.get("id")
+        if not is_kept:
+            raise RequestError(UNSHOWN_TEXT, HTTPStatus.CONFLICT)
 
 
 def _require_last_message_as_target(body: Chunk) -> None:
@@ -222,8 +262,6 @@ def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Co
     if stored is None or _response_id(sent) != _response_id(stored):
         raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
     _require_current(stored["metadata"]["responseStatus"] != "streaming")
-    if "knownIds" not in body:  # A page sends tool results by itself, which must not remove another tab's turns.
-        _require_current(transcript.messages[-1:] == [stored])
     for part, answer in _pending_calls(stored, sent):
         if answer.get("state") in ("output-available", "output-error") and tool_name(part) not in client_tools:
             raise RequestError(f"a page cannot supply the result of {tool_name(part)!r}, which is not in client_tools")

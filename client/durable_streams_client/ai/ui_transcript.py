@@ -12,10 +12,20 @@ Each request of a page and each update by the backend is one record, with these 
 In ``result`` and ``messages``, a part is null if the message's previous version has the same part at that position.
 """
 
-from typing import Any
+import re
+from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
 from durable_streams_client.ai.ui_messages import Message
+
+_CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
+
+
+class _Change(NamedTuple):
+    """The number of messages that a record has kept, and the IDs of the others."""
+
+    keep: int
+    old_ids: list[str]
 
 
 class Transcript:
@@ -31,12 +41,13 @@ class Transcript:
         """The IDs of the messages that the backend has removed."""
         self._revoked_versions: dict[str, list[Message]] = {}
         """The versions that preceded a replacement by the backend, by ID."""
+        self._changes: list[_Change] = []
         self.result: Message | None = None
         """The last message, with what the newest response has written so far. It is None after an update."""
         self.response_ids: list[str] = []
         self.retained_ids: list[str] = []
-        self.ids_since_update: list[str] = []
-        """The ID of the newest update and those of all later records. It is empty if there has been no update."""
+        self.extended_message: Message | None = None
+        """The message that the newest response extends, as it was at the start. It is None after an update."""
 
     @property
     def messages(self) -> list[Message]:
@@ -52,17 +63,39 @@ class Transcript:
         return [message for message in versions if not is_same(message, current.get(message["id"]))]
 
     @property
-    def removed_ids(self) -> list[str]:
-        """The IDs of the messages that were stored, but are no longer in the conversation."""
-        current_ids = set(self._ids)
-        return [message_id for message_id in self._logged if message_id not in current_ids]
+    def newest_id(self) -> str:
+        """The ID of the newest response or update, or an empty string."""
+        return self.response_ids[-1] if self.response_ids else ""
 
-    @property
-    def extended_message(self) -> Message | None:
-        """The message that the newest response extends, as it was at the start. It is None after an update."""
-        if not self.response_ids or self.ids_since_update == self.response_ids[-1:]:
-            return None
-        return self._logged[self._ids[-1]]
+    def changes_after(self, after: str) -> dict[str, Any]:
+        """Return what has changed since a page's previous load. An unknown cursor gets the whole conversation.
+
+        Args:
+            after: The cursor of that load: the ID of the newest record, and the number of complete messages.
+        """
+        messages = self.messages
+        changes = self._changes
+        keep = 0
+        cursor = _CURSOR.fullmatch(after)
+        if cursor and cursor[1] in self.response_ids:
+            changes = changes[self.response_ids.index(cursor[1]) + 1 :]
+            keep = min(int(cursor[2]), len(messages), *(change.keep for change in changes))
+        old_ids = dict.fromkeys(message_id for change in changes for message_id in change.old_ids)
+        current_ids = set(self._ids)
+        is_streaming = self.result is not None and self.result["metadata"]["responseStatus"] == "streaming"
+        complete_count = len(messages) - 1 if is_streaming else len(messages)
+        return {
+            "keep": keep,
+            "messages": messages[keep:],
+            "removedIds": [message_id for message_id in old_ids if message_id not in current_ids],
+            "responseId": self.newest_id,
+            "cursor": f"{self.newest_id}.{complete_count}",
+        }
+
+    def has_stored(self, message: Message) -> bool:
+        """Return whether the conversation has ever had this version of a user's message."""
+        versions = [self.find(message["id"]), *self._removed.get(message["id"], ())]
+        return any(is_same(message, version) for version in versions)
 
     def find(self, message_id: str) -> Message | None:
         """Return the newest version of a message, even if it is not in the conversation."""
@@ -115,10 +148,8 @@ class Transcript:
         self._track_removals(old_messages, set(record["ids"]), is_update=record["isUpdate"])
         self.retained_ids = record["retained"]
         self.response_ids.append(record["responseId"])
-        if record["isUpdate"]:
-            self.ids_since_update = [record["responseId"]]
-        elif self.ids_since_update:
-            self.ids_since_update.append(record["responseId"])
+        self.extended_message = None if record["isUpdate"] else self._logged[self._ids[-1]]
+        self._changes.append(_Change(record["keep"], [message["id"] for message in old_messages]))
 
     def _store(self, message: Message) -> None:
         parts = [

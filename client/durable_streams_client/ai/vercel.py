@@ -34,6 +34,7 @@ from durable_streams_client.ai.ui_messages import (
     end_chunks,
     error_chunk,
     is_unfinished_tool,
+    pick,
     replay_chunks,
     start_chunk,
 )
@@ -63,7 +64,7 @@ SSE_HEADERS = {
     "X-Vercel-AI-UI-Message-Stream": "v1",
 }
 KEEP_ALIVE_INTERVAL_S = 5.0
-"""The longest silence on a connection to a page. ``syncChat`` assumes a dead network after 13 seconds."""
+"""The longest silence on a connection to a page. ``createChat`` assumes a dead network after 13 seconds."""
 MISSING_CHAT_POLL_S = 1.0
 MAX_SEND_ATTEMPTS = 20
 REPLAY_TTL_S = 600
@@ -114,8 +115,9 @@ class UIMessageStreams(ChatBackend):
     ) -> Response:
         """Store the conversation that the page shows, and write the response in the background.
 
-        The content of assistant messages comes from the store. Messages that the page lacks move to
-        ``removed_messages``. A chat has one response at a time, so this stops the one that is in flight.
+        The content of assistant messages comes from the store. A request removes only the messages that its page has
+        shown, or the message that it edits or regenerates and the later ones. They move to ``removed_messages``. A chat
+        has one response at a time, so this stops the one that is in flight.
 
         Args:
             chat_id: The chat ID.
@@ -169,7 +171,8 @@ class UIMessageStreams(ChatBackend):
         parse_request({"messages": [question]})
 
         def change(transcript: Transcript, response_id: str) -> list[Message]:
-            return apply_request(transcript, {"messages": append_question(transcript, question)}, response_id, ())
+            request = {"messages": append_question(transcript, question), "lastResponseId": transcript.newest_id}
+            return apply_request(transcript, request, response_id, ())
 
         response, message, writing = await self._start_response(chat_id, change, generate, tenant)
         builder = UIMessageBuilder(message)
@@ -183,23 +186,23 @@ class UIMessageStreams(ChatBackend):
         return repair_surrogates(builder.message)
 
     @route
-    async def history_response(self, chat_id: str, *, tenant: str) -> Response:
-        """Return the initial messages of a page, which must then resume.
+    async def history_response(self, chat_id: str, after: str = "", *, tenant: str) -> Response:
+        """Return the messages of a page, which must then resume.
 
         Args:
             chat_id: The chat ID.
+            after: The request's query parameter ``after``. With it, ``createChat`` downloads only what has changed.
             tenant: The owner of the chat.
 
         Returns:
-            The JSON object ``{"messages": [...], "responseId": ID, "removedIds": [...]}``, with the ID as for
-            ``changes_response``. ``removedIds`` names the messages that are no longer in the conversation. A chat that
-            does not exist has no messages.
+            A JSON object with ``messages``, and further fields for ``createChat``. A chat that does not exist has no
+            messages.
 
         Raises:
             DurableStreamError: The chat could not be read.
         """
         chat = await self._read_chat(chat_id, tenant)
-        return Response(await asyncio.to_thread(_encode_history, chat), 200, NO_STORE, "application/json")
+        return Response(await asyncio.to_thread(_encode_history, chat, after), 200, NO_STORE, "application/json")
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat.
@@ -329,14 +332,14 @@ class UIMessageStreams(ChatBackend):
 
     @route
     async def changes_response(self, chat_id: str, after: str, *, tenant: str, timeout_s: float = 15.0) -> Response:
-        """Wait for a chat's next change. The JavaScript function ``syncChat`` polls this route.
+        """Wait for a chat's next change. The JavaScript function ``createChat`` polls this route.
 
         Args:
             chat_id: The chat ID.
             after: The ID of the newest response or update that the page has, or an empty string.
             tenant: The owner of the chat.
             timeout_s: The longest wait, in seconds. A web server's graceful shutdown waits for open polls, so choose
-                less than its timeout. ``syncChat`` gives up after 60 seconds.
+                less than its timeout. ``createChat`` gives up after 60 seconds.
 
         Returns:
             The JSON object ``{"responseId": ID}`` with the ID of the newest response or update, or an empty string.
@@ -594,13 +597,12 @@ def _title(messages: list[Message]) -> str:
     return " ".join(part["text"] for part in parts if part["type"] == "text")
 
 
-def _encode_history(chat: UIChatLog) -> bytes:
-    messages = copy_messages(chat.transcript.messages)
-    if chat.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
+def _encode_history(chat: UIChatLog, after: str) -> bytes:
+    changes = chat.transcript.changes_after(after)
+    messages = copy_messages(changes.pop("messages"))
+    if messages and chat.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
         messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_unfinished_tool(part)]
-    response_ids = chat.transcript.response_ids
-    response_id = response_ids[-1] if response_ids else ""
-    fields = encode_chunk({"responseId": response_id, "removedIds": chat.transcript.removed_ids})
+    fields = encode_chunk(changes | pick(chat.terminal or {}, "errorText"))
     return b'{"messages":%b,%b' % (encode_chunks(messages), fields.removeprefix(b"{"))
 
 

@@ -127,15 +127,16 @@ export function createChatHandler(options) {
   }
 
   /** @param {ChatContext} context */
-  async function loadHistory({ chat }) {
-    const { transcript, isStreaming } = await ChatLog.read(store, chat);
-    const messages = transcript.messages.map((message) => {
+  async function loadHistory({ chat, query }) {
+    const { transcript, isStreaming, terminal } = await ChatLog.read(store, chat);
+    const changes = transcript.changesAfter(query.get("after") ?? "");
+    const messages = changes.messages.map((message) => {
       if (!isStreaming || message !== transcript.result) return message;
       // With an unfinished tool call, the page would add the replay to the message.
       return { ...message, parts: message.parts.filter((part) => !isUnfinishedTool(part)) };
     });
-    const removedIds = chat.isShared ? [] : transcript.removedIds;
-    return respond({ messages, responseId: transcript.newestId, removedIds });
+    const removedIds = chat.isShared ? [] : changes.removedIds;
+    return respond({ ...changes, messages, removedIds, errorText: terminal?.errorText });
   }
 
   /**

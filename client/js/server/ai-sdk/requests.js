@@ -1,7 +1,9 @@
 // The effect of a page's request, or of an update by the backend, on the stored messages, without I/O.
 //
 // A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so
-// it supplies only the order of the messages, the user's messages, and the answers to pending tool calls.
+// it supplies only the order of the messages, the user's messages, and the answers to pending tool calls. It may
+// remove any message if its `lastResponseId` proves that the page has shown the whole chat. Without that field, it may
+// remove only the message that it edits or regenerates, and the later ones.
 import { RequestError } from "../chats/errors.js";
 import {
   copyJson,
@@ -20,10 +22,13 @@ import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, TERMINAL_STATUSES, too
 
 /**
  * @typedef {{messages: Message[], message?: Message, trigger?: string, messageId?: string | null,
- *   answerId?: string | null, knownIds?: unknown[]}} ChatRequest
+ *   answerId?: string | null, lastResponseId?: string | null}} ChatRequest
  */
 
 export const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
+const UNSHOWN_TEXT =
+  "The chat has messages that this page does not show. Reload the page and try again. " +
+  "To remove messages or switch branches, the page must use createChat.";
 const REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again.";
 
 /**
@@ -36,10 +41,9 @@ export function parseRequest(body) {
   /** @type {any} */
   const request = "message" in body ? { messages: [body.message], ...body } : body;
   validateMessages(request.messages, isMessage);
-  for (const name of ["messageId", "answerId"]) {
+  for (const name of ["messageId", "answerId", "lastResponseId"]) {
     if (typeof (request[name] ?? "") !== "string") throw new RequestError(`"${name}" must be a string`);
   }
-  if ("knownIds" in request && !Array.isArray(request.knownIds)) throw new RequestError('"knownIds" must be an array');
   return request;
 }
 
@@ -70,9 +74,10 @@ function isPart(part, role) {
  * @throws {RequestError} The request is based on an outdated copy of the chat, or supplies what only the backend may.
  */
 export function applyRequest(transcript, request, responseId, clientTools) {
+  const hasProof = typeof request.lastResponseId === "string";
+  if (hasProof) requireCurrent(request.lastResponseId === transcript.newestId);
   let messages = request.messages.flatMap((sent) => resolve(transcript, sent, clientTools) ?? []);
   if (hasOnlyLastMessage(request)) messages = [...findMessagesBefore(transcript, request.messages[0].id), ...messages];
-  if (request.knownIds) requireKnown(transcript, messages, new Set(request.knownIds));
   const isRegeneration = request.trigger === "regenerate-message";
   if (!isRegeneration) requireLastMessageAsTarget(request);
   /** @type {Message} */
@@ -80,9 +85,14 @@ export function applyRequest(transcript, request, responseId, clientTools) {
   if (request.messages.at(-1)?.role === "assistant" && !isRegeneration) {
     validateContinuation(transcript, request, clientTools);
     answer = /** @type {Message} */ (messages.pop());
-    if (!request.knownIds && lacksLastQuestion(transcript, messages)) {
-      messages = findMessagesBefore(transcript, answer.id);
+    if (!hasProof) {
+      requireCurrent(transcript.messages.at(-1)?.id === answer.id);
+      messages = transcript.messages.slice(0, -1);
     }
+  } else if (!hasProof) {
+    const kept = transcript.messages.slice(0, findFirstReplaced(transcript, request));
+    messages = withMissedAnswers(messages, kept);
+    requireKept(messages, kept);
   }
   return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
 }
@@ -163,28 +173,52 @@ function withAnswer(call, answer, clientTools) {
 }
 
 /**
- * Reject a request if its page has missed an update, or has never shown a message that the request removes.
+ * Return the index of the stored message that a request edits or regenerates, or the number of messages if it has none.
  * @param {Transcript} transcript
- * @param {Message[]} messages
- * @param {Set<unknown>} knownIds
+ * @param {ChatRequest} request
  */
-function requireKnown(transcript, messages, knownIds) {
-  const { idsSinceUpdate } = transcript;
-  requireCurrent(idsSinceUpdate.length === 0 || idsSinceUpdate.some((id) => knownIds.has(id)));
-  const keptIds = new Set(messages.map(({ id }) => id));
-  for (const message of transcript.messages) {
-    requireCurrent(keptIds.has(message.id) || knownIds.has(message.id) || knownIds.has(responseIdOf(message)));
-  }
+function findFirstReplaced(transcript, request) {
+  const stored = transcript.messages;
+  const namedIndex = stored.findIndex(({ id }) => id === request.messageId);
+  if (namedIndex >= 0) return namedIndex;
+  const last = request.messages[request.messages.length - 1];
+  const lastIndex = stored.findIndex(({ id }) => id === last.id);
+  if (lastIndex < 0) return stored.length;
+  if (last.role === "user" && !transcript.hasStored(last)) return lastIndex;
+  // `regenerate()` names no message, and means the last answer.
+  const precedesLastAnswer = lastIndex === stored.length - 2 && stored[lastIndex + 1].role === "assistant";
+  return precedesLastAnswer && !request.messageId ? lastIndex + 1 : stored.length;
 }
 
 /**
- * Return whether a page lacks the stored version of the last question. A resume delivers only the answer.
- * @param {Transcript} transcript
+ * Add the stored answer to each question that a page shows without one, for example after a network error.
  * @param {Message[]} messages
+ * @param {Message[]} stored
  */
-function lacksLastQuestion(transcript, messages) {
-  const question = transcript.messages.filter(({ role }) => role === "user").at(-1);
-  return question !== undefined && !messages.some((message) => isSame(message, question));
+function withMissedAnswers(messages, stored) {
+  const sentIds = new Set(messages.map(({ id }) => id));
+  const successors = new Map(stored.map(({ id }, index) => [id, stored[index + 1]]));
+  return messages.flatMap((message, index) => {
+    const successor = successors.get(message.id);
+    const isUnanswered = message.role === "user" && messages[index + 1]?.role === "user";
+    const isMissed = successor?.role === "assistant" && !sentIds.has(successor.id);
+    return isUnanswered && isMissed ? [message, successor] : [message];
+  });
+}
+
+/**
+ * Reject a request that would remove, replace or reorder any of the messages in `kept`.
+ * @param {Message[]} messages
+ * @param {Message[]} kept
+ */
+function requireKept(messages, kept) {
+  const keptIds = new Set(kept.map(({ id }) => id));
+  const copies = messages.filter(({ id }) => keptIds.has(id));
+  for (const [index, message] of kept.entries()) {
+    const copy = copies[index];
+    const isKept = message.role === "user" ? isSame(message, copy) : message.id === copy?.id;
+    if (!isKept) throw new RequestError(UNSHOWN_TEXT, 409);
+  }
 }
 
 /**
@@ -208,8 +242,6 @@ function validateContinuation(transcript, request, clientTools) {
   const stored = transcript.find(sent.id);
   if (!stored || responseIdOf(sent) !== responseIdOf(stored)) throw new RequestError(STALE_TEXT, 409);
   requireCurrent(stored.metadata.responseStatus !== "streaming");
-  // A page sends tool results by itself, which must not remove another tab's turns.
-  if (!request.knownIds) requireCurrent(transcript.messages.at(-1)?.id === stored.id);
   for (const part of stored.parts.filter(isUnfinishedTool)) {
     const hasResult = ["output-available", "output-error"].includes(findAnswer(sent, part).state);
     if (hasResult && !clientTools.includes(toolNameOf(part))) {

@@ -19,7 +19,7 @@ const SSE_HEADERS = {
   "X-Vercel-AI-UI-Message-Stream": "v1",
 };
 const DONE_EVENT = "data: [DONE]\n\n";
-/** The longest silence on a connection to a page. `syncChat` assumes a dead network after 13 seconds. */
+/** The longest silence on a connection to a page. `createChat` assumes a dead network after 13 seconds. */
 const KEEP_ALIVE_INTERVAL_MS = 5000;
 /** The approximate size at which a response fails, so that it leaves room in its chat. */
 const MAX_RESPONSE_BYTES = 32 * 2 ** 20;

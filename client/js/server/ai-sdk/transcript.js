@@ -29,6 +29,8 @@ export class Transcript {
   #revokedIds = new Set();
   /** @type {Map<string, Message[]>} The versions that preceded a replacement by the backend, by ID. */
   #revokedVersions = new Map();
+  /** @type {{keep: number, oldIds: string[]}[]} For each record, how many messages it has kept, and the others' IDs. */
+  #changes = [];
   /** @type {Message | undefined} The message that the newest response extends, as it was at the start. */
   extendedMessage;
   /** @type {Message | undefined} The last message, with what the newest response has written so far. */
@@ -37,8 +39,6 @@ export class Transcript {
   responseIds = [];
   /** @type {string[]} */
   retainedIds = [];
-  /** @type {string[]} The ID of the newest update and those of all later records. Empty if there was no update. */
-  idsSinceUpdate = [];
 
   /** The ID of the newest response or update, or an empty string. */
   get newestId() {
@@ -56,10 +56,36 @@ export class Transcript {
     return [...this.#removed.values()].flat().filter((message) => !isSame(message, current.get(message.id)));
   }
 
-  /** The IDs of the messages that were stored, but are no longer in the conversation. */
-  get removedIds() {
-    const currentIds = new Set(this.#conversation.map(({ id }) => id));
-    return [...this.#logged.keys()].filter((id) => !currentIds.has(id));
+  /**
+   * Return what has changed since a page's previous load. An unknown cursor gets the whole conversation.
+   * @param {string} after The cursor of that load: the ID of the newest record, and the number of complete messages.
+   */
+  changesAfter(after) {
+    const { messages } = this;
+    const [, recordId, completeCount] = /^(\w+)\.(\d{1,9})$/.exec(after) ?? [];
+    const changes = this.#changes.slice(this.responseIds.indexOf(recordId) + 1);
+    // The first record keeps nothing, so an unknown ID needs no special case.
+    let keep = Math.min(Number(completeCount ?? 0), messages.length);
+    for (const change of changes) keep = Math.min(keep, change.keep);
+    const removedIds = new Set(changes.flatMap(({ oldIds }) => oldIds));
+    for (const { id } of messages) removedIds.delete(id);
+    const isStreaming = this.result?.metadata.responseStatus === "streaming";
+    return {
+      keep,
+      messages: messages.slice(keep),
+      removedIds: [...removedIds],
+      responseId: this.newestId,
+      cursor: `${this.newestId}.${isStreaming ? messages.length - 1 : messages.length}`,
+    };
+  }
+
+  /**
+   * Return whether the conversation has ever had this version of a user's message.
+   * @param {Message} message
+   */
+  hasStored(message) {
+    const versions = [this.find(message.id), ...(this.#removed.get(message.id) ?? [])];
+    return versions.some((version) => isSame(message, version));
   }
 
   /**
@@ -127,8 +153,7 @@ export class Transcript {
     this.extendedMessage = record.isUpdate ? undefined : this.#conversation.at(-1);
     this.retainedIds = record.retained;
     this.responseIds.push(record.responseId);
-    if (record.isUpdate) this.idsSinceUpdate = [record.responseId];
-    else if (this.idsSinceUpdate.length > 0) this.idsSinceUpdate.push(record.responseId);
+    this.#changes.push({ keep: record.keep, oldIds: old.slice(record.keep).map(({ id }) => id) });
   }
 
   /** @param {Message} compressed */

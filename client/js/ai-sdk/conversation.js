@@ -1,0 +1,199 @@
+// The merging of a page's messages with the stored ones, without I/O.
+//
+// A local change stays on the page until the chat changes elsewhere. The page then shows the stored messages, with its
+// unsent tool answers, followed by its unsent questions.
+import { isToolUIPart } from "ai";
+
+/** @import { UIMessage } from "ai" */
+/** @import { History } from "./routes.js" */
+
+/**
+ * The effect of a change from elsewhere on a request that has not been stored.
+ * - `applicable`: The request only adds a question or tool answers, and can follow the change.
+ * - `obsolete`: The chat already has what the request asks for, or no longer waits for its tool results.
+ * - `conflicting`: The user must decide again.
+ * @typedef {"applicable" | "obsolete" | "conflicting"} RequestValidity
+ */
+
+/** What one page knows about its stored chat. Each method that takes `page` takes the messages that the page shows. */
+export class Conversation {
+  /** @type {UIMessage[]} The messages of the last history. */
+  #stored = [];
+  /** The conversation as of `responseId`. Every difference between it and the page is a local change. */
+  #base;
+  /** @type {Set<string>} The IDs of all messages that are known to have been stored. */
+  #storedIds = new Set();
+  /** The cursor of the last history, or an empty string before the first one. */
+  cursor = "";
+  /** The ID of the newest response or update that the page has shown. Requests send it as their proof. */
+  responseId = "";
+
+  /** @param {UIMessage[]} initialMessages */
+  constructor(initialMessages) {
+    this.#base = [...initialMessages];
+  }
+
+  get isLoaded() {
+    return this.cursor !== "";
+  }
+
+  /** The last stored message, if it is an answer. */
+  get answer() {
+    const last = this.#base.at(-1);
+    return last?.role === "assistant" ? last : undefined;
+  }
+
+  /**
+   * Apply a history. Return the messages to show, and whether a request with the messages of `page` is still valid.
+   * @param {History} history
+   * @param {UIMessage[]} page
+   * @returns {{messages: UIMessage[], hasChanged: boolean, validity: RequestValidity}}
+   */
+  merge(history, page) {
+    const oldBase = this.#base;
+    this.#stored = [...this.#stored.slice(0, history.keep), ...history.messages];
+    this.#base = this.#stored;
+    this.cursor = history.cursor;
+    this.responseId = history.responseId;
+    for (const { id } of history.messages) this.#storedIds.add(id);
+    // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
+    for (const id of history.removedIds) this.#storedIds.add(id);
+
+    const stored = this.#stored.map((message) => (message === this.answer ? withToolAnswers(message, page) : message));
+    if (isSameConversation(oldBase, stored)) {
+      const answers = new Map(stored.filter(({ role }) => role === "assistant").map((answer) => [answer.id, answer]));
+      const messages = page.map((message) => answers.get(message.id) ?? message);
+      return { messages, hasChanged: false, validity: "applicable" };
+    }
+    const messages = [...stored, ...this.findUnsentQuestions(page)];
+    return { messages, hasChanged: true, validity: this.#validate(page, oldBase) };
+  }
+
+  /**
+   * Record that the backend has stored a request. Return the page's messages with the request's answer.
+   * @param {UIMessage[]} sent
+   * @param {UIMessage} answer
+   * @param {UIMessage[]} page
+   */
+  confirm(sent, answer, page) {
+    this.#base = [...sent.filter(({ id }) => id !== answer.id), answer];
+    this.responseId = metadataOf(answer).responseId ?? "";
+    for (const { id } of this.#base) this.#storedIds.add(id);
+
+    const last = sent[sent.length - 1];
+    return page.flatMap((message) => {
+      if (message.id === answer.id) return [{ ...message, metadata: answer.metadata }];
+      return isSameVersion(message, last) ? [message, answer] : [message];
+    });
+  }
+
+  /**
+   * Return the page's messages without the changes of a request that the backend has refused.
+   * @param {string} refusedId The ID of the last message of that request.
+   * @param {UIMessage[]} page
+   */
+  discardRefused(refusedId, page) {
+    const later = page.slice(page.findIndex(({ id }) => id === refusedId) + 1);
+    const questions = this.findUnsentQuestions(later);
+    const followsRefused = page.at(-questions.length - 1)?.id === refusedId;
+    return questions.length > 0 && followsRefused ? [...this.#base, ...questions] : page;
+  }
+
+  /**
+   * Return the user messages at the end of the page that have never been stored.
+   * @param {UIMessage[]} page
+   */
+  findUnsentQuestions(page) {
+    let start = page.length;
+    while (page[start - 1]?.role === "user" && !this.#storedIds.has(page[start - 1].id)) start--;
+    return page.slice(start);
+  }
+
+  /**
+   * @param {UIMessage[]} request
+   * @param {UIMessage[]} oldBase
+   * @returns {RequestValidity}
+   */
+  #validate(request, oldBase) {
+    const oldIds = new Set(oldBase.map(({ id }) => id));
+    const hasNewAnswer = this.answer && !oldIds.has(this.answer.id);
+    if (hasNewAnswer && isSameConversation(request, this.#stored.slice(0, -1))) return "obsolete";
+
+    const last = request.at(-1);
+    const kept = request.filter(({ id }) => oldIds.has(id));
+    if (!last || !isSameConversation(kept, oldBase)) return "conflicting";
+    if (last.role === "user") return this.#storedIds.has(last.id) ? "conflicting" : "applicable";
+    if (this.answer && isSameVersion(last, this.answer)) return "applicable";
+
+    const stored = this.#stored.find(({ id }) => id === last.id);
+    const approvals = last.parts.filter(isToolUIPart).filter(({ state }) => state === "approval-responded");
+    const areStored = approvals.every((call) => findCall(stored, call)?.approval?.approved === call.approval?.approved);
+    return areStored ? "obsolete" : "conflicting";
+  }
+}
+
+/**
+ * Return the fields that the backend adds to the metadata of an answer.
+ * @param {{metadata?: unknown} | undefined} answer
+ * @returns {{responseId?: string, responseStatus?: "streaming" | "finished" | "stopped" | "failed"}}
+ */
+export function metadataOf(answer) {
+  return answer?.metadata ?? {};
+}
+
+/** @param {UIMessage | undefined} answer */
+export function isStreaming(answer) {
+  return metadataOf(answer).responseStatus === "streaming";
+}
+
+/**
+ * Return whether a part is a tool call that waits for a result or an approval.
+ * @param {UIMessage["parts"][number]} part
+ */
+export function isPendingCall(part) {
+  return isToolUIPart(part) && ["input-available", "approval-requested"].includes(part.state);
+}
+
+/**
+ * Return a stored answer with the tool results and approvals that the page has not sent yet.
+ * @param {UIMessage} stored
+ * @param {UIMessage[]} page
+ */
+function withToolAnswers(stored, page) {
+  const local = page.find((message) => isSameVersion(message, stored));
+  const parts = stored.parts.map((part, index) => {
+    // The position identifies the call, because some providers reuse a call ID in a later step.
+    const call = local?.parts[index];
+    if (!call || !isToolUIPart(call) || !isPendingCall(part)) return part;
+    return call.state === "approval-responded" || call.state.startsWith("output-") ? call : part;
+  });
+  return { ...stored, parts };
+}
+
+/**
+ * @param {UIMessage | undefined} message
+ * @param {{approval?: {id: string}}} call
+ */
+function findCall(message, { approval }) {
+  return message?.parts.filter(isToolUIPart).find((part) => part.approval?.id === approval?.id);
+}
+
+/**
+ * @param {UIMessage[]} first
+ * @param {UIMessage[]} second
+ */
+function isSameConversation(first, second) {
+  return first.length === second.length && first.every((message, index) => isSameVersion(message, second[index]));
+}
+
+/**
+ * Compare two messages. An answer keeps its version while its response extends it.
+ * @param {UIMessage} first
+ * @param {UIMessage} second
+ */
+function isSameVersion(first, second) {
+  if (first === second) return true;
+  if (first.id !== second.id) return false;
+  if (first.role === "assistant") return metadataOf(first).responseId === metadataOf(second).responseId;
+  return JSON.stringify([first.parts, first.metadata]) === JSON.stringify([second.parts, second.metadata]);
+}

@@ -1,0 +1,45 @@
+// The user's Stop, from the click until the backend has received it.
+import { isStreaming, metadataOf } from "./conversation.js";
+
+/** @import { UIMessage } from "ai" */
+
+/** The answers that the user has stopped. A page names the answers that it requests, so it can stop unseen ones. */
+export class PendingStop {
+  /** @type {Set<string>} The IDs of the answers that the page has requested since its last load. */
+  #requestedIds = new Set();
+  /** @type {Set<string>} */
+  #stoppedIds = new Set();
+  /** The ID of the last response for which the backend has received a stop. */
+  deliveredId = "";
+
+  get isPending() {
+    return this.#stoppedIds.size > 0;
+  }
+
+  /** @param {string} answerId */
+  recordRequest(answerId) {
+    this.#requestedIds.add(answerId);
+    this.#stoppedIds.delete(answerId);
+  }
+
+  /** @param {UIMessage | undefined} answer The newest answer that the page knows of. */
+  recordStop(answer) {
+    for (const id of this.#requestedIds) this.#stoppedIds.add(id);
+    if (answer && isStreaming(answer)) this.#stoppedIds.add(answer.id);
+  }
+
+  /**
+   * Return the ID of the response to stop, if there is one.
+   * @param {UIMessage | undefined} answer The newest answer that the page knows of.
+   */
+  findResponseId(answer) {
+    if (!answer || !this.#stoppedIds.has(answer.id)) return undefined;
+    const { responseId } = metadataOf(answer);
+    return responseId === this.deliveredId ? undefined : responseId;
+  }
+
+  clear() {
+    this.#requestedIds.clear();
+    this.#stoppedIds.clear();
+  }
+}

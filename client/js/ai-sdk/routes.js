@@ -1,0 +1,159 @@
+// The requests of a page to the routes of its backend.
+import { DefaultChatTransport } from "ai";
+import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
+
+/** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
+/** @import { TransportOptions } from "../ai-sdk.js" */
+
+/** How long a request may wait for its response. It exceeds the duration of the backend's long poll. */
+const RESPONSE_TIMEOUT_MS = 60_000;
+
+/** @typedef {Parameters<ChatTransport<UIMessage>["sendMessages"]>[0]} SendOptions */
+
+/**
+ * The response of the history route. docs/reference/ai-sdk.md explains the fields.
+ * @typedef {{keep: number, messages: UIMessage[], removedIds: string[], responseId: string, cursor: string,
+ *   errorText?: string}} History
+ */
+
+/**
+ * A UI message stream whose first chunk has been read.
+ * @typedef {object} OpenResponse
+ * @property {UIMessage} answer The ID and the metadata of the message that the response writes.
+ * @property {UIMessageChunk} start The first chunk.
+ * @property {ReadableStreamDefaultReader<UIMessageChunk>} reader
+ */
+
+/**
+ * Return the HTTP status of a failed request, or 0 if the backend has not responded.
+ * @param {Error & {statusCode?: number}} error
+ */
+export function statusCodeOf(error) {
+  return error.statusCode ?? 0;
+}
+
+/** The routes of one chat. On a dead network, each request fails after a timeout. */
+export class ChatRoutes {
+  #options;
+  #api;
+
+  /** @param {TransportOptions & {id: string}} options */
+  constructor(options) {
+    this.#options = options;
+    this.#api = options.api ?? "/api/chat";
+  }
+
+  /**
+   * Send the page's messages. The request cannot be aborted, because the page must learn whether they were stored.
+   * @param {SendOptions} request
+   * @param {{lastResponseId: string, answerId: string}} fields
+   */
+  async send(request, fields) {
+    const { prepareSendMessagesRequest: prepare } = this.#options;
+    const transport = new DefaultChatTransport({
+      ...this.#options,
+      fetch: this.#fetch,
+      async prepareSendMessagesRequest(context) {
+        const { id, messages, trigger, messageId } = context;
+        const prepared = await prepare?.(context);
+        const body = prepared?.body ?? { ...context.body, id, messages, trigger, messageId };
+        return { ...prepared, body: { ...body, ...fields } };
+      },
+    });
+    return openResponse(await transport.sendMessages({ ...request, abortSignal: undefined }));
+  }
+
+  /**
+   * Open a replay of the newest answer, if there is one.
+   * @param {AbortSignal} signal It has no effect once the response has been returned.
+   */
+  async resume(signal) {
+    const opening = new AbortController();
+    const abort = () => opening.abort();
+    signal.addEventListener("abort", abort);
+    try {
+      const transport = new DefaultChatTransport({ ...this.#options, fetch: this.#fetch });
+      const stream = await transport.reconnectToStream({ chatId: this.#options.id, abortSignal: opening.signal });
+      return stream ? await openResponse(stream) : undefined;
+    } finally {
+      signal.removeEventListener("abort", abort);
+    }
+  }
+
+  /**
+   * @param {string} cursor The cursor of the previous history, or an empty string.
+   * @param {AbortSignal} signal
+   * @returns {Promise<History>}
+   */
+  async load(cursor, signal) {
+    const response = await this.#request("", cursor ? { after: cursor } : {}, { method: "GET", signal });
+    return response.json();
+  }
+
+  /**
+   * Run one long poll, and return whether the chat has changed since a response or an update.
+   * @param {string} responseId
+   * @param {AbortSignal} signal
+   */
+  async waitForChange(responseId, signal) {
+    const response = await this.#request("/changes", { after: responseId }, { method: "GET", signal });
+    const newest = await response.json();
+    return newest.responseId !== responseId;
+  }
+
+  /** @param {string} responseId */
+  async stop(responseId) {
+    await this.#request("/stop", { response_id: responseId }, { method: "POST", keepalive: true });
+  }
+
+  /**
+   * @param {string} path
+   * @param {Record<string, string>} parameters
+   * @param {RequestInit} init
+   */
+  async #request(path, parameters, init) {
+    const [root, apiQuery] = this.#api.split("?");
+    const url = `${root.replace(/\/$/, "")}/${encodeURIComponent(this.#options.id)}${path}`;
+    const query = [apiQuery, String(new URLSearchParams(parameters))].filter(Boolean).join("&");
+    const headers = Object.fromEntries(new Headers(await resolve(this.#options.headers)));
+    headers.accept = "application/json";
+    const credentials = await resolve(this.#options.credentials);
+    return this.#fetch(query ? `${url}?${query}` : url, { ...init, headers, credentials });
+  }
+
+  /** @type {typeof fetch} */
+  #fetch = async (url, init = {}) => {
+    const { fetch = globalThis.fetch } = this.#options;
+    const onTimeout = () => closeDeadConnections(fetch, this.#api, init.credentials);
+    const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout };
+    const response = await sendWithTimeouts((limited) => fetch(url, limited), init, timeouts);
+    if (response.ok) return response;
+    const message = (await response.text()) || `${init.method} ${url} failed with status ${response.status}`;
+    throw Object.assign(new Error(message), { statusCode: response.status });
+  };
+}
+
+/**
+ * @param {ReadableStream<UIMessageChunk>} stream
+ * @returns {Promise<OpenResponse>}
+ */
+async function openResponse(stream) {
+  const reader = stream.getReader();
+  const { value: start } = await reader.read();
+  if (start?.type !== "start" || !start.messageId) {
+    await reader.cancel();
+    throw new Error(start?.type === "error" ? start.errorText : "The response does not contain an answer.");
+  }
+  const answer = { id: start.messageId, metadata: start.messageMetadata, parts: [] };
+  return { answer: { ...answer, role: "assistant" }, start, reader };
+}
+
+/**
+ * Return the value of an option that can be a function or a promise.
+ * @template T
+ * @param {T | PromiseLike<T> | (() => T | PromiseLike<T>)} option
+ * @returns {Promise<T>}
+ */
+async function resolve(option) {
+  return option instanceof Function ? option() : option;
+}

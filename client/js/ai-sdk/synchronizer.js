@@ -1,0 +1,417 @@
+// The state machine that keeps a `Chat` equal to the stored chat.
+//
+// One loop makes all requests, one at a time. A load therefore never races with the page's own request, and a tab holds
+// only one of the six connections that a browser opens to a host over HTTP/1.1.
+import { ConnectionStatus } from "./connection-status.js";
+import { Conversation, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
+import { Delivery } from "./delivery.js";
+import { PendingStop } from "./pending-stop.js";
+import { statusCodeOf } from "./routes.js";
+
+/** @import { AbstractChat, ChatStatus, UIMessage } from "ai" */
+/** @import { ConnectionState } from "../ai-sdk.js" */
+/** @import { RequestValidity } from "./conversation.js" */
+/** @import { ChatRoutes, SendOptions } from "./routes.js" */
+
+const RETRY_DELAY_MS = 1000;
+/** A request fails after this many failed loads and conflicts. */
+const MAX_REQUEST_FAILURES = 5;
+const DENIED_STATUS_CODES = [401, 403, 404];
+const CONFLICT_TEXT = "The chat was changed in another tab. Check the new messages and try again.";
+const FAILED_ANSWER_TEXT = "The answer was interrupted.";
+
+/**
+ * - `idle`: The chat is not connected, and has nothing to send.
+ * - `delayed`: The next load waits for a moment, usually after a failure.
+ * - `loading`: The page fetches what has changed since its last load.
+ * - `sending`: A request of the `Chat` is on its way.
+ * - `stopping`: The user's Stop is on its way.
+ * - `receiving`: The `Chat` reads a response.
+ * - `resuming`: The page opens the stream of an answer that it has not received.
+ * - `watching`: The page is up to date, and waits for a change.
+ * @typedef {"idle" | "delayed" | "loading" | "sending" | "stopping" | "receiving" | "resuming" | "watching"} State
+ */
+
+/**
+ * A request of the `Chat` that the backend has not stored yet.
+ * @typedef {object} PendingRequest
+ * @property {SendOptions} options
+ * @property {string | undefined} lastId The ID of its last message.
+ * @property {Delivery} delivery
+ * @property {number} failureCount
+ * @property {Error} [conflict] The backend's refusal with status 409, until the page has loaded the change.
+ */
+
+/** @param {ChatStatus} status */
+export function isBusy(status) {
+  return status === "submitted" || status === "streaming";
+}
+
+/** The transport of one `Chat`, which also loads the changes from elsewhere. */
+export class Synchronizer {
+  #chat;
+  #routes;
+  #callbacks;
+  #conversation;
+  #connection = new ConnectionStatus();
+  #stop = new PendingStop();
+  /** @type {"delayed" | "loading" | "resuming" | "watching"} The state when the page has nothing to send or receive. */
+  #backgroundState = "loading";
+  /** @type {{state: State, controller: AbortController} | undefined} The current step, while the loop runs. */
+  #step;
+  /** @type {PendingRequest | undefined} */
+  #request;
+  /** @type {Delivery | undefined} The newest response of the `Chat`. */
+  #delivery;
+  /** @type {{error: Error, refusedId?: string} | undefined} An error that a reconnection does not resolve. */
+  #failure;
+  /** The ID of the last response whose end the page has reported. */
+  #reportedId = "";
+  /** The ID of the last answer whose delivery has ended early, unless the user has stopped it. */
+  #interruptedId = "";
+
+  /**
+   * @param {AbstractChat<UIMessage>} chat
+   * @param {ChatRoutes} routes
+   * @param {{showError: (error: Error) => void, onRetry: (error: Error) => void}} callbacks
+   */
+  constructor(chat, routes, callbacks) {
+    this.#chat = chat;
+    this.#routes = routes;
+    this.#callbacks = callbacks;
+    this.#conversation = new Conversation(chat.messages);
+  }
+
+  /** Whether the `Chat` is waiting for a chunk of its newest response. */
+  get isReceiving() {
+    return this.#delivery?.state === "open";
+  }
+
+  /** Whether the last answer has ended, so that the page may send its tool answers. */
+  get canContinue() {
+    return !this.isReceiving && !isStreaming(this.#chat.lastMessage);
+  }
+
+  /**
+   * Keep the chat up to date until the returned function is called.
+   * @param {(state: ConnectionState) => void} [onChange]
+   */
+  connect(onChange) {
+    const removeObserver = this.#connection.observe(onChange);
+    this.#wake();
+    return () => {
+      removeObserver();
+      this.#wake();
+    };
+  }
+
+  /**
+   * Accept a request of the `Chat`, and return the stream of its response. It replaces the earlier response, and an
+   * earlier request that has not been sent, whose messages it contains.
+   * @param {SendOptions} options
+   */
+  submit(options) {
+    const chat = this.#chat;
+    const refusedId = this.#failure?.refusedId;
+    this.#failure = undefined;
+    if (refusedId) chat.messages = this.#conversation.discardRefused(refusedId, chat.messages);
+
+    const last = chat.lastMessage;
+    const isContinuation = last?.role === "assistant" && options.trigger === "submit-message";
+    const delivery = new Delivery(isContinuation ? last.id : chat.generateId());
+    delivery.abortOn(options.abortSignal);
+    this.#delivery?.cancel();
+    this.#delivery = delivery;
+    this.#request = { options, lastId: last?.id, delivery, failureCount: 0 };
+    this.#stop.recordRequest(delivery.answerId);
+    this.#backgroundState = "loading";
+    this.#wake();
+    return delivery.stream;
+  }
+
+  /**
+   * Return the stream that the loop has opened for `resumeStream`. A call by the application gets none.
+   * @param {AbortSignal} [signal]
+   */
+  takeResumedStream(signal) {
+    if (!this.#delivery || !this.isReceiving || isBusy(this.#chat.status)) return null;
+    this.#delivery.abortOn(signal);
+    return this.#delivery.stream;
+  }
+
+  /** Stop the answer on the server, as soon as the backend can be reached. */
+  stop() {
+    this.#stop.recordStop(this.#conversation.answer);
+    this.#interruptedId = "";
+    if (!this.#stop.isPending) return;
+    this.#backgroundState = "loading";
+    this.#wake();
+  }
+
+  /**
+   * Continue after the `Chat` has ended its newest response.
+   * @param {Error | undefined} error
+   */
+  finishResponse(error) {
+    const delivery = /** @type {Delivery} */ (this.#delivery);
+    if (error && delivery.state === "open") {
+      // A callback or a schema of the application has failed, and would fail again in a replay.
+      this.#failure = { error };
+      delivery.cancel();
+    }
+    if (delivery.state === "complete") this.#reportedId = delivery.responseId;
+    if (delivery.state === "broken" || delivery.state === "cancelled") this.#interruptedId = delivery.answerId;
+    if (delivery.state === "broken") this.#connection.report("reconnecting");
+    this.#backgroundState = delivery.state === "broken" ? "delayed" : "loading";
+    this.#wake();
+  }
+
+  /** @returns {State} */
+  #chooseState() {
+    const request = this.#request;
+    const isReceiving = this.isReceiving || isBusy(this.#chat.status);
+    if (!request && !isReceiving && !this.#stop.isPending && !this.#connection.isObserved) return "idle";
+    if (this.#backgroundState === "delayed") return "delayed";
+    if (request) return this.#conversation.isLoaded && !request.conflict ? "sending" : "loading";
+    if (this.#stop.findResponseId(this.#conversation.answer)) return "stopping";
+    return isReceiving ? "receiving" : this.#backgroundState;
+  }
+
+  /** Start the loop, or make it choose its state again. */
+  #wake() {
+    // The caller finishes first. For example, React's StrictMode connects, disconnects and connects again.
+    queueMicrotask(() => {
+      if (!this.#step) this.#run();
+    });
+    // The first load can be large, and everything else has to wait for it anyway.
+    const isFirstLoad = this.#step?.state === "loading" && !this.#conversation.isLoaded;
+    if (!isFirstLoad || this.#chooseState() === "idle") this.#step?.controller.abort();
+  }
+
+  async #run() {
+    for (let state = this.#chooseState(); state !== "idle"; state = this.#chooseState()) {
+      this.#step = { state, controller: new AbortController() };
+      const { signal } = this.#step.controller;
+      try {
+        await this.#runStep(state, signal);
+      } catch (error) {
+        if (!signal.aborted) this.#retryLater(/** @type {Error} */ (error));
+      }
+    }
+    this.#step = undefined;
+  }
+
+  /**
+   * @param {Exclude<State, "idle">} state
+   * @param {AbortSignal} signal
+   */
+  #runStep(state, signal) {
+    switch (state) {
+      case "delayed":
+        return this.#delay(signal);
+      case "loading":
+        return this.#load(signal);
+      case "sending":
+        return this.#send(/** @type {PendingRequest} */ (this.#request));
+      case "stopping":
+        return this.#sendStop();
+      case "receiving":
+        return this.#receive(signal);
+      case "resuming":
+        return this.#resume(signal);
+      case "watching":
+        return this.#watch(signal);
+    }
+  }
+
+  /** @param {AbortSignal} signal */
+  async #delay(signal) {
+    await waitForAbort(signal, RETRY_DELAY_MS);
+    this.#backgroundState = "loading";
+  }
+
+  /** @param {AbortSignal} signal */
+  async #load(signal) {
+    const conversation = this.#conversation;
+    const history = await this.#routes.load(conversation.cursor, signal);
+    signal.throwIfAborted();
+    const wasCurrent = history.responseId === conversation.responseId;
+    const request = this.#request;
+    const { messages, hasChanged, validity } = conversation.merge(history, this.#chat.messages);
+    this.#chat.messages = messages;
+    if (!request) this.#finishLoad(hasChanged, history.errorText);
+    else if (request.conflict && wasCurrent) this.#failRequest(request, request.conflict, { isRefused: true });
+    else this.#revalidate(request, validity);
+    this.#connection.report("connected");
+  }
+
+  /**
+   * Show the status of the stored chat, and choose the next state.
+   * @param {boolean} hasChanged
+   * @param {string} errorText
+   */
+  #finishLoad(hasChanged, errorText = FAILED_ANSWER_TEXT) {
+    const chat = this.#chat;
+    const { answer } = this.#conversation;
+    const { responseId = "", responseStatus } = metadataOf(answer);
+    if (hasChanged && this.#conversation.findUnsentQuestions(chat.messages).length === 0) this.#failure = undefined;
+    if (this.#stop.findResponseId(answer)) return;
+    this.#stop.clear();
+    // A resume would clear a failure, or add an answer that the user has removed. The page then polls the answer.
+    this.#backgroundState = isStreaming(answer) ? "delayed" : "watching";
+    if (chat.error && chat.error === this.#failure?.error) return;
+
+    if (responseStatus === "failed") {
+      if (responseId === this.#reportedId && (!chat.error || chat.error.message === errorText)) return;
+      this.#reportedId = responseId;
+      this.#callbacks.showError(new Error(errorText));
+      return;
+    }
+    chat.clearError();
+    if (!answer || chat.lastMessage?.id !== answer.id) return;
+    if (isStreaming(answer) || answer.parts.some(isPendingCall)) {
+      // The replay of a finished answer executes the client tools that the page has missed.
+      if (responseId !== this.#reportedId && responseId !== this.#stop.deliveredId) this.#backgroundState = "resuming";
+    } else if (responseStatus === "finished" && answer.id === this.#interruptedId) {
+      this.#continueQueue();
+    }
+  }
+
+  /** Send the next queued message. The AI SDK pauses its queue after an interruption, even if the answer recovers. */
+  #continueQueue() {
+    const [next] = this.#chat.experimental_queuedMessages ?? [];
+    if (next) this.#chat.experimental_sendQueuedMessageNow(next.id);
+  }
+
+  /**
+   * @param {PendingRequest} request
+   * @param {RequestValidity} validity
+   */
+  #revalidate(request, validity) {
+    request.conflict = undefined;
+    if (validity === "conflicting") this.#failRequest(request, new Error(CONFLICT_TEXT));
+    if (validity === "obsolete") this.#dropRequest(request);
+  }
+
+  /** @param {PendingRequest} request */
+  async #send(request) {
+    const chat = this.#chat;
+    // A load may have inserted messages while the request was waiting, and the user may have removed its question.
+    const count = chat.messages.findIndex(({ id }) => id === request.lastId) + 1;
+    if (count === 0 && request.lastId) return this.#dropRequest(request);
+    const messages = chat.messages.slice(0, count);
+    const fields = { lastResponseId: this.#conversation.responseId, answerId: request.delivery.answerId };
+    let response;
+    try {
+      response = await this.#routes.send({ ...request.options, messages }, fields);
+    } catch (error) {
+      if (this.#request === request) this.#handleSendError(request, /** @type {Error} */ (error));
+      return;
+    }
+    if (this.#request === request) this.#request = undefined;
+    const answered = this.#conversation.confirm(messages, response.answer, chat.messages);
+    const isReplaced = this.#request !== undefined && this.#request.lastId === request.lastId;
+    if (!isReplaced) chat.messages = answered;
+    request.delivery.begin(response);
+    this.#connection.report("connected");
+  }
+
+  /**
+   * @param {PendingRequest} request
+   * @param {Error} error
+   */
+  #handleSendError(request, error) {
+    const statusCode = statusCodeOf(error);
+    request.failureCount++;
+    if (statusCode !== 409) this.#failRequest(request, error, { isRefused: statusCode >= 400 && statusCode < 500 });
+    else if (request.failureCount < MAX_REQUEST_FAILURES) request.conflict = error;
+    else this.#failRequest(request, new Error(CONFLICT_TEXT));
+  }
+
+  /** @param {PendingRequest} request */
+  #dropRequest(request) {
+    this.#request = undefined;
+    request.delivery.cancel();
+  }
+
+  /**
+   * Show the error of a request. Its messages stay on the page, so that `regenerate()` can send them again.
+   * @param {PendingRequest} request
+   * @param {Error} error
+   */
+  #failRequest({ delivery, lastId }, error, { isRefused = false } = {}) {
+    this.#request = undefined;
+    this.#failure = { error, refusedId: isRefused ? lastId : undefined };
+    if (delivery.state === "open") delivery.cancel(error);
+    else this.#callbacks.showError(error);
+  }
+
+  async #sendStop() {
+    const responseId = /** @type {string} */ (this.#stop.findResponseId(this.#conversation.answer));
+    await this.#routes.stop(responseId);
+    this.#stop.deliveredId = responseId;
+  }
+
+  /** @param {AbortSignal} signal */
+  async #receive(signal) {
+    // Otherwise, a user who switches between chats would soon use up the browser's connections.
+    if (this.#connection.isReleased) this.#delivery?.cancel();
+    await waitForAbort(signal);
+  }
+
+  /** @param {AbortSignal} signal */
+  async #resume(signal) {
+    this.#backgroundState = "loading";
+    const response = await this.#routes.resume(signal);
+    if (!response) return;
+    // The chat may have changed since the load, and a stream cannot deliver the question of a newer answer.
+    const isShown = metadataOf(response.answer).responseId === metadataOf(this.#chat.lastMessage).responseId;
+    if (signal.aborted || !isShown) return response.reader.cancel();
+    this.#delivery = new Delivery(response.answer.id);
+    this.#delivery.begin(response);
+    this.#chat.resumeStream();
+  }
+
+  /** @param {AbortSignal} signal */
+  async #watch(signal) {
+    const hasChanged = await this.#routes.waitForChange(this.#conversation.responseId, signal);
+    if (hasChanged) this.#backgroundState = "loading";
+  }
+
+  /** @param {Error} error */
+  #retryLater(error) {
+    const request = this.#request;
+    const { isLoaded } = this.#conversation;
+    const isDenied = DENIED_STATUS_CODES.includes(statusCodeOf(error));
+    this.#backgroundState = "delayed";
+    if (isDenied) {
+      this.#stop.clear();
+      this.#connection.report("denied");
+    } else {
+      this.#connection.report(isLoaded ? "reconnecting" : "loading");
+    }
+    if (request) {
+      request.failureCount++;
+      if (isDenied || request.failureCount >= MAX_REQUEST_FAILURES) this.#failRequest(request, error);
+    } else if (!isLoaded && this.#chat.status === "ready") {
+      // Without an error, the page would look like an empty chat.
+      this.#callbacks.showError(error);
+    }
+    this.#callbacks.onRetry(error);
+  }
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {number} [timeoutMs]
+ * @returns {Promise<void>}
+ */
+function waitForAbort(signal, timeoutMs) {
+  return new Promise((resolve) => {
+    const timer = timeoutMs === undefined ? undefined : setTimeout(resolve, timeoutMs);
+    signal.addEventListener("abort", () => {
+      clearTimeout(timer);
+      resolve();
+    });
+  });
+}
