@@ -1,63 +1,60 @@
 export { syncChatList } from "./chat-list.js";
 export { directFetch } from "./direct-fetch.js";
+import type { HttpChatTransportInitOptions, UIMessage } from "ai";
 export type ChatSummary = import("./chat-list.js").ChatSummary;
-export type Chat = {
-    id: string;
-    status: string;
-    error?: Error;
-    messages: any[];
-    generateId: () => string;
-    sendMessage: (message?: any, options?: any) => Promise<void>;
-    regenerate: (options?: any) => Promise<void>;
-    resumeStream: () => Promise<void>;
-    stop: () => Promise<void>;
-};
+export type ConnectionState = "loading" | "connected" | "reconnecting" | "denied";
+export type TransportOptions = Omit<HttpChatTransportInitOptions<UIMessage>, "prepareReconnectToStreamRequest">;
 export type SyncOptions = {
     /**
-     * The base URL of the backend's routes. The default is `/api/chat`.
+     * The chat ID.
      */
-    api?: string;
+    id: string;
     /**
-     * Sends the requests, for example with extra headers.
+     * Receives each failure that is being retried. By default, it is logged.
      */
-    fetch?: typeof fetch;
-    /**
-     * Receives each failure that is being retried. By
-     * default, it is logged. If the backend has responded, the error has its `status`, such as 401 after a logout.
-     */
-    onRetry?: (error: Error & {
-        status?: number;
-    }) => void;
+    onRetry?: (error: Error) => void;
 };
+export type Connectable = {
+    /**
+     * Loads the chat and keeps it up to
+     * date, until the returned function is called. An answer in flight then continues on the server. `onChange` receives
+     * the current state at once, and each later state.
+     */
+    connect: (onChange?: (state: ConnectionState) => void) => () => void;
+};
+/** @import { AbstractChat, ChatInit, ChatStatus, HttpChatTransportInitOptions, UIMessage } from "ai" */
+/** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 /**
- * The members of the AI SDK's `Chat` that `syncChat` uses.
- * @typedef {object} Chat
- * @property {string} id
- * @property {string} status
- * @property {Error} [error]
- * @property {any[]} messages
- * @property {() => string} generateId
- * @property {(message?: any, options?: any) => Promise<void>} sendMessage
- * @property {(options?: any) => Promise<void>} regenerate
- * @property {() => Promise<void>} resumeStream
- * @property {() => Promise<void>} stop
+ * The state of a chat's connection. It is `loading` until the history has arrived, and `reconnecting` after a later
+ * failure. It is `denied` while the backend responds with status 401, 403 or 404, for example after a logout.
+ * @typedef {"loading" | "connected" | "reconnecting" | "denied"} ConnectionState
+ */
+/**
+ * The options of `DefaultChatTransport`. `api`, `fetch`, `headers` and `credentials` apply to all routes.
+ * @typedef {Omit<HttpChatTransportInitOptions<UIMessage>, "prepareReconnectToStreamRequest">} TransportOptions
  */
 /**
  * @typedef {object} SyncOptions
- * @property {string} [api] The base URL of the backend's routes. The default is `/api/chat`.
- * @property {typeof fetch} [fetch] Sends the requests, for example with extra headers.
- * @property {(error: Error & {status?: number}) => void} [onRetry] Receives each failure that is being retried. By
- *   default, it is logged. If the backend has responded, the error has its `status`, such as 401 after a logout.
+ * @property {string} id The chat ID.
+ * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
  */
 /**
- * Load a chat, and keep it up to date with other tabs and across broken connections.
- *
- * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects a request that would remove a
- * message that this page has not shown. A change through `setMessages` stays until the next request stores it, or until
- * the chat changes elsewhere.
- * @param {Chat} chat
- * @param {SyncOptions} [options]
- * @returns {() => void} A function that ends the synchronization. It disconnects the page from a response in flight,
- *   which continues on the server.
+ * The method that `createChat` adds to a `Chat`.
+ * @typedef {object} Connectable
+ * @property {(onChange?: (state: ConnectionState) => void) => () => void} connect Loads the chat and keeps it up to
+ *   date, until the returned function is called. An answer in flight then continues on the server. `onChange` receives
+ *   the current state at once, and each later state.
  */
-export declare function syncChat(chat: Chat, { api, fetch, onRetry }?: SyncOptions): () => void;
+/**
+ * Create a `Chat` that stays equal to the stored chat, across tabs and broken connections.
+ *
+ * It sends no request until `connect` is called or a message is sent, so it can be created during a render. A message
+ * waits for the history, and `stop()` stops the answer on the server.
+ * @template Init, Instance
+ * @param {new (init: Init) => Instance} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
+ * @param {Omit<NoInfer<Init>, "transport"> & TransportOptions & SyncOptions} options The options of that class, with
+ *   those of the transport in place of `transport`.
+ * @returns {Instance & Connectable}
+ * @throws {TypeError} An argument is invalid.
+ */
+export declare function createChat<Init, Instance>(Chat: new (init: Init) => Instance, options: Omit<NoInfer<Init>, "transport"> & TransportOptions & SyncOptions): Instance & Connectable;

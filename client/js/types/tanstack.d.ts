@@ -15,34 +15,29 @@ export type ChatConnection = {
      */
     cancelRun: () => Promise<void>;
     /**
-     * Stops the latest response that this page has seen or requested.
+     * Stops the latest response that this page has seen or requested. It retries until
+     * the backend is reachable.
      */
     stop: () => Promise<void>;
+    /**
+     * Takes the result of `useChat`, and returns its
+     * `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's next request.
+     */
+    currentError: (chat: {
+        error?: Error;
+    }) => Error | undefined;
 };
-export type History = {
-    messages: any[];
-    path: string;
-    offset: string;
-    lastResponseId: string;
-    responseId: string;
-    previousResponseId?: string;
-};
+/** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 /**
  * @typedef {object} ChatConnection
  * @property {(signal?: AbortSignal) => AsyncIterable<any>} subscribe Called by TanStack AI.
  * @property {(messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>} send Called by
  *   TanStack AI.
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
- * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested.
- */
-/**
- * @typedef {object} History
- * @property {any[]} messages
- * @property {string} path
- * @property {string} offset
- * @property {string} lastResponseId
- * @property {string} responseId
- * @property {string} [previousResponseId]
+ * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested. It retries until
+ *   the backend is reachable.
+ * @property {(chat: {error?: Error}) => Error | undefined} currentError Takes the result of `useChat`, and returns its
+ *   `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's next request.
  */
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.

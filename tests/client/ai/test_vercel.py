@@ -47,11 +47,6 @@ def texts_of(messages: list[Any]) -> list[str]:
     return ["".join(part.get("text", "") for part in message["parts"]) for message in messages]
 
 
-def known_ids(page: list[Any]) -> list[str]:
-    """Return the IDs that ``syncChat`` sends for a page."""
-    return [message["metadata"]["responseId"] if message["role"] == "assistant" else message["id"] for message in page]
-
-
 async def read_events(response: Any, until: str = "") -> list[Any]:
     """Read a UI message stream to its end, or until it has had a chunk of the type ``until``."""
     parser = SseParser()
@@ -89,6 +84,10 @@ class Chat:
         await read_events(await self.send(messages, source, **fields))
         return await self.messages()
 
+    async def replace(self, messages: list[Any], *chunks: Any) -> list[Any]:
+        """Like ``complete``, for a page that proves that it has shown the whole chat."""
+        return await self.complete(messages, *chunks, lastResponseId=(await self.history())["responseId"])
+
     async def messages(self) -> list[Any]:
         return await self.helper.messages(self.id, tenant=self.tenant)
 
@@ -102,8 +101,8 @@ class Chat:
         await self.helper.update_messages(self.id, update, tenant=self.tenant)
         return await self.messages()
 
-    async def history(self) -> Any:
-        return json.loads(bytes((await self.helper.history_response(self.id, tenant=self.tenant)).body))
+    async def history(self, after: str = "") -> Any:
+        return json.loads(bytes((await self.helper.history_response(self.id, after, tenant=self.tenant)).body))
 
     async def newest(self, field: str) -> Any:
         return (await self.messages())[-1]["metadata"][field]
@@ -169,7 +168,7 @@ async def test_stop_closes_silent_source_and_spares_next_response(server: Server
         await stopper.stop_response(chat.id, response_id, tenant=chat.tenant)
         await source.ended.wait()
         assert (await read_events(sent))[-1] == {"type": "abort"}
-        await chat.send([user("b")])
+        await chat.send([user("a"), user("b")])
         assert (await stopper.stop_response(chat.id, response_id, tenant=chat.tenant)).status_code == 204
         assert await chat.newest("responseStatus") == "streaming"
 
@@ -229,12 +228,12 @@ async def test_prompt_follows_edits_removals_and_branches(server: Server) -> Non
         branch = await chat.complete([*first, user("b")], *say("B"))
         page = await chat.complete([*first, user("b", "c")], *say("C"), trigger="regenerate-message")
         assert texts_of(chat.prompt) == list("aAc")
-        await chat.complete([*page[2:], user("d")], *say("D"))
+        await chat.replace([*page[2:], user("d")], *say("D"))
         assert texts_of(chat.prompt) == list("cCd")
-        await chat.complete([user("e")], *say("E"))
+        await chat.replace([user("e")], *say("E"))
         assert texts_of(chat.prompt) == ["e"]
         branch[3]["parts"][0]["text"] = "forged"
-        await chat.complete([user("x") | {"role": "system"}, *branch, user("f")], *say("F"))
+        await chat.replace([user("x") | {"role": "system"}, *branch, user("f")], *say("F"))
         assert texts_of(chat.prompt) == list("aAbBf")
         assert sorted(await chat.removed_texts()) == list("CDEcde")
 
@@ -277,31 +276,33 @@ async def test_regeneration_after_assistant_message_starts_new_message(server: S
         assert await chat.texts() == list("aAB")
 
 
-async def test_rejects_page_that_is_known_to_have_missed_a_turn(server: Server) -> None:
+async def test_rejected_request_neither_stops_nor_stores_anything(server: Server) -> None:
     async with open_chat(server) as chat:
-        stale = await chat.complete([user("a")], *say("A"))
-        await chat.complete([*stale, user("b")], *say("B"))
-        for messages in (stale[:1], [user("a", "edited")], [*stale, user("c")]):
-            assert (await chat.send(messages, knownIds=known_ids(stale))).status_code == 409
-        assert (await chat.send(stale)).status_code == 409
-        assert await chat.texts() == list("aAbB")
-        await chat.complete([user("a", "edited")])
-        assert (await chat.send(stale)).status_code == 409
-        await chat.helper.delete_response(chat.id, tenant=chat.tenant)
-        assert (await chat.send([*stale, user("c")])).status_code == 409
+        await chat.send([user("a")])
+        sizes = await chat.stream_sizes()
+        assert (await chat.send([user("b")])).status_code == 409
+        assert await chat.newest("responseStatus") == "streaming"
+        assert await chat.stream_sizes() == sizes
 
 
-async def test_page_can_replace_its_own_answer_before_it_arrives(server: Server) -> None:
+async def test_answer_gets_proposed_id_unless_that_is_taken(server: Server) -> None:
     async with open_chat(server) as chat:
-        await chat.complete([user("a")], *say("A"), knownIds=[], answerId="answer")
-        await chat.complete([user("a"), user("b")], *say("B"), knownIds=["a", "answer"], answerId="answer")
-        assert (await chat.texts(), await chat.removed_texts()) == (list("abB"), ["A"])
+        page = await chat.complete([user("a")], *say("A"), answerId="answer")
+        page = await chat.complete([*page, user("b")], *say("B"), answerId="answer")
+        assert [message["id"] == "answer" for message in page] == [False, True, False, False]
 
 
-async def test_concurrent_sends_are_all_recoverable(server: Server) -> None:
+async def test_concurrent_pages_cannot_replace_each_other(server: Server) -> None:
+    async with open_chat(server) as chat:
+        responses = await asyncio.gather(*(chat.send([user(name)], lastResponseId="") for name in "abc"))
+        assert sorted(response.status_code for response in responses) == [200, 409, 409]
+        assert await chat.removed_texts() == []
+
+
+async def test_concurrent_lone_messages_are_all_stored(server: Server) -> None:
     async with open_chat(server) as chat, open_chat(server, chat.tenant) as other:
-        await asyncio.gather(*((chat, other)[index % 2].send([user(str(index))]) for index in range(6)))
-        assert sorted("".join(await chat.texts() + await chat.removed_texts())) == list("012345")
+        await asyncio.gather(*((chat, other)[index % 2].send([user(str(index))], trigger=None) for index in range(6)))
+        assert sorted("".join(await chat.texts())) == list("012345")
         assert len(await chat.stream_sizes()) == 7  # The attempts that lost a race have left no streams.
 
 
@@ -326,12 +327,13 @@ async def test_stale_page_cannot_undo_moderation(server: Server) -> None:
         stale = await chat.complete([*stale, user("b")], *say("B"))
         page = await chat.update(lambda old: [user("a", "x"), old[1] | {"parts": user("X")["parts"]}])
         update_id = (await chat.history())["responseId"]
-        change = await chat.helper.changes_response(chat.id, known_ids(stale)[-1], tenant=chat.tenant)
+        stale_id = stale[-1]["metadata"]["responseId"]
+        change = await chat.helper.changes_response(chat.id, stale_id, tenant=chat.tenant)
         assert json.loads(change.body) == {"responseId": update_id}
         for messages in (stale[:1], [page[0], stale[1], user("c")], [*page, stale[2]], [*page, stale[3], user("c")]):
             assert (await chat.send(messages)).status_code == 409
-        assert (await chat.send([user("a", "edited")], knownIds=known_ids(stale))).status_code == 409
-        await chat.complete([*page, user("c")], knownIds=[update_id])
+        assert (await chat.send([user("a", "edited")], lastResponseId=stale_id)).status_code == 409
+        await chat.complete([*page, user("c")], lastResponseId=update_id)
         assert (texts_of(chat.prompt), await chat.removed_texts()) == (list("xXc"), list("aAbB"))
         page = await chat.update(lambda _: stale)
         await chat.complete([*page, user("d")])
@@ -457,7 +459,7 @@ async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeyp
         monkeypatch.setattr(Stream, "append", reject)
         await chat.helper.stop_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
         assert (await read_events(sent))[-1] == {"type": "abort"}
-        assert (await chat.send([user("b")])).status_code == 413
+        assert (await chat.send([user("a"), user("b")])).status_code == 413
         assert len(await chat.stream_sizes()) == 2
 
 
@@ -510,11 +512,20 @@ async def test_lists_only_chats_of_tenant(server: Server) -> None:
         assert await chat.helper.messages(other.id, tenant=chat.tenant) == []
 
 
+async def test_history_has_only_changes_after_cursor(server: Server) -> None:
+    async with open_chat(server, format_error=str) as chat:
+        page = await chat.complete([user("a")], *say("A"))
+        cursor = (await chat.history())["cursor"]
+        await chat.complete([*page, user("b")], *say("B"), RuntimeError("no credit"))
+        history = await chat.history(cursor)
+        assert (history["keep"], texts_of(history["messages"]), history["errorText"]) == (2, list("bB"), "no credit")
+
+
 async def test_history_names_removed_messages(server: Server) -> None:
     async with open_chat(server) as chat:
         _, answer = await chat.complete([user("a")])
         assert (await chat.history())["removedIds"] == []
-        await chat.complete([user("b")])
+        await chat.replace([user("b")])
         assert (await chat.history())["removedIds"] == ["a", answer["id"]]
 
 
@@ -522,7 +533,7 @@ async def test_changes_route_reports_next_response(server: Server) -> None:
     async with open_chat(server, ttl_s=600) as chat:
         await chat.complete([user("a")])
         waiting = chat.helper.changes_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
-        change, _ = await asyncio.gather(waiting, chat.complete([user("b")]))
+        change, _ = await asyncio.gather(waiting, chat.replace([user("b")]))
         assert json.loads(change.body) == {"responseId": await chat.newest("responseId")}
 
 
@@ -538,7 +549,7 @@ async def test_response_keeps_ttl_of_its_chat_after_setting_changes(server: Serv
     async with open_chat(server) as chat, UIMessageStreams(chat.client, ttl_s=600) as later_helper:
         await chat.complete([user("a")])
         chat.helper = later_helper
-        await chat.complete([user("b")])
+        await chat.replace([user("b")])
         path = later_helper.stream_path(chat.id, tenant=chat.tenant)
         response = chat.client.stream(f"{path}/-/{await chat.newest('responseId')}")
         assert (await response.head()).ttl_s is None
@@ -673,7 +684,7 @@ async def test_delete_removes_all_streams_of_one_chat_and_ends_its_response(serv
         sizes = await chat.stream_sizes()
         chat.id = "chat"
         await chat.complete([user("a")], *say("secret"))
-        sent = await chat.send([user("b")], source := FakeResponse())
+        sent = await chat.send([user("a"), user("b")], source := FakeResponse())
         for _ in range(2):
             assert (await chat.helper.delete_response(chat.id, tenant=chat.tenant)).status_code == 204
         assert (await read_events(sent))[-1]["type"] == "error"

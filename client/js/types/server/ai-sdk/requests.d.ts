@@ -6,13 +6,13 @@ export type ChatRequest = {
     trigger?: string;
     messageId?: string | null;
     answerId?: string | null;
-    knownIds?: unknown[];
+    lastResponseId?: string | null;
 };
 /** @import { Message, Part } from "./messages.js" */
 /** @import { Transcript } from "./transcript.js" */
 /**
  * @typedef {{messages: Message[], message?: Message, trigger?: string, messageId?: string | null,
- *   answerId?: string | null, knownIds?: unknown[]}} ChatRequest
+ *   answerId?: string | null, lastResponseId?: string | null}} ChatRequest
  */
 export declare const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
 /**

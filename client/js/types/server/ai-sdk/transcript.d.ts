@@ -52,16 +52,28 @@ export declare class Transcript {
     responseIds: string[];
     /** @type {string[]} */
     retainedIds: string[];
-    /** @type {string[]} The ID of the newest update and those of all later records. Empty if there was no update. */
-    idsSinceUpdate: string[];
     /** The ID of the newest response or update, or an empty string. */
     get newestId(): string;
     /** The conversation. */
     get messages(): Message[];
     /** The messages and versions that are no longer in the conversation. */
     get removedMessages(): Message[];
-    /** The IDs of the messages that were stored, but are no longer in the conversation. */
-    get removedIds(): string[];
+    /**
+     * Return what has changed since a page's previous load. An unknown cursor gets the whole conversation.
+     * @param {string} after The cursor of that load: the ID of the newest record, and the number of complete messages.
+     */
+    changesAfter(after: string): {
+        keep: number;
+        messages: Message[];
+        removedIds: string[];
+        responseId: string;
+        cursor: string;
+    };
+    /**
+     * Return whether the conversation has ever had this version of a user's message.
+     * @param {Message} message
+     */
+    hasStored(message: Message): boolean;
     /**
      * Return the newest version of a message, even if it is not in the conversation.
      * @param {string} id

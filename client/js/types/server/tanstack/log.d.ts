@@ -2,6 +2,7 @@ import { Transcript } from "./transcript.js";
 import type { ChatBackend } from "../chats/backend.js";
 import type { Chat } from "../chats/store.js";
 import type { Event } from "./events.js";
+import type { Message } from "./transcript.js";
 /**
  * @param {string} responseId
  * @param {number} [epoch]
@@ -35,32 +36,53 @@ export declare class ChatLog {
     /**
      * Return the initial state of a page. The page must replay a response that is in flight or waits for it, in order to
      * execute its tools or to ask for approval.
+     * @param {string} since The `lastResponseId` of the history that the page already has.
      */
-    history(): Promise<{
-        messages: import("./transcript.js").Message[];
-        path: string;
+    history(since: string): Promise<{
         offset: string;
+        isPending: boolean;
+        error: string | undefined;
+        keep: number;
+        messages: Message[];
+        path: string;
         lastResponseId: string;
         responseId: string;
+        requestIds: string[];
+    } | {
+        offset: string;
+        isPending: boolean;
+        keep: number;
+        messages: Message[];
+        path: string;
+        lastResponseId: string;
+        responseId: string;
+        requestIds: string[];
     }>;
     /**
      * Return the state from which a page replays a response.
      * @param {string} responseId
+     * @param {string} since
      */
-    historyBefore(responseId: string): Promise<{
-        messages: import("./transcript.js").Message[];
-        path: string;
+    historyBefore(responseId: string, since: string): Promise<{
         offset: string;
+        isPending: boolean;
+        keep: number;
+        messages: Message[];
+        path: string;
         lastResponseId: string;
         responseId: string;
+        requestIds: string[];
     }>;
+    /** @param {string} responseId */
+    findStart(responseId: string): import("./transcript.js").Start;
     /**
      * Store a page's request and start a response, whose producer then holds a lease and has used sequence number 0.
      * @param {string} responseId
+     * @param {string} requestId
      * @param {() => Event[]} plan
      * @returns {Promise<string>} The ID of the previous response.
      */
-    startResponse(responseId: string, plan: () => Event[]): Promise<string>;
+    startResponse(responseId: string, requestId: string, plan: () => Event[]): Promise<string>;
     /**
      * Store an update by the backend, unless it is empty. Its empty response makes a page stale until it has read it.
      * @param {string} updateId

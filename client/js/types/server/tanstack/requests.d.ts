@@ -7,15 +7,28 @@ export type Resolution = {
 };
 export type PageRequest = {
     sent: Message[];
-    lastResponseId: string;
+    /**
+     * The messages that the page has shown and its user has removed. Only
+     * `chatConnection` sends them.
+     */
+    removedIds: Set<string> | undefined;
+    /**
+     * The latest response that the page has seen, if it names one.
+     */
+    lastResponseId: string | undefined;
     resume: Resolution[];
+    requestId: string;
+    /**
+     * The `lastResponseId` of the history that the page already has.
+     */
+    since: string;
 };
 /**
  * @param {Record<string, any>} body
  * @returns {PageRequest}
  * @throws {RequestError} The request is invalid.
  */
-export declare function parseRequest({ messages, lastResponseId, resume }: Record<string, any>): PageRequest;
+export declare function parseRequest({ messages, data, lastResponseId, removedIds, resume, runId, since }: Record<string, any>): PageRequest;
 /**
  * Return the events that store what a page's request changes.
  * @param {Transcript} transcript

@@ -19,6 +19,10 @@ export type Start = {
      * The offset of the append that ends with the start event.
      */
     appendOffset: string;
+    /**
+     * The page's ID for its request, or an empty string.
+     */
+    requestId: string;
 };
 export type Override = {
     /**
@@ -38,6 +42,7 @@ export type Override = {
  * @typedef {object} Start
  * @property {Message[]} messages The conversation at that point.
  * @property {string} appendOffset The offset of the append that ends with the start event.
+ * @property {string} requestId The page's ID for its request, or an empty string.
  */
 /**
  * The backend's decision on a message that it has replaced or removed.
@@ -72,6 +77,14 @@ export declare class Transcript {
     get interrupts(): Map<string, any>;
     /** The tool calls that wait for a page, by their IDs. */
     get pendingCalls(): Map<string, any>;
+    /** @returns {string | undefined} The text with which the latest response has failed. */
+    get error(): string | undefined;
+    /**
+     * Return the number of leading messages that a page already has, if its history is from the response `since`.
+     * @param {Message[]} messages
+     * @param {string} since
+     */
+    countUnchanged(messages: Message[], since: string): number;
 }
 /**
  * @template {{id: string}} T

@@ -1,0 +1,43 @@
+// The AI SDK's request rules. tests/client/ai/test_ui_requests.py runs the same vectors in Python.
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+import { applyRequest, parseRequest, toPrompt } from "../server/ai-sdk/requests.js";
+import { Transcript } from "../server/ai-sdk/transcript.js";
+
+const VECTORS = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/ai_sdk.json", import.meta.url)));
+const lookUp = (name) => structuredClone(VECTORS.messages[name]);
+
+function buildTranscript(stored) {
+  const transcript = new Transcript();
+  for (const [index, { request, update }] of stored.entries()) {
+    const options = { responseId: `r${index + 1}`, isUpdate: Boolean(update), retainsResult: false };
+    transcript.apply(transcript.toRecord((request ?? update).map(lookUp), options));
+    transcript.result = transcript.extendedMessage;
+  }
+  return transcript;
+}
+
+for (const { name, stored, request, result } of VECTORS.requests) {
+  test(name, () => {
+    const transcript = buildTranscript(stored);
+    const body = { answerId: "new", ...request };
+    if (body.message) body.message = lookUp(body.message);
+    else body.messages = body.messages.map(lookUp);
+    const apply = () => applyRequest(transcript, parseRequest(body), "next", ["locate"]);
+    if (result.status) {
+      assert.throws(apply, { status: result.status, message: new RegExp(result.error) });
+    } else {
+      const messages = apply();
+      if (result.prompt) assert.deepEqual(toPrompt(messages), result.prompt.map(lookUp));
+      assert.deepEqual(messages, result.messages.map(lookUp));
+    }
+    assert.deepEqual(transcript.messages, buildTranscript(stored).messages);
+  });
+}
+
+for (const { name, stored, after, result } of VECTORS.histories) {
+  test(name, () => {
+    assert.deepEqual(buildTranscript(stored).changesAfter(after), { ...result, messages: result.messages.map(lookUp) });
+  });
+}

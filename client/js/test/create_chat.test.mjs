@@ -1,0 +1,163 @@
+// Tests of `createChat` against a scripted backend, in virtual time. tests/interop/ai_sdk uses the real backends.
+import assert from "node:assert/strict";
+import { afterEach, beforeEach, mock, test } from "node:test";
+import { Chat } from "@ai-sdk/react";
+import { createChat } from "durable-streams-cluster/ai-sdk";
+
+const EMPTY_HISTORY = { keep: 0, messages: [], removedIds: [], responseId: "", cursor: ".0" };
+const textsOf = (messages) => messages.map(({ parts }) => parts.map((part) => part.text).join(""));
+
+beforeEach(() => mock.timers.enable({ apis: ["setTimeout"] }));
+afterEach(() => mock.timers.reset());
+
+/** Advance the virtual time, and let promises settle before and after. */
+async function advance(durationMs = 0) {
+  await new Promise(setImmediate);
+  mock.timers.tick(durationMs);
+  await new Promise(setImmediate);
+}
+
+/** A connected chat whose requests the test answers. */
+class Page {
+  /** The requests that have been neither answered nor aborted. */
+  requests = new Set();
+  states = [];
+
+  constructor(options) {
+    const fetch = (url, init) =>
+      new Promise((resolve, reject) => {
+        const request = { ...init, url, resolve };
+        this.requests.add(request);
+        init.signal.addEventListener("abort", () => {
+          this.requests.delete(request);
+          reject(init.signal.reason);
+        });
+      });
+    this.chat = createChat(Chat, { id: "c", fetch, onRetry() {}, ...options });
+    this.disconnect = this.chat.connect((state) => this.states.push(state));
+  }
+
+  /** Answer the page's only request, which must have this URL, and return that request. */
+  async respond(url, response) {
+    await advance();
+    const [request, ...others] = this.requests;
+    assert.deepEqual([request?.url, ...others], [url]);
+    this.requests.clear();
+    request.resolve(response);
+    await advance();
+    return request;
+  }
+
+  async load() {
+    await this.respond("/api/chat/c", Response.json(EMPTY_HISTORY));
+    return this;
+  }
+
+  /** Begin the response to a send request. Return that request, and the writer of the response's body. */
+  async beginAnswer(responseId = "r1") {
+    await advance();
+    const [{ body }] = this.requests;
+    const { readable, writable } = new TextEncoderStream();
+    const writer = writable.getWriter();
+    const messageMetadata = { responseId, responseStatus: "streaming" };
+    const start = { type: "start", messageId: JSON.parse(body).answerId, messageMetadata };
+    writer.write(`data: ${JSON.stringify(start)}\n\n`);
+    await this.respond("/api/chat", new Response(readable));
+    return { body: JSON.parse(body), writer };
+  }
+}
+
+test("rejects a missing ID and a transport", () => {
+  assert.throws(() => createChat(Chat, {}), /chat ID/);
+  assert.throws(() => createChat(Chat, { id: "c", transport: {} }), /creates the transport/);
+});
+
+test("sends an early message after the history, with the history's proof", async () => {
+  const page = new Page();
+  page.chat.sendMessage({ text: "new" });
+  const messages = [{ id: "q", role: "user", parts: [{ type: "text", text: "old" }] }];
+  await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages, responseId: "r0", cursor: "r0.1" }));
+  const { body } = await page.beginAnswer();
+  assert.deepEqual([textsOf(body.messages), body.lastResponseId], [["old", "new"], "r0"]);
+  assert.deepEqual(page.states, ["loading", "connected"]);
+});
+
+test("passes the transport's options to every route", async () => {
+  const page = new Page({ id: "a/b", api: "/x/?team=1", headers: async () => ({ key: "k" }), credentials: "include" });
+  const { headers, credentials } = await page.respond("/x/a%2Fb?team=1", Response.json(EMPTY_HISTORY));
+  assert.deepEqual([headers.key, credentials], ["k", "include"]);
+  await page.respond("/x/a%2Fb/changes?team=1&after=", Response.json({ responseId: "" }));
+});
+
+test("adds its proof to a body that the application has prepared", async () => {
+  const prepareSendMessagesRequest = ({ id, messages }) => ({ body: { id, message: messages.at(-1) } });
+  const page = await new Page({ prepareSendMessagesRequest }).load();
+  page.chat.sendMessage({ text: "one" });
+  const { body } = await page.beginAnswer();
+  assert.deepEqual(Object.keys(body), ["id", "message", "lastResponseId", "answerId"]);
+});
+
+test("reports and repeats a load that gets no response", async () => {
+  const page = new Page();
+  await advance(60_000);
+  assert.match(page.chat.error.message, /silent/);
+  await advance(1000);
+  await page.load();
+  assert.deepEqual([page.chat.status, page.chat.error], ["ready", undefined]);
+});
+
+test("reconnects after a long poll that gets no response", async () => {
+  const page = await new Page().load();
+  await advance(60_000);
+  await advance(1000);
+  await page.respond("/api/chat/c?after=.0", Response.json(EMPTY_HISTORY));
+  assert.deepEqual(page.states, ["loading", "connected", "reconnecting", "connected"]);
+});
+
+test("fails a message that gets no response, and keeps it", async () => {
+  const { chat } = await new Page().load();
+  chat.sendMessage({ text: "one" });
+  await advance(61_000);
+  assert.match(chat.error.message, /silent/);
+  assert.deepEqual(textsOf(chat.messages), ["one"]);
+});
+
+test("holds no other request during an answer, and ends it only after the comments have stopped", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  for (let count = 0; count < 20; count++) {
+    writer.write(": keep-alive\n\n");
+    await advance(5000);
+  }
+  assert.deepEqual([page.chat.error, page.requests.size], [undefined, 0]);
+  await advance(10_000);
+  assert.match(page.chat.error.message, /silent/);
+});
+
+test("does not take a truncated response for a complete one", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.close();
+  await advance();
+  assert.match(page.chat.error.message, /closed during the answer/);
+});
+
+test("delivers a stop after a failure, even if the page has disconnected", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  await page.beginAnswer();
+  await page.chat.stop();
+  page.disconnect();
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response("", { status: 502 }));
+  await advance(1000);
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
+});
+
+test("makes no request after it has been disconnected", async () => {
+  const page = await new Page().load();
+  page.disconnect();
+  await advance(1000);
+  assert.equal(page.requests.size, 0);
+});

@@ -1,0 +1,56 @@
+"""The AI SDK's request rules. client/js/test/ai_sdk_vectors.test.mjs runs the same vectors in JavaScript."""
+
+import json
+from copy import deepcopy
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from durable_streams_client.ai.chats import RequestError
+from durable_streams_client.ai.ui_requests import apply_request, model_messages, parse_request
+from durable_streams_client.ai.ui_transcript import Transcript
+
+VECTORS = json.loads((Path(__file__).parent / "vectors" / "ai_sdk.json").read_text())
+
+
+def look_up(names: list[str]) -> list[Any]:
+    return [deepcopy(VECTORS["messages"][name]) for name in names]
+
+
+def build_transcript(stored: list[dict[str, list[str]]]) -> Transcript:
+    transcript = Transcript()
+    for number, change in enumerate(stored, start=1):
+        ((kind, names),) = change.items()
+        record = transcript.encode(look_up(names), f"r{number}", is_update=kind == "update", retains_result=False)
+        transcript.apply(json.loads(record))
+        transcript.result = transcript.extended_message
+    return transcript
+
+
+@pytest.mark.parametrize("case", VECTORS["requests"], ids=itemgetter("name"))
+def test_request(case: dict[str, Any]) -> None:
+    transcript = build_transcript(case["stored"])
+    body = {"answerId": "new", **case["request"]}
+    if "message" in body:
+        (body["message"],) = look_up([body["message"]])
+    else:
+        body["messages"] = look_up(body["messages"])
+    expected = case["result"]
+    if "status" in expected:
+        with pytest.raises(RequestError, match=expected["error"]) as raised:
+            apply_request(transcript, parse_request(body), "next", ["locate"])
+        assert raised.value.status == expected["status"]
+    else:
+        messages = apply_request(transcript, parse_request(body), "next", ["locate"])
+        if "prompt" in expected:
+            assert model_messages(messages) == look_up(expected["prompt"])
+        assert messages == look_up(expected["messages"])
+    assert transcript.messages == build_transcript(case["stored"]).messages
+
+
+@pytest.mark.parametrize("case", VECTORS["histories"], ids=itemgetter("name"))
+def test_history(case: dict[str, Any]) -> None:
+    expected = {**case["result"], "messages": look_up(case["result"]["messages"])}
+    assert build_transcript(case["stored"]).changes_after(case["after"]) == expected
