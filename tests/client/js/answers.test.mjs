@@ -18,6 +18,9 @@ const [url, signingKey] = process.argv.slice(2);
 const cluster = new Cluster({ url, signingKey });
 const QUESTION = { id: "q", role: "user", parts: [{ type: "text", content: "Hi" }] };
 
+/** For the tests of expiry. The others have a long lease, so that a stall of the machine cannot fail an answer. */
+const SHORT_LEASE = { leaseSeconds: 6 };
+
 const FORMATS = {
   "AI SDK": {
     start: { type: "start" },
@@ -27,9 +30,9 @@ const FORMATS = {
     stopped: { type: "abort" },
     echoCount: 0,
     stop: stopAnswer,
-    async answer(backend, path, generate, options = { mode: "await" }) {
-      const safe = await protectAnswer(backend, path, generate, { leaseSeconds: 3 });
-      return toDurableStreamResponse({ ...safe, ...options });
+    async answer(backend, path, generate, { leaseSeconds = 60, waitUntil } = {}) {
+      const safe = await protectAnswer(backend, path, generate, { leaseSeconds });
+      return toDurableStreamResponse({ ...safe, ...(waitUntil ? { waitUntil } : { mode: "await" }) });
     },
   },
   "TanStack AI": {
@@ -40,9 +43,13 @@ const FORMATS = {
     stopped: { type: "RUN_FINISHED", runId: "r", finishReason: "stop", outcome: { type: "cancelled" } },
     echoCount: 3,
     stop: stopChatRun,
-    async answer(backend, path, generate, options = { mode: "await" }) {
-      const safe = await protectChatRun(backend, path, generate, { leaseSeconds: 3 });
-      return toDurableChatSessionResponse({ ...safe, newMessages: [QUESTION], ...options });
+    async answer(backend, path, generate, { leaseSeconds = 60, waitUntil } = {}) {
+      const safe = await protectChatRun(backend, path, generate, { leaseSeconds });
+      return toDurableChatSessionResponse({
+        ...safe,
+        newMessages: [QUESTION],
+        ...(waitUntil ? { waitUntil } : { mode: "await" }),
+      });
     },
   },
 };
@@ -76,7 +83,7 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
   }
 
   /** Start an answer whose model falls silent and ignores its signal. */
-  async function startSilentAnswer(backend, path) {
+  async function startSilentAnswer(backend, path, options) {
     const cancelled = signalOnce();
     async function* generate(signal) {
       signal.addEventListener("abort", cancelled.notify);
@@ -84,7 +91,7 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
       await new Promise(() => {});
     }
     let writing;
-    await answer(backend, path, generate, { waitUntil: (task) => (writing = task) });
+    await answer(backend, path, generate, { ...options, waitUntil: (task) => (writing = task) });
     await readAnswer(path);
     return { ended: Promise.all([cancelled.promise, writing]) };
   }
@@ -113,9 +120,9 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
       const backend = connectThrough(async (target, init) => {
         if (init.method !== "POST" || !isLimited) return fetch(target, init);
         isLimited = false;
-        return new Response(null, { status: 429, headers: { "Retry-After": "5" } });
+        return new Response(null, { status: 429, headers: { "Retry-After": "8" } });
       });
-      await answer(backend, path, complete);
+      await answer(backend, path, complete, SHORT_LEASE);
       assert.deepEqual(await readAnswer(path), [start, delta, finish]);
     });
 
@@ -144,7 +151,7 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
         const isRejected = init.method === "POST" && /Hello|interrupted/.test(init.body);
         return isRejected ? new Response(null, { status: 413 }) : fetch(target, init);
       });
-      await assert.rejects(answer(backend, path, complete), { status: 413 });
+      await assert.rejects(answer(backend, path, complete, SHORT_LEASE), { status: 413 });
       assert.deepEqual(await readAnswer(path, 2), [start, error]);
     });
 
@@ -152,7 +159,7 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
       const path = newPath();
       let isCutOff = false;
       const backend = connectThrough((...request) => (isCutOff ? Promise.reject(new Error()) : fetch(...request)));
-      const { ended } = await startSilentAnswer(backend, path);
+      const { ended } = await startSilentAnswer(backend, path, SHORT_LEASE);
       isCutOff = true;
       await readAnswer(path, 2);
       isCutOff = false;
@@ -292,7 +299,7 @@ describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () 
       await readEnding(path);
       isCutOff = false;
     }
-    await assert.rejects(answer(backend, path, generate), { code: "lease_expired" });
+    await assert.rejects(answer(backend, path, generate, SHORT_LEASE), { code: "lease_expired" });
     assert.deepEqual(await readEnding(path), [interrupted, error]);
   });
 

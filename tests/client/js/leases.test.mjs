@@ -7,6 +7,8 @@ import { createChatHandler as createTanStackHandler } from "durable-streams-clus
 
 const [url] = process.argv.slice(2);
 const cluster = new Cluster({ url });
+/** Long enough for a stall of the machine, and short enough for the tests that wait for an expiry. */
+const leaseSeconds = 10;
 const QUESTION = { id: "q", role: "user", parts: [{ type: "text", text: "Hi", content: "Hi" }] };
 
 const isAcquisition = ({ headers }) => headers.has("stream-lease-duration");
@@ -64,6 +66,7 @@ async function ask(createHandler, path, network) {
     cluster: network.cluster,
     authenticate: () => user,
     generate: emptyAnswer,
+    leaseSeconds,
     onError: (error) => errors.push(error),
   });
   const response = await post(handler, path);
@@ -96,7 +99,7 @@ const HANDLERS = {
   },
 };
 
-describe("writer leases", { concurrency: true, timeout: 30_000 }, () => {
+describe("writer leases", { concurrency: true, timeout: 120_000 }, () => {
   for (const [name, { createHandler, path, steps, finalText }] of Object.entries(HANDLERS)) {
     for (const [step, isSlow] of Object.entries(steps)) {
       it(`${name} renews the lease during a slow ${step}`, async () => {
@@ -117,7 +120,7 @@ describe("writer leases", { concurrency: true, timeout: 30_000 }, () => {
   it("TanStack AI renews the lease of a slow stop", async () => {
     const user = crypto.randomUUID();
     const model = createGate();
-    const options = { authenticate: () => user, generate: () => model.opened };
+    const options = { authenticate: () => user, generate: () => model.opened, leaseSeconds };
     const writer = createTanStackHandler({ ...options, cluster });
     const { responseId } = await (await post(writer, "/c")).json();
     const network = new SlowNetwork(isRead);
@@ -132,7 +135,7 @@ describe("writer leases", { concurrency: true, timeout: 30_000 }, () => {
     it(`protectChatRun renews the lease during a slow ${step}, and lets it expire if the run is unused`, async () => {
       const network = new SlowNetwork(isSlow);
       const messages = [{ ...QUESTION, id: "earlier" }, QUESTION];
-      await protectChatRun(network.cluster, crypto.randomUUID(), emptyAnswer, { messages });
+      await protectChatRun(network.cluster, crypto.randomUUID(), emptyAnswer, { messages, leaseSeconds });
       await waitForText(network.renewedUrl, "RUN_ERROR");
     });
   }

@@ -12,13 +12,16 @@ import { connectStreamDB } from "durable-streams-cluster/stream-db";
 const [root, signingKey] = process.argv.slice(2);
 const cluster = new Cluster({ url: root, signingKey });
 const schema = { "~standard": { version: 1, vendor: "tests", validate: (value) => ({ value }) } };
-const state = createStateSchema({ rows: { schema, type: "row", primaryKey: "id" } });
+const state = createStateSchema({
+  rows: { schema, type: "row", primaryKey: "id" },
+  tags: { schema, type: "tag", primaryKey: "id" },
+});
 const JSON_TYPE = { "content-type": "application/json" };
 
 const upsert = (key, value, txid) => ({ type: "row", key, value, headers: { operation: "upsert", txid } });
 
 async function until(condition) {
-  const deadline = Date.now() + 30_000;
+  const deadline = Date.now() + 60_000;
   while (!condition()) {
     assert.ok(Date.now() < deadline, `timed out: ${condition}`);
     await sleep(5);
@@ -42,6 +45,7 @@ class Page {
       return this.fetch(input, { ...init, signal: AbortSignal.any(signals) });
     };
     const connection = connect({ url, token: () => this.getToken(), fetch: send, onRetry() {} });
+    this.connection = connection;
     const onError = (error) => this.errors.push(error);
     this.db = connectStreamDB({ connection, path: this.path, state, actions, onError });
     this.rows = this.db.collections.rows;
@@ -185,8 +189,81 @@ describe("connectStreamDB", { concurrency: true }, () => {
     const page = await openPage(t);
     await page.append(upsert("c", { n: 1 }), { headers: { control: "reset" } }, upsert("b", { n: 2 }));
     await page.expect({ b: 2 });
-    await page.append(null, 7, {}, { headers: 1 }, upsert("x", 1), upsert(1, {}), upsert("d", { n: 3 }));
+    await page.append(null, 7, {}, { headers: 1 }, upsert("x", 1), upsert(1, {}));
+    const unknownOperation = { ...upsert("x", {}), headers: { operation: "merge" } };
+    await page.append(upsert("x", null), upsert("x", []), upsert("", {}), unknownOperation, upsert("d", { n: 3 }));
     await page.expect({ b: 2, d: 3 });
+  });
+
+  test("applies inserts, updates and deletions, and keeps its rows at the markers of a snapshot", async (t) => {
+    const page = await openPage(t);
+    const change = (operation, key, value) => ({ type: "row", key, value, headers: { operation } });
+    await page.append({ headers: { control: "snapshot-start" } }, change("insert", "c", { n: 2 }));
+    await page.expect({ a: 1, b: 1, c: 2 });
+    await page.append({ headers: { control: "snapshot-end" } }, change("update", "a", { n: 3 }), change("delete", "b"));
+    await page.expect({ a: 3, c: 2 });
+  });
+
+  test("empties every collection at a reset", async (t) => {
+    const page = await openPage(t);
+    const { tags } = page.db.collections;
+    await page.append({ ...upsert("a", { n: 2 }), type: "tag" });
+    await until(() => tags.has("a"));
+    await page.expect({ a: 1, b: 1 });
+    await page.append({ headers: { control: "reset" } });
+    await page.expect({});
+    assert.equal(tags.size, 0);
+  });
+
+  test("receives the transaction ID of an event whose type has no collection", async (t) => {
+    const page = await openPage(t);
+    await page.append({ ...upsert("x", 1, "12"), type: "other" }, upsert("a", { n: 2 }));
+    await page.expect({ a: 2, b: 1 });
+    assert.equal(await page.db.utils.awaitTxId("12", 0), true);
+  });
+
+  test("keeps its rows, ends its read and reports no error after close", async (t) => {
+    const page = await openPage(t);
+    const waiting = page.db.utils.awaitTxId("never");
+    page.db.close();
+    assert.equal(await waiting, false);
+    await until(() => page.connection.state === "idle");
+    assert.deepEqual([page.rows.size, page.rows.status, page.errors], [2, "error", []]);
+  });
+
+  test("restores the row after a failed write", async (t) => {
+    const page = await openPage(t);
+    const transaction = page.db.actions.set({ id: "a", n: 2, send: () => Promise.reject("refused") });
+    assert.equal(page.rows.get("a").n, 2);
+    await assert.rejects(transaction.isPersisted.promise, { message: "refused" });
+    await page.expect({ a: 1, b: 1 });
+  });
+
+  test("sends nothing for an action that changes no row, or whose onMutate is asynchronous", async (t) => {
+    const page = new Page();
+    const mutationFn = t.mock.fn();
+    const actions = () => ({ idle: { onMutate() {}, mutationFn }, late: { async onMutate() {}, mutationFn } });
+    await page.open(t, { actions });
+    await page.db.actions.idle().isPersisted.promise;
+    assert.throws(() => page.db.actions.late(), /must be synchronous/);
+    assert.equal(mutationFn.mock.callCount(), 0);
+  });
+
+  test("stores each append of two pages, at a path that needs percent-encoding", async (t) => {
+    const path = `dbs/50%?#/${crypto.randomUUID()}`;
+    const pages = [new Page(), new Page()];
+    for (const [index, page] of pages.entries()) {
+      page.path = path;
+      await page.create();
+      let stream;
+      function actions(context) {
+        stream = context.stream;
+        return {};
+      }
+      await page.open(t, { actions });
+      for (const key of ["a", "b"]) await stream.append(JSON.stringify(upsert(key + index, { n: 1 })));
+    }
+    for (const page of pages) await page.expect({ a0: 1, a1: 1, b0: 1, b1: 1 });
   });
 
   test("stops after a logout", async (t) => {
@@ -303,6 +380,7 @@ describe("connectStreamDB", { concurrency: true }, () => {
       return new Response("<h1>Log in</h1>");
     };
     await set(4);
+    await page.expect({ a: 4, b: 2 });
     await page.recreate();
     await set(5);
     await page.expect({ a: 5 });

@@ -24,6 +24,8 @@ class Page {
   states = [];
   /** The writes to the document that reached the server. */
   writes = [];
+  /** Returns a response that replaces the server's, or undefined. */
+  intercept = () => undefined;
   requestCount = 0;
   tokenCount = 0;
   #minValidToken = 1;
@@ -72,6 +74,8 @@ class Page {
     if (this.network === "dead" || url.startsWith("http://dead.")) {
       await new Promise((_, reject) => init.signal.addEventListener("abort", () => reject(init.signal.reason)));
     }
+    const replacement = this.intercept(url, init);
+    if (replacement) return replacement;
     const headers = new Headers(init.headers);
     const [number, token] = headers.get("authorization").slice("Bearer ".length).split(":");
     headers.set("authorization", `Bearer ${number < this.#minValidToken ? expiredToken : token}`);
@@ -112,6 +116,23 @@ function copy(doc) {
   const result = new Y.Doc();
   Y.applyUpdate(result, Y.encodeStateAsUpdate(doc));
   return result;
+}
+
+/** Give the sessions of a test a window. Return a function that fires an event, and says whether it was cancelled. */
+function installWindow(context) {
+  const window = new EventTarget();
+  for (const name of ["addEventListener", "removeEventListener"]) {
+    globalThis[name] = window[name].bind(window);
+    context.after(() => delete globalThis[name]);
+  }
+  return (type) => !window.dispatchEvent(new Event(type, { cancelable: true }));
+}
+
+function openWithAwareness(name, state) {
+  const doc = new Y.Doc();
+  const awareness = new Awareness(doc);
+  awareness.setLocalState(state);
+  return open(name, { doc, awareness });
 }
 
 async function closePages() {
@@ -259,6 +280,87 @@ test("a read-only session follows the document and writes nothing", async () => 
   assert.deepEqual(viewer.writes, []);
 });
 
+test("a read-only session creates no document, and has no unsaved changes", async () => {
+  const viewer = new Page("never-created", { readOnly: true });
+  viewer.text.insert(0, "a");
+  assert.equal(viewer.session.hasUnsavedChanges, false);
+  await assert.rejects(viewer.session.whenSynced(), { status: 404 });
+});
+
+test("applies remote updates with the session as their origin, and does not send them back", async () => {
+  const author = await open("echo");
+  const reader = await open("echo", { create: false });
+  const origins = [];
+  reader.doc.on("update", (_update, source) => origins.push(source));
+  author.text.insert(0, "a");
+  await until(() => `${reader.text}` === "a");
+  await reader.session.whenSynced();
+  assert.equal(origins[0], reader.session);
+  assert.deepEqual(reader.writes, []);
+});
+
+test("stores the updates of an editor binding and of another provider", async () => {
+  const page = await open("origins");
+  page.doc.transact(() => page.text.insert(0, "a"), "editor");
+  const stored = copy(page.doc);
+  stored.getText("text").insert(1, "b");
+  Y.applyUpdate(page.doc, Y.encodeStateAsUpdate(stored), "indexeddb");
+  await page.session.whenSynced();
+  assert.equal(`${(await open("origins")).text}`, "ab");
+});
+
+for (const status of [429, 500, 503]) {
+  test(`repeats a write after status ${status}`, async () => {
+    const name = `status/${status}`;
+    const page = await open(name);
+    page.intercept = (url) => (url.endsWith(name) ? new Response(null, { status }) : undefined);
+    page.text.insert(0, "a");
+    await page.reaches("reconnecting");
+    page.intercept = () => undefined;
+    await page.reaches("synced");
+    assert.equal(`${(await open(name)).text}`, "a");
+  });
+}
+
+test("asks before the page is left only while changes are unsaved", async (context) => {
+  const fire = installWindow(context);
+  const page = new Page("unload");
+  assert.equal(fire("beforeunload"), false);
+  for (const moment of ["before the load", "after the load"]) {
+    page.text.insert(0, "a");
+    assert.equal(fire("beforeunload"), true, moment);
+    await page.session.whenSynced();
+    assert.equal(fire("beforeunload"), false, moment);
+  }
+  await administer("DELETE", "unload");
+  page.text.insert(0, "a");
+  await page.reaches("failed");
+  assert.equal(fire("beforeunload"), true);
+  await assert.rejects(page.session.close(), /unsaved changes/);
+  assert.equal(fire("beforeunload"), false);
+});
+
+test("withdraws the awareness state while the page is in the history cache", async (context) => {
+  const fire = installWindow(context);
+  const { session } = await openWithAwareness("hidden", { name: "Ann" });
+  fire("pagehide");
+  assert.equal(session.awareness.getLocalState(), null);
+  fire("pageshow");
+  assert.deepEqual(session.awareness.getLocalState(), { name: "Ann" });
+});
+
+test("continues after a rejected awareness update", async (context) => {
+  const logged = context.mock.method(console, "error", () => {});
+  const page = await openWithAwareness("optional", { name: "Ann" });
+  page.intercept = (url, { method }) => {
+    return method === "POST" && url.includes("awareness=") ? new Response(null, { status: 403 }) : undefined;
+  };
+  page.session.awareness.setLocalState({ name: "Bob" });
+  await until(() => logged.mock.calls.some((call) => call.arguments[0].status === 403));
+  page.text.insert(0, "a");
+  await page.session.whenSynced();
+});
+
 test("renews an expired token, and fails after a logout", async () => {
   const page = await open("tokens");
   page.expireToken();
@@ -302,16 +404,12 @@ test("repeats a write that hangs once the live read has recovered", async () => 
   await page.reaches("synced");
 });
 
-test("shows who is present on arrival, after an outage and after a departure", async () => {
-  const join = (name) => {
-    const doc = new Y.Doc();
-    const awareness = new Awareness(doc);
-    awareness.setLocalState({ name });
-    return open("awareness", { doc, awareness });
-  };
+test("shows who is present on arrival, after an outage and after a departure", async (context) => {
+  // The periodic renewal and expiry of the states would make up for a missing announcement.
+  context.mock.timers.enable({ apis: ["setInterval"] });
   const sees = (page, other) => page.session.awareness.getStates().has(other.doc.clientID);
-  const ann = await join("Ann");
-  const bob = await join("Bob");
+  const ann = await openWithAwareness("awareness", { name: "Ann" });
+  const bob = await openWithAwareness("awareness", { name: "Bob" });
   await until(() => sees(ann, bob) && sees(bob, ann));
 
   ann.goOffline();
