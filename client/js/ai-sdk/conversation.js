@@ -51,6 +51,7 @@ export class Conversation {
    */
   merge(history, page) {
     const oldBase = this.#base;
+    const unsent = this.findUnsentQuestions(page);
     this.#stored = [...this.#stored.slice(0, history.keep), ...history.messages];
     this.#base = this.#stored;
     this.cursor = history.cursor;
@@ -60,7 +61,7 @@ export class Conversation {
     for (const id of history.removedIds) this.#storedIds.add(id);
 
     const stored = this.#stored.map((message) => (message === this.answer ? withToolAnswers(message, page) : message));
-    if (isSameConversation(oldBase, stored)) {
+    if (isSameConversation(oldBase, stored) && !unsent.some(({ id }) => this.#storedIds.has(id))) {
       const answers = new Map(stored.filter(({ role }) => role === "assistant").map((answer) => [answer.id, answer]));
       const messages = page.map((message) => answers.get(message.id) ?? message);
       return { messages, hasChanged: false, validity: "applicable" };

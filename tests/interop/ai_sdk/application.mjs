@@ -99,7 +99,7 @@ async function send(transport, request) {
   const { messages } = await request.clone().json();
   const dies = questionOf(messages).includes(" dies ");
   const response = await (dies ? createDyingHandlers() : handlers)[transport](request);
-  if (response.status !== 200) return response;
+  if (response.status !== 200 || !request.headers.has("x-report-prompt")) return response;
   const received = (await prompt).map((message) => ({ id: message.id, text: textOf(message) }));
   response.headers.set("x-prompt", JSON.stringify(received));
   return response;

@@ -134,13 +134,13 @@ async def main(target: str, read_url: str, key: str) -> None:
         response = await helper.send_response(
             body["id"], body, generate, client_tools=["client_tool"], **options(request)
         )
-        if response.status_code == 200:
+        if response.status_code == 200 and "x-report-prompt" in request.headers:
             response.headers["x-prompt"] = json.dumps(await prompts.get())
         return response
 
     @app.get("/api/chat/{chat_id}")
-    async def history(chat_id: str) -> Response:
-        return await chats.history_response(chat_id, tenant=TENANT)
+    async def history(chat_id: str, after: str = "") -> Response:
+        return await chats.history_response(chat_id, after, tenant=TENANT)
 
     @app.get("/api/chat/{chat_id}/stream")
     async def resume(chat_id: str, request: Request) -> Response:

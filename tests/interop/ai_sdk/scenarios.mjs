@@ -1,433 +1,671 @@
-// Runs one of the scenarios that random sequences reach too rarely, or not at all.
+// Runs the scenarios of a group concurrently, each with its own chat. `config.only` selects scenarios by name.
 import assert from "node:assert/strict";
+import { mock } from "node:test";
+import { NETWORK_ERROR } from "./network.mjs";
+import { assertFreshLoadShows, Page, TOOL_OUTPUT } from "./page.mjs";
 import {
-  assertFreshLoadShows,
+  assertStored,
   config,
   eventually,
+  importTexts,
   newChatId,
-  Page,
+  question,
+  runAndExit,
   statusOf,
   stopResponse,
   storedMessages,
   textOf,
-  tokens,
+  turn,
+  turns,
   updateMessages,
   withText,
-} from "./page.mjs";
+} from "./support.mjs";
 
-const VARIANTS = [6, 7].flatMap((version) => config.transports.map((transport) => ({ version, transport })));
-const newChat = ({ version = 7, ...options } = {}) => ({ id: newChatId(version), version, ...options });
-const showsText = (page) => eventually(() => assert.match(JSON.stringify(page.chat.lastMessage), /Answer to/));
+const VERSIONS = [{ version: 6 }, { version: 7 }];
+const LATEST = [{ version: 7 }];
+const withTransports = (transports) =>
+  VERSIONS.flatMap((variant) => transports.map((transport) => ({ ...variant, transport })));
+const PLAIN_VARIANTS = withTransports(config.transports);
+const SYNCED_VARIANTS = withTransports(["default", "direct"]);
+const respondWith = (status) => () => new Response(`scripted status ${status}`, { status });
+const tests = [];
 
-/** Hold back the chunks of a page's next response, starting at the first one of this type. */
-function holdResponse({ transport }, type) {
-  const hold = { isReached: false };
-  const released = new Promise((resolve) => (hold.release = resolve));
-  async function transform(chunk, output) {
-    hold.isReached ||= chunk.type === type;
-    if (hold.isReached) await released;
-    output.enqueue(chunk);
+/** The pages of one chat. */
+class Tabs {
+  pages = [];
+
+  constructor(variant) {
+    this.id = newChatId(variant.version);
+    this.options = { ...variant, id: this.id };
   }
-  transport.sendMessages = async (options) => {
-    delete transport.sendMessages;
-    return (await transport.sendMessages(options)).pipeThrough(new TransformStream({ transform }));
-  };
-  return hold;
+
+  plain(options) {
+    const page = new Page({ ...this.options, ...options });
+    this.pages.push(page);
+    return page;
+  }
+
+  /** Open a synchronized page. Its first request starts after the caller's next `await`. */
+  synced(options) {
+    return this.plain({ ...options, isSynced: true }).connect();
+  }
+
+  /** Open a synchronized page that is not notified of changes. */
+  unnotified() {
+    const page = this.synced();
+    page.network.holdRequests("changes");
+    return page.waitUntilWatching();
+  }
+
+  async sendElsewhere(text) {
+    const page = await this.plain().load();
+    await page.send(text);
+  }
+
+  waitForStatus(status) {
+    return eventually(async () => assert.equal(statusOf(await storedMessages(this.id)), status));
+  }
 }
 
-const scenarios = {
-  async provider_recordings() {
-    for (const version of [6, 7]) {
-      for (const name of config.recordings) {
-        const options = newChat({ version, isPassive: true });
-        const page = new Page(options);
-        await page.chat.sendMessage({ text: `${name} ends 0` });
-        const stored = await storedMessages(options.id);
-        page.assertShows(stored);
-        await assertFreshLoadShows(options, stored);
-      }
+/** Add a test for each variant. A scenario that affects the whole process needs its own group. */
+function scenario(name, variants, run, group = "concurrent") {
+  if (group !== config.group || !name.match(config.only)) return;
+  for (const variant of variants) {
+    const tabs = new Tabs(variant);
+    tests.push({
+      name: `${name} ${JSON.stringify(variant)}`,
+      run: () => run(tabs),
+      describe: () => tabs.pages.map((page) => page.describe()).join("\n"),
+      close() {
+        for (const page of tabs.pages) page.close();
+      },
+    });
+  }
+}
+
+// The longest scenarios start first.
+
+scenario("a direct read outlives its token", LATEST, async (tabs) => {
+  // The server allows 10 more seconds for clock skew.
+  const page = tabs.synced({ transport: "direct", tokenTtlS: 1 });
+  await page.send("text lasts 0");
+  await page.waitForTexts(turn("text lasts 0"));
+  assert.deepEqual(page.errors, []);
+  assert.ok(page.tokenCount > 1);
+});
+
+scenario("a page reconnects when an answer is silent", LATEST, async (tabs) => {
+  const page = tabs.synced();
+  page.network.holdChunks("text-end");
+  await page.send(question(0));
+  assert.match(page.chat.error.message, /silent for 13000 ms/);
+  await page.waitForTexts(turns(0));
+  assert.deepEqual(page.connections, ["loading", "connected", "reconnecting", "connected"]);
+});
+
+scenario("a message fails after five failed loads", VERSIONS, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  const page = tabs.synced();
+  page.network.intercept("history", respondWith(503));
+  await page.send(question(1));
+  assert.deepEqual(page.network.requests.slice(0, 5), Array(5).fill("history"));
+  page.network.restore();
+  await page.waitUntilWatching();
+  assert.deepEqual(page.texts, [...turns(0), question(1)]);
+  assert.equal(page.chat.error.statusCode, 503);
+  await assertStored(tabs.id, turns(0));
+  await page.chat.regenerate();
+  await page.waitForTexts(turns(0, 1));
+});
+
+// Plain pages
+
+for (const name of config.recordings) {
+  scenario(`a page shows the provider stream ${name}`, VERSIONS, async (tabs) => {
+    const page = tabs.plain({ isPassive: true });
+    await page.send(`${name} ends 0`);
+    const stored = await storedMessages(tabs.id);
+    page.assertShows(stored);
+    await assertFreshLoadShows(tabs.options, stored);
+  });
+}
+
+scenario("a plain page sends, edits, regenerates and continues after failures", PLAIN_VARIANTS, async (tabs) => {
+  const page = tabs.plain();
+  const { chat } = page;
+  await page.send(question(0));
+  await page.send(question(1));
+  await chat.regenerate();
+  await page.waitForTexts(turns(0, 1));
+  await chat.regenerate({ messageId: chat.messages[1].id });
+  await page.waitForTexts(turns(0));
+  await chat.sendMessage({ text: "text fails 2", messageId: chat.messages[0].id });
+  page.network.loseNext("response");
+  await page.send(question(3));
+  await tabs.waitForStatus("finished");
+  await page.send(question(4));
+  const [failed, , ...later] = (await storedMessages(tabs.id)).map(textOf);
+  assert.deepEqual([failed, ...later], ["text fails 2", ...turns(3, 4)]);
+});
+
+scenario("a plain page cannot remove turns by omitting them", VERSIONS, async (tabs) => {
+  const stale = tabs.plain();
+  await stale.send(question(0));
+  await tabs.sendElsewhere(question(1));
+  for (const page of [stale, tabs.plain()]) {
+    await page.send(question(2));
+    assert.match(page.chat.error.message, /reload/i);
+    await assertStored(tabs.id, turns(0, 1));
+  }
+});
+
+scenario("a resume delivers a change that follows the history", PLAIN_VARIANTS, async (tabs) => {
+  const open = () => tabs.plain({ isPassive: true }).load();
+  const sender = await open();
+  const { chat } = sender;
+  async function check(request, replaced = []) {
+    const early = await open();
+    const late = await open();
+    const sent = request();
+    await eventually(async () => assert.notDeepEqual(await storedMessages(chat.id), early.chat.messages));
+    const halfway = await open();
+    await Promise.all([sent, early.chat.resumeStream()]);
+    for (const page of [halfway, late]) await page.chat.resumeStream();
+    const stored = await storedMessages(chat.id);
+    for (const page of [sender, halfway]) page.assertShows(stored);
+    // A stream cannot remove a message from a page.
+    for (const page of [early, late]) page.assertShows(stored.toSpliced(-1, 0, ...replaced));
+    return [early, halfway, late].flatMap((page) => page.executedCalls);
+  }
+  await sender.send("client_tool slow 0");
+  await chat.addToolOutput({ toolCallId: sender.executedCalls[0], output: 1 });
+  assert.deepEqual(await check(chat.sendMessage), []);
+  await sender.send("approved_tool slow 0");
+  await sender.approve();
+  assert.deepEqual(await check(chat.sendMessage), []);
+  await check(chat.regenerate, (await storedMessages(chat.id)).slice(-1));
+});
+
+scenario("an approval keeps a question that the page has missed", PLAIN_VARIANTS, async (tabs) => {
+  const page = await tabs.plain({ isPassive: true }).load();
+  await tabs.sendElsewhere("approved_tool ends 0");
+  await page.chat.resumeStream();
+  await page.approve();
+  await page.chat.sendMessage();
+  await assertStored(tabs.id, turn("approved_tool ends 0"));
+});
+
+scenario("an approval keeps an edit that the page has missed", PLAIN_VARIANTS, async (tabs) => {
+  const { chat } = tabs.plain();
+  await chat.sendMessage({ text: question(0) });
+  const page = await tabs.plain({ isPassive: true }).load();
+  await chat.sendMessage({ text: "approved_tool ends 1", messageId: chat.messages[0].id });
+  await page.chat.resumeStream();
+  await page.approve();
+  await page.chat.sendMessage();
+  await assertStored(tabs.id, turn("approved_tool ends 1"));
+});
+
+scenario("a stopped tool call does not start a continuation", PLAIN_VARIANTS, async (tabs) => {
+  const page = tabs.plain();
+  const sent = page.send("client_tool hangs 0");
+  await eventually(() => assert.ok(page.chat.lastMessage.parts.some((part) => part.toolCallId)));
+  await stopResponse(tabs.id, page.chat.lastMessage);
+  await sent;
+  await (await tabs.plain().load()).chat.resumeStream();
+  assert.equal(statusOf(await storedMessages(tabs.id)), "stopped");
+});
+
+// The connection
+
+scenario("a failed first load is an error until a retry succeeds", VERSIONS, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  const page = tabs.synced();
+  page.network.intercept("history", respondWith(503));
+  await eventually(() => assert.equal(page.chat.error?.message, "scripted status 503"));
+  assert.equal(page.connection, "loading");
+  page.network.restore();
+  await page.waitForTexts(turns(0));
+  assert.deepEqual(page.connections, ["loading", "connected"]);
+});
+
+scenario("a page catches up after an outage", VERSIONS, async (tabs) => {
+  const page = await tabs.synced().waitUntilWatching();
+  page.network.disconnect();
+  await tabs.sendElsewhere(question(0));
+  page.network.restore();
+  await page.waitForTexts(turns(0));
+  assert.deepEqual(page.connections, ["loading", "connected", "reconnecting", "connected"]);
+  assert.deepEqual(page.errors, []);
+});
+
+for (const status of [401, 403, 404]) {
+  scenario(`a page is denied while it gets status ${status}`, LATEST, async (tabs) => {
+    const page = await tabs.synced().waitUntilWatching();
+    page.network.intercept("history", respondWith(status));
+    await importTexts(tabs.id, turns(0));
+    await eventually(() => assert.equal(page.connection, "denied"));
+    page.network.restore();
+    await page.waitForTexts(turns(0));
+    assert.equal(page.connection, "connected");
+  });
+}
+
+scenario("a disconnected page leaves its answer running", SYNCED_VARIANTS, async (tabs) => {
+  const page = tabs.synced();
+  const sent = page.send("text hangs 0");
+  page.disconnect();
+  await sent;
+  const reader = tabs.synced();
+  await reader.waitForFirstWords();
+  reader.disconnect();
+  await eventually(() => assert.ok(!reader.isBusy));
+  assert.equal(statusOf(await storedMessages(tabs.id)), "streaming");
+  await reader.connect().waitForFirstWords();
+  await reader.chat.stop();
+  await tabs.waitForStatus("stopped");
+});
+
+scenario("a turn downloads only what has changed", SYNCED_VARIANTS, async (tabs) => {
+  const history = Array.from({ length: 400 }, (_, index) => `${index} `.padEnd(1000, "x"));
+  await importTexts(tabs.id, history);
+  const historyBytes = JSON.stringify(await storedMessages(tabs.id)).length;
+  const pages = [tabs.synced(), tabs.synced()];
+  async function assertDownloads(texts, maxBytes) {
+    for (const page of pages) {
+      await page.waitForTexts([...history, ...texts]);
+      await page.waitUntilWatching();
+      assert.ok(page.network.downloadedBytes < maxBytes, `${page.network.downloadedBytes} bytes`);
+      page.network.downloadedBytes = 0;
     }
-  },
+  }
+  await assertDownloads([], historyBytes * 1.2);
+  await pages[0].send(question(0));
+  await assertDownloads(turns(0), 10_000);
+  await pages[1].chat.sendMessage({ text: question(1), messageId: pages[1].chat.messages.at(-2).id });
+  await assertDownloads(turns(1), 10_000);
+});
 
-  async change_between_history_and_resume() {
-    for (const options of VARIANTS.map(newChat)) {
-      const open = () => new Page({ ...options, isPassive: true }).load();
-      const sender = await open();
-      const { chat } = sender;
-      async function check(request, replaced = []) {
-        const [early, late] = [await open(), await open()];
-        const sent = request();
-        await eventually(async () => assert.notDeepEqual(await storedMessages(chat.id), early.chat.messages));
-        const halfway = await open();
-        await Promise.all([sent, early.chat.resumeStream()]);
-        for (const page of [halfway, late]) await page.chat.resumeStream();
-        const stored = await storedMessages(chat.id);
-        for (const page of [sender, halfway]) page.assertShows(stored);
-        // A stream cannot remove a message from a page.
-        for (const page of [early, late]) page.assertShows(stored.toSpliced(-1, 0, ...replaced));
-        return [early, halfway, late].flatMap((page) => page.executedCalls);
-      }
-      await chat.sendMessage({ text: "client_tool slow 0" });
-      await chat.addToolOutput({ toolCallId: sender.executedCalls[0], output: 1 });
-      assert.deepEqual(await check(chat.sendMessage), []);
-      await chat.sendMessage({ text: "approved_tool slow 0" });
-      await chat.addToolApprovalResponse({ id: sender.pendingApproval, approved: true });
-      assert.deepEqual(await check(chat.sendMessage), []);
-      await check(chat.regenerate, (await storedMessages(chat.id)).slice(-1));
-    }
-  },
+// Changes that a page has missed
 
-  async approval_keeps_question_that_page_has_missed() {
-    for (const options of VARIANTS.map(newChat)) {
-      const page = await new Page({ ...options, isPassive: true }).load();
-      await new Page(options).chat.sendMessage({ text: "approved_tool ends 0" });
-      await page.chat.resumeStream();
-      await page.chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true });
-      await page.chat.sendMessage();
-      const texts = (await storedMessages(options.id)).map(textOf);
-      assert.deepEqual(texts, ["approved_tool ends 0", "Answer to approved_tool ends 0"]);
-    }
-  },
+scenario("a message waits for the first load", SYNCED_VARIANTS, async (tabs) => {
+  await importTexts(tabs.id, turns(0, 1));
+  const page = tabs.synced();
+  const history = page.network.holdResponses("history");
+  page.send(question(2));
+  await history.reached;
+  assert.deepEqual([page.chat.status, page.connection, page.texts], ["submitted", "loading", [question(2)]]);
+  assert.deepEqual(page.network.requests, ["history"]);
+  history.release();
+  await page.waitForTexts(turns(0, 1, 2));
+  assert.deepEqual(page.errors, []);
+});
 
-  async approval_keeps_edit_that_page_has_missed() {
-    for (const options of VARIANTS.map(newChat)) {
-      const { chat } = new Page(options);
-      await chat.sendMessage({ text: "text ends 0" });
-      const page = await new Page({ ...options, isPassive: true }).load();
-      await chat.sendMessage({ text: "approved_tool ends 1", messageId: chat.messages[0].id });
-      await page.chat.resumeStream();
-      await page.chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true });
-      await page.chat.sendMessage();
-      const texts = (await storedMessages(options.id)).map(textOf);
-      assert.deepEqual(texts, ["approved_tool ends 1", "Answer to approved_tool ends 1"]);
-    }
-  },
+scenario("a message follows the history in a chat that is not connected", VERSIONS, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  const page = tabs.plain({ isSynced: true });
+  await page.send("client_tool ends 1");
+  await page.waitForTexts([...turns(0), ...turn("client_tool ends 1")]);
+});
 
-  async tool_result_survives_late_chunks_of_replaced_answer() {
-    for (const version of [6, 7]) {
-      const page = new Page(newChat({ version })).sync();
-      const { chat } = page;
-      await eventually(() => assert.ok(page.loadCount > 0));
-      const earlier = holdResponse(chat, "text-start");
-      const replaced = chat.sendMessage({ text: "text ends 0" });
-      await eventually(() => assert.ok(earlier.isReached));
-      const latest = holdResponse(chat, "tool-input-available");
-      chat.sendMessage({ text: "client_tool ends 1", messageId: chat.messages[0].id });
-      await eventually(() => assert.ok(latest.isReached));
-      earlier.release();
-      await replaced;
-      latest.release();
-      await eventually(() => assert.equal(textOf(chat.lastMessage), "Answer to client_tool ends 1"));
-      page.close();
-    }
-  },
+scenario("a message follows a missed change", VERSIONS, async (tabs) => {
+  const page = await tabs.unnotified();
+  await tabs.sendElsewhere(question(0));
+  await page.send(question(1));
+  await page.waitForTexts(turns(0, 1));
+  assert.deepEqual(page.errors, []);
+});
 
-  async tool_result_survives_late_resume() {
-    for (const version of [6, 7]) {
-      const options = newChat({ version });
-      const sender = new Page(options);
-      sender.chat.sendMessage({ text: "text hangs 0" });
-      await showsText(sender);
-      const page = new Page(options);
-      const { chat } = page;
-      let deliver;
-      chat.transport.reconnectToStream = async (request) => {
-        delete chat.transport.reconnectToStream;
-        const stream = await chat.transport.reconnectToStream(request);
-        await new Promise((resolve) => (deliver = resolve));
-        return stream;
-      };
-      page.sync();
-      await eventually(() => assert.ok(deliver));
-      const latest = holdResponse(chat, "tool-input-available");
-      chat.sendMessage({ text: "client_tool ends 1" });
-      await eventually(() => assert.ok(latest.isReached));
-      deliver();
-      await eventually(() => assert.equal(chat.status, "ready"));
-      latest.release();
-      await eventually(() => assert.equal(textOf(chat.lastMessage), "Answer to client_tool ends 1"));
-      page.close();
-    }
-  },
+scenario("simultaneous messages are all stored", SYNCED_VARIANTS, async (tabs) => {
+  const pages = await Promise.all([0, 1, 2].map(() => tabs.synced().waitUntilWatching()));
+  await Promise.all(pages.map((page, index) => page.send(question(index))));
+  const stored = await storedMessages(tabs.id);
+  const questions = stored.filter(({ role }) => role === "user").map(textOf);
+  assert.deepEqual(questions.sort(), [0, 1, 2].map(question));
+  for (const page of pages) await page.waitForTexts(stored.map(textOf));
+});
 
-  async ended_sync_leaves_response_running() {
-    for (const options of VARIANTS.map(newChat)) {
-      const page = new Page(options).sync();
-      const sent = page.chat.sendMessage({ text: "text hangs 0" });
-      page.endSync();
-      await sent;
-      const reader = new Page(options).sync();
-      await showsText(reader);
-      await eventually(() => assert.equal(reader.chat.status, "streaming"));
-      reader.endSync();
-      await eventually(() => assert.ok(!reader.isReceiving));
-      const stored = await storedMessages(options.id);
-      assert.equal(statusOf(stored), "streaming");
-      await stopResponse(options.id, stored.at(-1));
-    }
-  },
-
-  async stop_does_not_restart_continuation() {
-    for (const options of VARIANTS.map(newChat)) {
-      const page = new Page(options);
-      const sent = page.chat.sendMessage({ text: "client_tool hangs 0" });
-      await eventually(() => assert.ok(page.chat.lastMessage.parts.some((part) => part.toolCallId)));
-      await stopResponse(options.id, page.chat.lastMessage);
-      await sent;
-      await (await new Page(options).load()).chat.resumeStream();
-      assert.equal(statusOf(await storedMessages(options.id)), "stopped");
-    }
-  },
-
-  async synced_page_removes_only_what_it_has_shown() {
-    const options = newChat();
-    const page = new Page(options).sync();
-    const { chat } = page;
-    await chat.sendMessage({ text: "text ends 0" });
-    let reconnect;
-    page.connected = new Promise((resolve) => (reconnect = resolve));
-    await (await new Page(options).load()).chat.sendMessage({ text: "text ends 1" });
-    const edit = () => chat.sendMessage({ text: "text ends 2", messageId: chat.messages[0].id });
-    await edit();
-    assert.match(chat.error.message, /changed in another tab/);
-    await chat.sendMessage({ text: "text ends 3" });
-    assert.match(chat.error.message, /changed in another tab/);
-    reconnect();
-    await eventually(() => assert.equal(chat.messages.length, 5));
-    await chat.regenerate();
-    assert.equal((await storedMessages(options.id)).length, 6);
-    await edit();
-    assert.equal((await storedMessages(options.id)).length, 2);
-  },
-
-  async synced_page_keeps_local_change() {
-    const page = new Page(newChat()).sync();
-    const { chat } = page;
-    for (const text of ["text ends 0", "text ends 1"]) await chat.sendMessage({ text });
-    chat.messages = chat.messages.slice(0, 2);
-    const loadCount = page.loadCount;
-    await eventually(() => assert.ok(page.loadCount > loadCount));
-    await chat.sendMessage({ text: "text ends 2" });
-    const texts = (await storedMessages(chat.id)).map(textOf);
-    assert.deepEqual(texts, ["text ends 0", "Answer to text ends 0", "text ends 2", "Answer to text ends 2"]);
-  },
-
-  async pages_follow_backend_updates() {
-    for (const options of VARIANTS.map(newChat)) {
-      const synced = new Page(options).sync();
-      await updateMessages(options.id, [withText({ id: "greeting", role: "assistant" }, "Hello")]);
-      await eventually(() => assert.equal(textOf(synced.chat.lastMessage), "Hello"));
-      const stock = await new Page(options).load();
-      await stock.chat.resumeStream();
-      await stock.chat.sendMessage({ text: "text ends 0" });
-      const [greeting, question] = await storedMessages(options.id);
-      await updateMessages(options.id, [greeting, withText(question, "[removed]")]);
-      await stock.chat.sendMessage({ text: "text ends 1" });
-      assert.match(stock.chat.error.message, /removed or replaced/);
-      await eventually(() => assert.deepEqual(synced.chat.messages.map(textOf), ["Hello", "[removed]"]));
-      await synced.chat.sendMessage({ text: "text ends 2" });
-      assert.equal((await storedMessages(options.id)).length, 4);
-      synced.close();
-    }
-  },
-
-  async synced_page_reports_missed_failure_once() {
-    for (const options of VARIANTS.map(newChat)) {
-      const disconnected = new Page(options).sync();
-      await eventually(() => assert.ok(disconnected.loadCount > 0));
-      let reconnect;
-      disconnected.connected = new Promise((resolve) => (reconnect = resolve));
-      const sender = new Page(options).sync();
-      await sender.chat.sendMessage({ text: "text fails 0" });
-      const { message } = sender.chat.error;
-      reconnect();
-      const pages = [sender, disconnected, new Page(options).sync()];
-      for (const page of pages) await eventually(() => assert.equal(page.chat.error?.message, message));
-      await sender.chat.sendMessage({ text: "text ends 1" });
-      const stored = await storedMessages(options.id);
-      for (const page of pages) {
-        await eventually(() => page.assertShows(stored));
-        assert.deepEqual(page.errors, [message]);
-        page.close();
-      }
-    }
-  },
-
-  async stop_before_headers() {
-    const { chat } = new Page(newChat()).sync();
-    chat.sendMessage({ parts: [{ type: "text", text: "text hangs 0" }] });
-    await chat.stop();
-    await eventually(() => assert.equal(statusOf(chat.messages), "stopped"));
-  },
-
-  async stop_keeps_result_for_next_request() {
-    const page = new Page(newChat()).sync();
-    const { chat } = page;
-    const storedCall = async () => (await storedMessages(chat.id))[1].parts.find((part) => part.toolCallId);
-    let stopped;
-    chat.onToolCall = async ({ toolCall: { toolCallId } }) => {
-      await eventually(async () => assert.equal(statusOf(await storedMessages(chat.id)), "finished"));
-      chat.addToolOutput({ toolCallId, output: -7 });
-      stopped = chat.stop();
-    };
-    await chat.sendMessage({ text: "client_tool ends 0" });
-    await stopped;
-    await eventually(() => assert.equal(statusOf(chat.messages), "finished"));
-    assert.equal(chat.lastMessage.parts.find((part) => part.toolCallId).output, -7);
-    assert.equal((await storedCall()).state, "input-available");
-    await chat.sendMessage({ text: "text ends 1" });
-    assert.equal((await storedCall()).output, -7);
-  },
-
-  async later_turn_between_history_and_resume() {
-    for (const clearsChat of [false, true]) {
-      for (const options of VARIANTS.map(newChat)) {
-        const sender = new Page(options);
-        await sender.chat.sendMessage({ text: "approved_tool ends 0" });
-        const page = new Page(options);
-        const { chat } = page;
-        const { resumeStream } = chat;
-        let sent;
-        chat.resumeStream = async () => {
-          if (sent) return resumeStream();
-          sent = sender.chat.sendMessage({ text: "text hangs 1" });
-          await showsText(sender);
-          const resumed = resumeStream();
-          if (clearsChat) {
-            chat.messages = [];
-            await chat.sendMessage({ text: "text ends 2" });
-          }
-          return resumed;
-        };
-        page.sync();
-        const label = JSON.stringify({ ...options, clearsChat });
-        await eventually(() => assert.ok(chat.messages.map(textOf).includes("text hangs 1"), label));
-        await stopResponse(options.id, sender.chat.lastMessage);
-        page.close();
-      }
-    }
-  },
-
-  async retry_after_refused_approval() {
-    const page = new Page(newChat()).sync();
-    const { chat } = page;
-    await chat.sendMessage({ text: "approved_tool ends 0" });
-    let reconnect;
-    page.connected = new Promise((resolve) => (reconnect = resolve));
-    await (await new Page(newChat({ id: chat.id })).load()).chat.sendMessage({ text: "text ends 1" });
-    await chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true });
-    await eventually(() => assert.equal(chat.status, "error"));
-    await chat.sendMessage({ text: "text ends 2" });
-    reconnect();
-    await eventually(() => assert.equal(chat.messages.length, 5));
-    await chat.sendMessage();
-    assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 2");
-  },
-
-  async retry_while_own_answer_is_silent() {
-    const other = new Page(newChat());
-    await other.chat.sendMessage({ text: "approved_tool ends 0" });
-    const page = new Page(newChat({ id: other.chat.id })).sync();
-    const { chat } = page;
-    await eventually(() => assert.ok(page.pendingApproval && !page.isReceiving));
-    let reconnect;
-    page.connected = new Promise((resolve) => (reconnect = resolve));
-    await other.chat.addToolApprovalResponse({ id: other.pendingApproval, approved: true });
-    await eventually(() => assert.ok(textOf(other.chat.lastMessage) && !other.isBusy));
-    chat.sendMessage({ text: "text hangs 1" });
-    await showsText(page);
-    reconnect();
-    chat.messages = []; // This would remove the continuation, which the page has not shown.
-    await chat.sendMessage({ text: "text ends 2" });
-    assert.equal(chat.status, "error");
-    await eventually(() => assert.equal(chat.messages.length, 5));
-    await chat.regenerate();
-    assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 2");
-  },
-
-  async earlier_response_keeps_unsent_question() {
-    for (const version of [6, 7]) {
-      for (const isResumed of [true, false]) {
-        const options = newChat({ version });
-        const page = new Page(options).sync();
-        const { chat } = page;
-        const sender = isResumed ? new Page(options) : page;
-        sender.chat.sendMessage({ text: "text hangs 0" });
-        await showsText(page);
-        await eventually(() => assert.equal(chat.status, "streaming"));
-        const answer = chat.lastMessage;
-        page.nextLoss = "request";
-        await chat.sendMessage({ text: "text ends 1" });
-        assert.equal(chat.status, "error");
-        await stopResponse(chat.id, answer);
-        await eventually(() => assert.equal(chat.messages[1].metadata.responseStatus, "stopped"));
-        const [question, ...rest] = await storedMessages(chat.id);
-        await updateMessages(chat.id, [withText(question, "edited"), ...rest]);
-        await eventually(() => assert.equal(textOf(chat.messages[0]), "edited"));
-        assert.equal(textOf(chat.lastMessage), "text ends 1");
-        assert.equal(chat.error?.message, "scripted loss");
-        await chat.regenerate();
-        assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 1");
-        page.close();
-      }
-    }
-  },
-
-  async removal_drops_question_whose_response_was_lost() {
-    for (const version of [6, 7]) {
-      for (const remover of ["other tab", "backend"]) {
-        const options = newChat({ version });
-        const page = new Page(options).sync();
-        const { chat } = page;
-        await eventually(() => assert.ok(page.loadCount > 0));
-        await chat.sendMessage({ text: "text ends 0" });
-        const firstTurn = await storedMessages(chat.id);
-
-        // The page never loads a history that has the question.
-        page.isOffline = true;
-        page.nextLoss = "response";
-        await chat.sendMessage({ text: "text ends 1" });
-        assert.equal(chat.status, "error");
-        if (remover === "backend") {
-          await updateMessages(chat.id, firstTurn);
-        } else {
-          const other = new Page(options);
-          other.chat.messages = firstTurn;
-          await other.chat.sendMessage({ text: "text ends 2" });
-        }
-        const stored = await storedMessages(chat.id);
-        page.isOffline = false;
-        await eventually(() => page.assertShows(stored));
-        await chat.sendMessage({ text: "text ends 3" });
-        assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 3");
-        page.close();
-      }
-    }
-  },
-
-  async token_expires_during_direct_read() {
-    tokens.ttlS = 1; // The server allows 10 more seconds for clock skew.
-    const page = new Page(newChat({ transport: "direct" }));
-    await page.chat.sendMessage({ text: "text lasts 0" });
-    page.assertShows(await storedMessages(page.chat.id));
-    assert.equal(statusOf(page.chat.messages), "finished");
-    assert.ok(tokens.count > 1);
-  },
-
-  async killed_backend() {
-    const options = newChat();
-    const survivor = config.backends.pop();
-    const pages = [new Page(options).sync(), new Page(options).sync()];
-    pages[0].chat.sendMessage({ text: "text hangs 0" });
-    for (const page of pages) await showsText(page);
-    process.kill(config.firstBackendPid, "SIGKILL");
-    config.backends = [survivor];
-    for (const page of pages) await eventually(() => assert.equal(statusOf(page.chat.messages), "failed"));
-    await pages[1].chat.sendMessage({ text: "text ends 1" });
-    const stored = await storedMessages(options.id);
-    assert.deepEqual([stored.length, statusOf(stored)], [4, "finished"]);
-    for (const page of pages) await eventually(() => page.assertShows(stored));
+const REWRITES = {
+  "an edit": (chat) => chat.sendMessage({ text: question(1), messageId: chat.messages[0].id }),
+  "a regeneration": (chat) => chat.regenerate({ messageId: chat.messages[1].id }),
+  "a removal": (chat) => {
+    chat.messages = chat.messages.slice(2, 3);
+    return chat.regenerate();
   },
 };
-await scenarios[config.scenario]();
-process.exit(0);
+for (const [name, rewrite] of Object.entries(REWRITES)) {
+  scenario(`${name} after a missed change must be repeated`, VERSIONS, async (tabs) => {
+    await importTexts(tabs.id, turns(0, 1));
+    const page = await tabs.unnotified();
+    await tabs.sendElsewhere(question(2));
+    await rewrite(page.chat);
+    await page.waitUntilWatching();
+    assert.match(page.chat.error.message, /try again/);
+    assert.deepEqual(page.texts, turns(0, 1, 2));
+    await assertStored(tabs.id, turns(0, 1, 2));
+    await rewrite(page.chat);
+    await page.waitForTexts(turns(name === "a regeneration" ? 0 : 1));
+  });
+}
+
+scenario("an approval after a missed turn fails, and the chat continues", VERSIONS, async (tabs) => {
+  await tabs.sendElsewhere("approved_tool ends 0");
+  const page = await tabs.unnotified();
+  await tabs.sendElsewhere(question(1));
+  await page.approve();
+  await eventually(() => assert.match(page.chat.error.message, /try again/));
+  page.network.loseNext("request");
+  await page.send(question(2));
+  await page.chat.sendMessage();
+  await page.waitForTexts(["approved_tool ends 0", "", ...turns(1, 2)]);
+});
+
+scenario("an automatic request keeps a missed backend update", VERSIONS, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  await tabs.sendElsewhere("approved_tool ends 1");
+  const page = await tabs.unnotified();
+  await updateMessages(tabs.id, (await storedMessages(tabs.id)).slice(2));
+  await page.approve();
+  await page.waitForTexts(turn("approved_tool ends 1"));
+});
+
+scenario("a page shows a turn that starts between its load and its resume", SYNCED_VARIANTS, async (tabs) => {
+  const sender = tabs.plain();
+  await sender.send("approved_tool ends 0");
+  const page = tabs.synced();
+  const resume = page.network.holdRequests("stream");
+  await resume.reached;
+  sender.send("text hangs 1");
+  await sender.waitForFirstWords();
+  resume.release();
+  await page.waitForFirstWords();
+  assert.deepEqual(page.texts, sender.texts);
+  await stopResponse(tabs.id, sender.chat.lastMessage);
+});
+
+scenario("pages follow backend updates", SYNCED_VARIANTS, async (tabs) => {
+  const synced = tabs.synced();
+  await updateMessages(tabs.id, [withText({ id: "greeting", role: "assistant" }, "Hello")]);
+  await synced.waitForTexts(["Hello"]);
+  const plain = await tabs.plain().load();
+  await plain.chat.resumeStream();
+  await plain.send(question(0));
+  const [greeting, flagged] = await storedMessages(tabs.id);
+  await updateMessages(tabs.id, [greeting, withText(flagged, "[removed]")]);
+  await plain.send(question(1));
+  assert.match(plain.chat.error.message, /removed or replaced/);
+  await synced.waitForTexts(["Hello", "[removed]"]);
+  await synced.send(question(2));
+  await synced.waitForTexts(["Hello", "[removed]", ...turns(2)]);
+});
+
+scenario("a local change stays until it is stored or the chat changes", VERSIONS, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  const page = tabs.synced();
+  await page.send(question(1));
+  page.chat.messages = page.chat.messages.slice(0, 2);
+  await page.waitUntilWatching();
+  await page.send(question(2));
+  await page.waitForTexts(turns(0, 2));
+  page.chat.messages = [];
+  await tabs.sendElsewhere(question(3));
+  await page.waitForTexts(turns(0, 2, 3));
+});
+
+// Tools
+
+for (const approved of [true, false]) {
+  scenario(`every tab shows a tool call that was ${approved ? "approved" : "denied"}`, VERSIONS, async (tabs) => {
+    const pages = [tabs.synced(), tabs.synced()];
+    await pages[0].send("approved_tool ends 0");
+    await eventually(() => assert.ok(pages[1].pendingApproval));
+    await pages[1].approve(approved);
+    for (const page of pages) await page.waitForTexts(turn("approved_tool ends 0"));
+    const call = pages[0].chat.lastMessage.parts.find((part) => part.toolCallId);
+    assert.equal(call.state, approved ? "output-available" : "output-denied");
+  });
+}
+
+scenario("tabs that execute the same tool show one continuation", SYNCED_VARIANTS, async (tabs) => {
+  await tabs.plain({ isPassive: true }).send("client_tool ends 0");
+  const pages = [tabs.synced(), tabs.synced()];
+  const sends = pages.map((page) => page.network.holdRequests("send"));
+  for (const send of sends) await send.reached;
+  for (const send of sends) send.release();
+  for (const page of pages) {
+    await page.waitForTexts(turn("client_tool ends 0"));
+    assert.deepEqual(page.errors, []);
+  }
+});
+
+scenario("late chunks of a replaced answer do not reach the page", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  const earlier = page.network.holdChunks("text-start");
+  const replaced = page.send(question(0));
+  await earlier.reached;
+  const latest = page.network.holdChunks("tool-input-available");
+  page.chat.sendMessage({ text: "client_tool ends 1", messageId: page.chat.messages[0].id });
+  await latest.reached;
+  earlier.release();
+  await replaced;
+  assert.ok(page.isBusy);
+  latest.release();
+  await page.waitForTexts(turn("client_tool ends 1"));
+});
+
+scenario("a message does not wait for a slow resume", VERSIONS, async (tabs) => {
+  const sender = tabs.plain();
+  sender.send("text hangs 0");
+  await sender.waitForFirstWords();
+  const page = tabs.synced();
+  await page.network.holdResponses("stream").reached;
+  await page.send("client_tool ends 1");
+  await page.waitForTexts(["text hangs 0", "Answer to ", ...turn("client_tool ends 1")]);
+});
+
+// Failures
+
+scenario("a lost request is sent again by a retry or by the next message", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  page.network.loseNext("request");
+  await page.send(question(0));
+  await page.waitUntilWatching();
+  assert.deepEqual([page.chat.error.message, page.texts], [NETWORK_ERROR, [question(0)]]);
+  await page.chat.regenerate();
+  page.network.loseNext("request");
+  await page.send(question(1));
+  await page.send(question(2));
+  await page.waitForTexts([...turns(0), question(1), ...turns(2)]);
+});
+
+scenario("the answer to a request whose response was lost replaces the error", SYNCED_VARIANTS, async (tabs) => {
+  const page = tabs.synced();
+  page.network.loseNext("response");
+  await page.send("text slow 0");
+  assert.equal(page.chat.error.message, NETWORK_ERROR);
+  await page.waitForTexts(turn("text slow 0"));
+});
+
+scenario("a refused message can be retried, and a new message discards it", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  page.network.interceptOnce("send", respondWith(429));
+  await page.send(question(0));
+  await page.waitUntilWatching();
+  assert.equal(page.chat.error.statusCode, 429);
+  await page.chat.regenerate();
+  page.network.interceptOnce("send", respondWith(413));
+  await page.send(question(1));
+  await page.send(question(2));
+  await page.waitForTexts(turns(0, 2));
+  page.network.interceptOnce("send", respondWith(413));
+  await page.chat.sendMessage({ text: question(3), messageId: page.chat.messages[0].id });
+  await page.send(question(4));
+  await page.waitForTexts(turns(0, 2, 4));
+});
+
+scenario("a recovered answer clears the network error", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  const sent = page.send("text hangs 0");
+  await page.waitForFirstWords();
+  page.network.disconnect();
+  await sent;
+  assert.deepEqual([page.chat.error.message, page.connection], [NETWORK_ERROR, "reconnecting"]);
+  page.network.restore();
+  await page.waitForFirstWords();
+  assert.equal(page.chat.error, undefined);
+  await stopResponse(tabs.id, page.chat.lastMessage);
+  await page.waitForTexts(["text hangs 0", "Answer to "]);
+});
+
+scenario("queued messages continue after a recovered answer", LATEST, async (tabs) => {
+  const page = tabs.synced({ experimental_queue: true });
+  page.onRender = () => {
+    if (page.texts.at(-1) !== "Answer to ") return;
+    page.onRender = () => {};
+    page.network.disconnect();
+    page.network.restore();
+  };
+  for (const text of ["text slow 0", question(1), question(2)]) page.send(text);
+  await page.waitForTexts([...turn("text slow 0"), ...turns(1, 2)]);
+});
+
+scenario("every tab reports a failed answer once, until the next turn", SYNCED_VARIANTS, async (tabs) => {
+  const offline = await tabs.synced().waitUntilWatching();
+  offline.network.disconnect();
+  const sender = tabs.synced();
+  await sender.send("text fails 0");
+  const { message } = sender.chat.error;
+  assert.match(message, /scripted failure/);
+  offline.network.restore();
+  const pages = [sender, offline, tabs.synced()];
+  for (const page of pages) {
+    await page.waitUntilWatching();
+    assert.equal(page.chat.error?.message, message);
+  }
+  await sender.send(question(1));
+  for (const page of pages) {
+    await page.waitForTexts(sender.texts);
+    assert.deepEqual(page.errors, [message]);
+  }
+});
+
+for (const owner of ["its own", "another tab's"]) {
+  scenario(`a page keeps an unsent question when ${owner} answer ends`, VERSIONS, async (tabs) => {
+    const page = tabs.synced();
+    const { chat } = page;
+    const sender = owner === "its own" ? page : tabs.plain();
+    sender.send("text hangs 0");
+    await page.waitForFirstWords();
+    page.network.loseNext("request");
+    await page.send(question(1));
+    await stopResponse(chat.id, chat.messages[1]);
+    await eventually(() => assert.equal(chat.messages[1].metadata.responseStatus, "stopped"));
+    const [first, ...rest] = await storedMessages(chat.id);
+    await updateMessages(chat.id, [withText(first, "edited"), ...rest]);
+    await eventually(() => assert.deepEqual(page.texts, ["edited", "Answer to ", question(1)]));
+    assert.equal(chat.error?.message, NETWORK_ERROR);
+    await chat.regenerate();
+    await page.waitForTexts(["edited", "Answer to ", ...turns(1)]);
+  });
+}
+
+for (const remover of ["another tab", "the backend"]) {
+  scenario(`${remover} removes a question whose response was lost`, VERSIONS, async (tabs) => {
+    await importTexts(tabs.id, turns(0));
+    const page = await tabs.synced().waitUntilWatching();
+    const firstTurn = page.chat.messages;
+    // The page never loads a history that has the question.
+    const history = page.network.holdRequests("history");
+    page.network.loseNext("response");
+    await page.send(question(1));
+    if (remover === "the backend") {
+      await updateMessages(tabs.id, firstTurn);
+    } else {
+      const other = await tabs.plain().load();
+      await other.chat.regenerate({ messageId: firstTurn[1].id });
+    }
+    history.release();
+    await page.waitForTexts(turns(0));
+    await page.send(question(2));
+    await page.waitForTexts(turns(0, 2));
+  });
+}
+
+// Stop
+
+scenario("a stop before the response stops the answer", SYNCED_VARIANTS, async (tabs) => {
+  const page = tabs.synced();
+  const send = page.network.holdRequests("send");
+  page.send("text hangs 0");
+  await send.reached;
+  await page.chat.stop();
+  assert.equal(page.chat.status, "ready");
+  send.release();
+  await tabs.waitForStatus("stopped");
+  await page.waitForTexts((await storedMessages(tabs.id)).map(textOf));
+});
+
+scenario("an offline page delivers its stop later", SYNCED_VARIANTS, async (tabs) => {
+  const page = tabs.synced();
+  page.send("text hangs 0");
+  await page.waitForFirstWords();
+  page.network.disconnect();
+  await page.chat.stop();
+  await eventually(() => assert.ok(page.network.count("stop") > 0));
+  assert.equal(statusOf(await storedMessages(tabs.id)), "streaming");
+  page.network.restore();
+  await tabs.waitForStatus("stopped");
+  await page.waitForTexts(["text hangs 0", "Answer to "]);
+});
+
+scenario("a stop keeps a tool result for the next request", VERSIONS, async (tabs) => {
+  const storedCall = async () => (await storedMessages(tabs.id))[1].parts.find((part) => part.toolCallId);
+  const page = tabs.synced({
+    async onToolCall({ toolCall: { toolCallId } }) {
+      await tabs.waitForStatus("finished");
+      page.chat.addToolOutput({ toolCallId, output: TOOL_OUTPUT });
+      page.chat.stop();
+    },
+  });
+  await page.send("client_tool ends 0");
+  await page.waitUntilWatching();
+  assert.equal(page.chat.lastMessage.parts.find((part) => part.toolCallId).output, TOOL_OUTPUT);
+  assert.equal((await storedCall()).state, "input-available");
+  await page.send(question(1));
+  assert.equal((await storedCall()).output, TOOL_OUTPUT);
+});
+
+// Scenarios that run alone
+
+async function timeOutRequest(tabs) {
+  const page = await tabs.unnotified();
+  const send = page.network.holdRequests("send");
+  mock.timers.enable({ apis: ["setTimeout"] });
+  const sent = page.send(question(0));
+  await send.reached;
+  mock.timers.tick(61_000);
+  mock.timers.reset();
+  await sent;
+  assert.match(page.chat.error.message, /silent for 60\d{3} ms/);
+  page.network.restore();
+  await page.chat.regenerate();
+  await page.waitForTexts(turns(0));
+}
+scenario("a request without a response fails after a minute", LATEST, timeOutRequest, "virtual time");
+
+async function killBackend(tabs) {
+  const survivor = config.backends.pop();
+  const pages = [tabs.synced(), tabs.synced()];
+  pages[0].send("text hangs 0");
+  for (const page of pages) await page.waitForFirstWords();
+  process.kill(config.firstBackendPid, "SIGKILL");
+  config.backends = [survivor];
+  await tabs.waitForStatus("failed");
+  const fresh = await tabs.synced().waitUntilWatching();
+  for (const page of pages) await eventually(() => assert.equal(page.chat.error.message, fresh.chat.error.message));
+  await pages[1].send(question(1));
+  for (const page of pages) await page.waitForTexts(["text hangs 0", "Answer to ", ...turns(1)]);
+}
+scenario("pages recover from a killed backend", LATEST, killBackend, "kill");
+
+await runAndExit(tests);

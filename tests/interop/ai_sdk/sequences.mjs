@@ -1,212 +1,351 @@
-// Runs random sequences of user actions in two tabs. A seed fixes the choices, but not the interleaving.
+// Runs random sequences of user actions and faults in the tabs of one chat. Each tab is synchronized or plain.
+// A seed fixes the choices, but not the interleaving.
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
+import { NETWORK_ERROR } from "./network.mjs";
+import { assertAnswers, assertPrompt, isQuestion, versionOf, Witness } from "./oracle.mjs";
+import { assertFreshLoadShows, Page } from "./page.mjs";
 import {
-  assertFreshLoadShows,
   config,
   eventually,
+  importTexts,
   newChatId,
-  Page,
+  question,
   removedMessages,
+  runAndExit,
   statusOf,
   stopResponse,
   storedMessages,
   textOf,
+  turns,
+  updateMessages,
   withText,
-} from "./page.mjs";
+} from "./support.mjs";
 
-const ACTIONS = ["send", "send", "sendInBothTabs", "edit", "regenerate", "stop", "approve", "reload", "settle"];
-ACTIONS.push("setMessages", "setMessages", "setMessages");
+const ACTIONS = [
+  "send",
+  "send",
+  "sendTwice",
+  "sendInBothTabs",
+  "sendRefused",
+  "edit",
+  "regenerate",
+  "setMessages",
+  "setMessages",
+  "stop",
+  "reload",
+  "reload",
+  "updateFromBackend",
+  "goOffline",
+  "settle",
+];
+const STARTS = ["after the load", "after the load", "before the load", "during the load", "after a failed load"];
 const CHANGES = ["truncate", "remove", "rewrite", "forge", "clear", "switchBranch", "switchBranch"];
-const LOSSES = [undefined, undefined, undefined, undefined, "request", "response"];
+const LOSSES = [undefined, undefined, undefined, undefined, undefined, undefined, "request", "response"];
 const ENDINGS = ["ends", "ends", "ends", "ends", "slow", "slow", "slow", "hangs", "hangs", "fails", "dies"];
-const EXPECTED_ERROR = /scripted|The answer was interrupted|changed in another tab|newest message/;
-const QUESTION_TEXT = /^\w+ \w+ \d+$/;
+const REFUSAL = "scripted refusal";
+const CONFLICT = /changed in another tab|removed or replaced/;
+const ANSWER_FAILURE = /scripted (failure|death)|The answer was interrupted/;
 const ACTION_COUNT = 8;
 const counts = {};
-const count = (name) => (counts[name] = (counts[name] ?? 0) + 1);
-const questions = (messages) => messages.filter((message) => message.role === "user");
-const questionTexts = (messages) => questions(messages).map(textOf);
+
+function count(name) {
+  counts[name] = (counts[name] ?? 0) + 1;
+}
+
+const lastQuestion = (messages) => textOf(messages.findLast(isQuestion)) ?? question(0);
+const isRefused = (text) => text.includes("refused");
+
+/** A page, and the record of its user. */
+class Tab extends Page {
+  witness = new Witness(this);
+  /** Earlier conversations of the page. */
+  branches = [];
+  /** The texts of the new messages that the user has sent, and has not taken back. */
+  typed = new Set();
+  /** The texts in the requests that were refused for their content. */
+  refused = new Set();
+  /** Whether the user has clicked Stop since the last message. */
+  hasStopped = false;
+  /** Whether a plain page may differ from the store until it reloads. */
+  isStale = false;
+  isResuming = false;
+  /** Whether a request of the page has met a change from elsewhere. */
+  hasConflicted = false;
+
+  recordRefusal(messages) {
+    for (const message of messages) this.refused.add(textOf(message));
+  }
+
+  /** Record that the user replaces the page's messages with these. */
+  recordChange(messages) {
+    this.branches.push(this.chat.messages);
+    this.witness.recordChange(this.chat.messages, messages);
+    const kept = messages.map(textOf);
+    this.typed = new Set([...this.typed].filter((text) => kept.includes(text)));
+  }
+}
 
 class Sequence {
   trace = [];
+  /** @type {Tab[]} */
   tabs = [];
-  allPages = [];
-  /** The requests that the backend has accepted. */
-  accepted = [];
-  /** Whether an answer may follow another question than its own. */
-  isRearranged = false;
-  draws = 0;
+  /** The question that the model has received for each response ID. */
+  prompts = new Map();
+  /** The texts of all questions that have been stored. */
+  storedTexts = new Set();
+  /** The versions of the messages that the backend's own code has removed. */
+  moderated = new Set();
+  #draws = 0;
+  #lastWrite = Promise.resolve();
+  #fail;
+  #failure = new Promise((_resolve, reject) => {
+    this.#fail = reject;
+  });
 
   constructor(seed) {
     this.seed = seed;
-    this.mode = this.pick(["stock", "stock", "synced", "synced", "direct"]);
     const version = this.pick([6, 7]);
-    this.options = {
-      id: `${newChatId(version)}-sequence-${seed}`,
-      version,
-      model: this.pick(config.models),
-      transport: this.mode === "direct" ? "direct" : "default",
-    };
-    for (const name of [this.mode, this.options.model]) count(name);
+    const transport = this.pick(["default", "default", "default", "direct"]);
+    this.options = { id: newChatId(version), version, model: this.pick(config.models), transport };
+    this.name = `seed ${seed} ${JSON.stringify(this.options)}`;
   }
 
   pick(items) {
-    return items[
-      createHash("sha256")
-        .update(`${this.seed} ${this.draws++}`)
-        .digest()
-        .readUInt32BE() % items.length
-    ];
+    const hash = createHash("sha256")
+      .update(`${this.seed} ${this.#draws++}`)
+      .digest();
+    return items[hash.readUInt32BE() % items.length];
   }
 
   nextText() {
-    return `${this.pick(config.kinds)} ${this.pick(ENDINGS)} ${this.draws}`;
+    return `${this.pick(config.kinds)} ${this.pick(ENDINGS)} ${this.#draws}`;
   }
 
-  async run() {
+  note(event, detail = "") {
+    count(event);
+    this.trace.push(`${event} ${detail}`);
+  }
+
+  describe() {
+    return [...this.trace, ...this.tabs.map((page) => page.describe())].join("\n");
+  }
+
+  close() {
+    for (const page of this.tabs) page.close();
+  }
+
+  run() {
+    return Promise.race([this.#runActions(), this.#failure]);
+  }
+
+  async #runActions() {
+    if (this.pick([true, true, false])) await importTexts(this.options.id, turns(0, 1));
     for (const tab of [0, 1]) await this.reload(tab);
-    await this.send(0);
     let tab = 0;
     for (let step = 0; step < ACTION_COUNT; step++) {
-      await sleep(this.pick([0, 0, 30, 200]));
+      await sleep(this.pick([0, 30, 200, 500]));
       tab = this.pick([tab, tab, 1 - tab]);
-      const drawn = this.pick(ACTIONS);
-      const action = this.pick([true, false]) && this.tabs[tab].pendingApproval ? "approve" : drawn;
-      this.trace.push(`${action} in tab ${tab}`);
-      if (this.tabs.some((page) => page.isBusy)) count("actions during a response");
+      const page = this.tabs[tab];
+      let action = this.pick(ACTIONS);
+      if (this.pick([true, false]) && page.chat.error) action = "retry";
+      if (this.pick([true, true, false]) && page.pendingApproval) action = "approve";
+      this.note(action, `in tab ${tab} (${page.chat.status})`);
+      if (this.tabs[0].isSynced !== this.tabs[1].isSynced) count("actions with both kinds of page");
       await this[action](tab);
     }
     await this.settle();
+    await this.assertChatContinues(this.tabs[tab]);
   }
 
-  async reload(tab) {
-    this.tabs[tab]?.close();
-    const page = (this.tabs[tab] = new Page(this.options));
-    this.allPages.push(page);
-    page.branches = [];
-    page.onSent = ({ body: { messages, messageId, trigger }, status, prompt, startedAt }) => {
-      const last = messages.at(-1);
-      page.hasContinuedEarlierMessage = trigger === "submit-message" && ![undefined, last.id].includes(messageId);
-      const isContinuation = last.role === "assistant" && trigger === "submit-message";
-      if (status === 200 && isContinuation && lacksLastQuestion(messages, prompt)) {
-        // Such a request must leave the questions of the previous one, which `settle` therefore expects.
-        count("continuations without their question");
-        page.isStale = true;
-      } else if (status === 200) {
-        this.accepted.push({ page, messages, prompt, startedAt, endedAt: performance.now() });
-      }
-      this.trace.push(
-        `  ${status ?? "lost"} in tab ${tab} for ${last.role === "user" ? textOf(last) : "a continuation"}`,
-      );
-      count(`${status ?? "lost"} for ${last.role} messages`);
-      // A stock page learns of another tab's change, or recovers from a broken connection, only when it reloads.
-      for (const other of this.tabs) other.isStale ||= other !== page && status === 200;
-      page.isStale ||= status === 409 || textOf(questions(messages).at(-1))?.includes("dies");
-      if (last.role === "user" || trigger === "regenerate-message") page.reportStatus(status);
-    };
-    if (this.mode === "stock") page.resumed = (await page.load()).chat.resumeStream().then(() => delete page.resumed);
-    else page.sync();
+  /** Run one write at a time, so that each change of the store has a known author. Pages still race for their turn. */
+  write(operation) {
+    const result = this.#lastWrite.then(async () => operation(await storedMessages(this.options.id)));
+    this.#lastWrite = result.catch(this.#fail);
+    return result;
   }
 
-  /** Return a tab's page. A stock page supports one request at a time, so its user stops the response first. */
+  async deliver(page, tab, sent, forward, before) {
+    const label = `in tab ${tab}: ${sent.map((message) => (isQuestion(message) ? textOf(message) : "A")).join(", ")}`;
+    if (sent.map(textOf).some(isRefused)) {
+      this.note("  refused", label);
+      page.recordRefusal(sent);
+      page.isStale = true;
+      return new Response(REFUSAL, { status: 422 });
+    }
+    const response = await forward({ "x-report-prompt": "true" });
+    const after = await storedMessages(this.options.id);
+    this.note(`  ${response.status} for a ${isQuestion(sent.at(-1)) ? "question" : "continuation"}`, label);
+    if (!response.ok) {
+      const advice = await response.clone().text();
+      assert.equal(response.status, 409, advice);
+      assert.match(advice, /reload|try again/i);
+      assert.deepEqual(after.map(versionOf), before.map(versionOf));
+      assert.ok(page.isSynced || page.isStale, `a current plain page was refused: ${advice}`);
+      page.hasConflicted = true;
+      if (sent.some((message) => this.moderated.has(versionOf(message)))) page.recordRefusal(sent);
+      return response;
+    }
+    page.witness.assertRemovalsAreIntended(before, after);
+    assert.ok(!after.some((message) => this.moderated.has(versionOf(message))), "a moderated message has returned");
+    assertPrompt({ prompt: JSON.parse(response.headers.get("x-prompt")), sent, after, isSynced: page.isSynced });
+    this.prompts.set(after.at(-1).metadata.responseId, lastQuestion(after));
+    for (const message of after.filter(isQuestion)) this.storedTexts.add(textOf(message));
+    for (const other of this.tabs) other.isStale ||= other !== page || lastQuestion(after).includes("dies");
+    return response;
+  }
+
+  /** Start a request without waiting for its answer. The network may lose it. */
+  async submit(page, request) {
+    const loss = this.pick(LOSSES);
+    if (loss) {
+      this.note(`  lost ${loss}`);
+      page.network.loseNext(loss);
+      page.isStale = true;
+    }
+    page.hasStopped = false;
+    request().catch(this.#fail);
+    await sleep(0); // Each action of a user is a separate task.
+  }
+
+  /** Return a tab's page. A plain page supports one request at a time, so its user stops the response first. */
   async prepare(tab) {
     const page = this.tabs[tab];
-    if (this.mode !== "stock") return page;
+    if (page.isSynced) return page;
     await eventually(async () => {
-      if (page.isBusy) await this.stop(tab);
-      assert.ok(!page.isBusy && !page.resumed);
+      if (page.isBusy) await this.stopHangingAnswer();
+      assert.ok(!page.isBusy && !page.isResuming);
     });
     return page;
   }
 
-  /** Make a request, and retry it as a user would if it is lost or refused. */
-  async submit(tab, request) {
-    const page = this.tabs[tab];
-    const attempt = (send) =>
-      new Promise((resolve, reject) => {
-        page.reportStatus = resolve;
-        send().catch(reject);
+  async stopHangingAnswer() {
+    const stored = await storedMessages(this.options.id);
+    const hangs = statusOf(stored) === "streaming" && lastQuestion(stored).includes("hangs");
+    if (hangs) await stopResponse(this.options.id, stored.at(-1));
+    return stored;
+  }
+
+  // Actions
+
+  async reload(tab) {
+    this.tabs[tab]?.close();
+    const isSynced = this.pick([true, true, false]);
+    const hasQueue = this.pick([true, false]) && isSynced && this.options.version === 7;
+    const transport = isSynced ? this.options.transport : "default";
+    const page = new Tab({ ...this.options, transport, isSynced, experimental_queue: hasQueue });
+    this.tabs[tab] = page;
+    page.network.deliver = ({ messages }, forward) =>
+      this.write((before) => this.deliver(page, tab, messages, forward, before));
+    const start = this.pick(STARTS);
+    this.note(`  ${isSynced ? "synchronized" : "plain"} page starts ${start}`, `in tab ${tab}, queue: ${hasQueue}`);
+    if (isSynced) {
+      await this.startSynced(page, tab, start);
+    } else if (start === "after the load") {
+      await page.load();
+      page.isResuming = true;
+      page.chat.resumeStream().then(() => {
+        page.isResuming = false;
       });
-    const loss = (page.nextLoss = this.pick(LOSSES));
-    if (loss) this.trace.push(`  the network loses the next ${loss} of tab ${tab}`);
-    let status = await attempt(request);
-    let hasFailed = status !== 200 || (loss && !page.nextLoss);
-    page.nextLoss = undefined;
-    for (let delayMs = 100; hasFailed; delayMs *= 2) {
-      const mayConflict = this.mode !== "stock" || page.hasContinuedEarlierMessage;
-      assert.ok([undefined, 200].includes(status) || (status === 409 && mayConflict), `status ${status}`);
-      await sleep(delayMs);
-      const retries = [() => page.chat.regenerate(), () => page.chat.sendMessage()];
-      if (page.chat.lastMessage?.role !== "user") {
-        // Either `syncChat` has loaded a newer conversation, or an answer in flight has followed the unsent change.
-        const stored = await storedMessages(page.chat.id);
-        if (this.mode === "stock" || questionTexts(page.chat.messages).join() === questionTexts(stored).join()) return;
-        retries.pop();
-      } else if (this.mode === "stock" && page.hasContinuedEarlierMessage) {
-        retries.pop(); // Each `sendMessage()` would name that message again.
-      }
-      count("retries");
-      status = await attempt(this.pick(retries));
-      hasFailed = status !== 200;
+    } else {
+      page.isStale = true;
+      await this.send(tab);
     }
   }
 
-  async send(tab) {
-    const text = this.nextText();
-    const { chat } = await this.prepare(tab);
-    await this.submit(tab, () => chat.sendMessage({ parts: [{ type: "text", text }] }));
+  async startSynced(page, tab, start) {
+    if (start === "before the load") await this.send(tab);
+    page.connect();
+    if (start === "during the load") {
+      const history = page.network.holdResponses("history");
+      await history.reached;
+      await this.send(tab);
+      sleep(this.pick([0, 300])).then(history.release);
+    } else if (start === "after a failed load") {
+      page.network.interceptOnce("history", () => new Response(NETWORK_ERROR, { status: 503 }));
+      await eventually(() => assert.ok(page.errors.length > 0));
+      if (this.pick([true, true, false])) await this.send(tab);
+    } else if (start === "after the load") {
+      await eventually(() => assert.equal(page.connection, "connected"));
+    }
+  }
+
+  async send(tab, text = this.nextText()) {
+    const page = await this.prepare(tab);
+    page.witness.targetIds = [];
+    page.typed.add(text);
+    await this.submit(page, () => page.send(text));
+    this.note(page.queue.length > 0 ? "  queued" : "  typed", text);
+  }
+
+  async sendTwice(tab) {
+    await this.send(tab);
+    await this.send(tab);
   }
 
   async sendInBothTabs() {
     await Promise.all([this.send(0), this.send(1)]);
   }
 
-  edit(tab) {
-    return this.rewind(tab, this.nextText());
+  sendRefused(tab) {
+    return this.send(tab, `text refused ${this.#draws++}`);
   }
 
-  regenerate(tab) {
-    return this.rewind(tab);
+  async retry(tab) {
+    const page = await this.prepare(tab);
+    if (isQuestion(page.chat.lastMessage) && page.isSynced && this.pick([true, false])) {
+      page.recordChange(page.chat.messages);
+      await this.submit(page, () => page.chat.sendMessage());
+    } else {
+      await this.regenerateMessage(page, page.chat.lastMessage);
+    }
   }
 
-  async rewind(tab, text) {
-    const { chat, branches, isReceiving } = await this.prepare(tab);
-    this.isRearranged ||= isReceiving; // The AI SDK adds the answer in flight to whatever the page has by then.
-    const target = this.pick(text ? questions(chat.messages) : chat.messages);
-    const messageId = this.pick([true, false]) && !text && target === chat.lastMessage ? undefined : target?.id;
-    const previous = chat.messages[chat.messages.indexOf(target) - 1];
-    if (!target || (target.role === "assistant" && previous?.role !== "user")) return;
-    branches.push(chat.messages);
-    count(text ? "edits" : "regenerations");
-    await this.submit(tab, () => (text ? chat.sendMessage({ text, messageId }) : chat.regenerate({ messageId })));
+  async edit(tab) {
+    const text = this.nextText();
+    const page = await this.prepare(tab);
+    const { messages } = page.chat;
+    const target = this.pick(messages.filter(isQuestion));
+    if (!target) return;
+    page.recordChange(messages.slice(0, messages.indexOf(target)));
+    page.witness.targetIds = [target.id];
+    await this.submit(page, () => page.chat.sendMessage({ text, messageId: target.id }));
+  }
+
+  async regenerate(tab) {
+    const page = await this.prepare(tab);
+    await this.regenerateMessage(page, this.pick(page.chat.messages));
+  }
+
+  async regenerateMessage(page, target) {
+    const { messages } = page.chat;
+    const kept = messages.slice(0, messages.indexOf(target) + (isQuestion(target) ? 1 : 0));
+    if (!isQuestion(kept.at(-1))) return;
+    const messageId = this.pick([true, false]) && target === messages.at(-1) ? undefined : target.id;
+    page.recordChange(kept);
+    page.witness.targetIds = [kept.at(-1).id, target.id];
+    await this.submit(page, () => page.chat.regenerate({ messageId }));
   }
 
   async setMessages(tab) {
     const page = await this.prepare(tab);
-    const { chat, branches } = page;
-    this.isRearranged ||= page.isReceiving;
-    branches.push(chat.messages);
-    for (let remaining = this.pick([1, 1, 2]); remaining > 0; remaining--) {
-      const change = this.pick(CHANGES);
-      this.trace.push(`  ${change}`);
-      count(change);
-      // A stock page keeps a forged or outdated copy of an assistant message until it reloads.
-      if (["forge", "switchBranch"].includes(change)) page.isStale = true;
-      chat.messages = this.change(change, chat.messages, branches);
-    }
+    const change = this.pick(CHANGES);
+    const messages = this.change(change, page);
+    this.note(`  ${change}`, messages.map(textOf).join(", "));
+    page.recordChange(messages);
+    page.isStale = true;
+    page.chat.messages = messages;
     await sleep(this.pick([0, 0, 150]));
-    const canRegenerate = questions(chat.messages.slice(-2)).length > 0;
-    if (canRegenerate && this.pick([true, false])) await this.submit(tab, () => chat.regenerate());
+    const canRegenerate = page.chat.messages.slice(-2).some(isQuestion);
+    if (this.pick([true, false]) && canRegenerate) await this.regenerateMessage(page, page.chat.lastMessage);
     else await this.send(tab);
   }
 
-  change(change, messages, branches) {
+  change(change, { chat: { messages }, branches }) {
     const target = this.pick(messages);
     const replace = (role, text) =>
       messages.map((old) => (old === target && old.role === role ? withText(old, text) : old));
-    if (["remove", "rewrite"].includes(change)) this.isRearranged = true;
     switch (change) {
       case "truncate":
         return messages.slice(0, messages.indexOf(target));
@@ -219,149 +358,135 @@ class Sequence {
       case "clear":
         return [];
       case "switchBranch":
-        return this.pick(branches);
+        return this.pick(branches) ?? messages;
     }
   }
 
   async stop(tab) {
     const page = this.tabs[tab];
     const { chat } = page;
-    if (statusOf(chat.messages) === "streaming") count("stops");
-    if (this.mode !== "stock") {
-      const { isReceiving } = page;
-      await chat.stop();
-      if (isReceiving) page.stoppedId = chat.lastMessage?.metadata?.responseId;
-    } else if (statusOf(chat.messages)) {
-      await stopResponse(chat.id, chat.lastMessage);
-    }
+    page.hasStopped = true;
+    if (page.isSynced) await chat.stop();
+    else if (statusOf(chat.messages)) await stopResponse(chat.id, chat.lastMessage);
   }
 
   async approve(tab) {
     const approved = this.pick([true, false]);
-    const page = this.tabs[tab];
-    if (!page.pendingApproval || page.isBusy || page.resumed) return;
-    await page.chat.addToolApprovalResponse({ id: page.pendingApproval, approved });
-    count("approvals");
+    const page = await this.prepare(tab);
+    page.witness.targetIds = [];
+    if (page.pendingApproval) await page.approve(approved);
   }
+
+  /** Remove or rewrite a question. The test's route replaces all messages, so it needs an answer that has ended. */
+  updateFromBackend() {
+    const { id } = this.options;
+    return this.write(async (before) => {
+      const target = this.pick(before.filter(isQuestion));
+      if (!target) return;
+      if (statusOf(before) === "streaming") await stopResponse(id, before.at(-1));
+      const replacement = this.pick([[], [withText(target, question(this.#draws))]]);
+      this.moderated.add(versionOf(target));
+      await updateMessages(id, (await storedMessages(id)).toSpliced(before.indexOf(target), 1, ...replacement));
+      for (const page of this.tabs) page.isStale = true;
+    });
+  }
+
+  goOffline(tab) {
+    const page = this.tabs[tab];
+    page.isStale = true;
+    page.network.disconnect();
+    sleep(this.pick([0, 300, 1500])).then(() => {
+      if (this.tabs.includes(page)) page.network.restore();
+    });
+  }
+
+  // Checks
 
   async settle() {
-    const { id } = this.options;
-    const current = () => this.tabs.filter((page) => this.mode !== "stock" || !page.isStale);
+    for (const page of this.tabs) page.network.restore();
     const stored = await eventually(async () => {
-      const messages = await storedMessages(id);
-      const hangs = textOf(questions(messages).at(-1)).includes("hangs");
-      if (statusOf(messages) === "streaming" && hangs) await stopResponse(id, messages.at(-1));
+      const lastWrite = this.#lastWrite;
+      await lastWrite;
+      const messages = await this.stopHangingAnswer();
       assert.notEqual(statusOf(messages), "streaming");
-      assert.ok(!this.tabs.some((page) => page.isBusy), "a page is still busy");
-      for (const page of current()) page.assertShows(withUnsentResult(messages, page));
-      await assertFreshLoadShows(this.options, messages);
+      const areIdle = () =>
+        this.tabs.every((page) => (page.isSynced ? page.isWatching : !page.isBusy && !page.isResuming));
+      assert.ok(areIdle(), "a page is still busy");
+      const fresh = await assertFreshLoadShows(this.options, messages);
+      for (const page of this.tabs) {
+        if (page.isSynced) this.assertStatusIsTrue(page, messages, fresh.chat.error?.message);
+        else if (!page.isStale) page.assertShows(messages);
+      }
+      assert.ok(areIdle() && lastWrite === this.#lastWrite, "the chat is still changing");
       return messages;
     });
-    for (const _ of current()) count(`comparisons of open ${this.mode} pages`);
-    const requests = [...this.accepted];
-    const everything = [...stored, ...(await removedMessages(id))];
-    for (const request of requests) {
-      assertPromptMatchesPage(request, everything);
-      this.assertNothingIsLost(request, stored, everything);
-      this.isRearranged ||= request.messages.some(({ role }, index) => role !== (index % 2 ? "assistant" : "user"));
+    const expected = [...this.storedTexts];
+    const recoverable = [...stored, ...(await removedMessages(this.options.id))].map(textOf);
+    for (const text of expected) assert.ok(recoverable.includes(text), `"${text}" cannot be recovered`);
+    for (const message of stored) {
+      const asked = this.prompts.get(message.metadata?.responseId);
+      if (asked) assertAnswers(message, asked);
     }
-    // Of overlapping requests, any can be the last one that was stored.
-    const newest = requests.filter(({ endedAt }) => !requests.some(({ startedAt }) => startedAt > endedAt));
-    const conversations = newest.map(({ messages }) => questionTexts(messages).join());
-    assert.ok(
-      conversations.includes(questionTexts(stored).join()),
-      `${questionTexts(stored)} was not the last request`,
-    );
-    for (const [index, message] of stored.entries()) {
-      const question = this.isRearranged ? undefined : textOf(stored[index - 1]);
-      if (message.role === "assistant") assertAnswers(message, question);
-    }
-    for (const error of this.allPages.flatMap((page) => page.errors)) assert.match(error, EXPECTED_ERROR);
   }
 
-  /** Check that a request's questions are recoverable, and that no synced page has removed one without showing it. */
-  assertNothingIsLost({ messages }, stored, everything) {
-    for (const question of questions(messages)) {
-      assert.ok(questionTexts(everything).includes(textOf(question)), `${textOf(question)} is lost`);
-      const hasQuestion = (list) => list.some(({ id }) => id === question.id);
-      if (this.mode === "stock" || hasQuestion(stored)) continue;
-      const removers = this.accepted.filter((request) => !hasQuestion(request.messages));
-      assert.ok(
-        removers.some(({ page }) => page.shownIds.has(question.id)),
-        `${textOf(question)} was never shown`,
+  /** Check that a synchronized page equals a fresh one, or has an error that explains the difference. */
+  assertStatusIsTrue(page, stored, freshError) {
+    const error = page.chat.error?.message;
+    assert.equal(page.chat.status, error ? "error" : "ready");
+    for (const text of page.errors) {
+      assert.ok([NETWORK_ERROR, REFUSAL].includes(text) || CONFLICT.test(text) || ANSWER_FAILURE.test(text), text);
+    }
+    const visible = [...page.texts, ...page.queue.map(textOf)];
+    for (const text of page.typed) {
+      const isAccountedFor = this.storedTexts.has(text) || visible.includes(text) || page.refused.has(text);
+      assert.ok(isAccountedFor, `"${text}" has disappeared`);
+    }
+    if (error === NETWORK_ERROR || error === REFUSAL) {
+      assert.notDeepEqual(
+        page.comparable(page.chat.messages),
+        page.comparable(stored),
+        "the page has an error, but nothing to send",
       );
+      return;
     }
+    if (CONFLICT.test(error)) {
+      assert.ok(page.hasConflicted, "the page reports a conflict that the backend has not");
+      return;
+    }
+    assert.equal(error, freshError);
+    // The AI SDK holds its queue after a stop or a failure, and while it waits for the user.
+    const mayHoldQueue = page.hasStopped || page.pendingApproval || statusOf(stored) !== "finished";
+    if (page.queue.length > 0) return assert.ok(mayHoldQueue, "the queue is stuck");
+    page.assertShows(page.hasStopped ? withUnsentToolAnswers(stored, page) : stored);
+    const hasPendingTool = page.chat.lastMessage?.parts.some(({ state }) => state === "input-available");
+    assert.ok(page.hasStopped || !hasPendingTool, "a client tool was not executed");
+    count("comparisons of a synchronized page");
+  }
+
+  /** Check that no earlier event prevents a synchronized page from sending a new message. */
+  async assertChatContinues(page) {
+    if (!page.isSynced || page.queue.length > 0) return;
+    // If the backend has not yet seen a message that it refuses, the first attempt fails.
+    for (const text of [question(1000), question(1001)]) {
+      this.note("last message", text);
+      page.hasStopped = false;
+      await page.send(text);
+      if (page.queue.length > 0) await page.chat.experimental_sendQueuedMessageNow(page.queue[0].id);
+      await this.settle();
+      if (this.storedTexts.has(text)) return;
+    }
+    assert.fail("the page cannot send a message");
   }
 }
 
-function lacksLastQuestion(messages, prompt) {
-  const question = prompt.findLast(({ text }) => QUESTION_TEXT.test(text));
-  if (question === undefined) return false;
-  return textOf(messages.find(({ id }) => id === question.id)) !== question.text;
-}
-
-/** Add the result of a tool that a page ran just before its own stop. The page sends it with its next request. */
-function withUnsentResult(messages, page) {
+/** Add the tool answers that a page gave just before its own stop. The page sends them with its next request. */
+function withUnsentToolAnswers(messages, page) {
+  if (statusOf(messages) !== "finished") return messages;
   const last = messages.at(-1);
-  if (statusOf(messages) !== "finished" || last.metadata.responseId !== page.stoppedId) return messages;
-  const parts = last.parts.map((part) => {
-    const hasRun = part.type === "tool-client_tool" && page.executedCalls.includes(part.toolCallId);
-    return hasRun && part.state === "input-available" ? { ...part, state: "output-available", output: -7 } : part;
-  });
+  const isPending = ({ state }) => ["input-available", "approval-requested"].includes(state);
+  const parts = last.parts.map((part, index) => (isPending(part) ? page.chat.lastMessage.parts[index] : part));
   return messages.with(-1, { ...last, parts });
 }
 
-/** Check that the model has received the page's messages in the page's order, with the stored answers. */
-function assertPromptMatchesPage({ messages, prompt }, everything) {
-  const received = new Map(prompt.map(({ id, text }) => [id, text]));
-  // An answer without content is omitted.
-  const expected = messages.filter((message) => received.has(message.id) || !["", "forged"].includes(textOf(message)));
-  assert.deepEqual(
-    prompt.map(({ id }) => id),
-    expected.map(({ id }) => id),
-  );
-  for (const message of expected) {
-    const text = received.get(message.id);
-    if (message.role === "user") {
-      assert.equal(text, textOf(message));
-      continue;
-    }
-    // The store can have more of an answer than the page.
-    const difference = `the prompt has "${text}" for ${message.id}, but the page has ${JSON.stringify(messages)}`;
-    assert.ok(textOf(message) === "forged" || text.startsWith(textOf(message)), difference);
-    assert.ok(
-      everything.some((stored) => stored.id === message.id && textOf(stored).startsWith(text)),
-      text,
-    );
-  }
-  count("comparisons of a prompt");
-}
-
-/** Check that no text or tool call of an answer is lost or duplicated. The question may be unknown. */
-function assertAnswers({ parts, metadata }, question) {
-  const text = parts.map((part) => part.text ?? "").join("");
-  const calls = parts.filter((part) => part.toolCallId);
-  assert.ok(/^(Answer to (\w+ \w+ \d+)?)?$/.test(text) && calls.length <= 1, JSON.stringify(parts));
-  if (!question) return;
-  assert.ok(`Answer to ${question}`.startsWith(text), JSON.stringify(parts));
-  if (metadata.responseStatus !== "finished") return;
-  assert.equal(calls.length, question.includes("_tool") ? 1 : 0);
-  if (text || calls.length === 0) assert.equal(text, `Answer to ${question}`);
-}
-
-let failures = 0;
-async function work() {
-  while (config.seeds.length > 0 && failures < 5) {
-    const sequence = new Sequence(config.seeds.shift());
-    const timeout = sleep(120_000).then(() => assert.fail("an action did not end"));
-    await Promise.race([sequence.run(), timeout]).catch((error) => {
-      failures++;
-      for (const { chat } of sequence.tabs) sequence.trace.push(`a tab is ${chat.status}: ${chat.error?.message}`);
-      console.log("FAILED", sequence.mode, sequence.options, `\n${sequence.trace.join("\n")}\n${error.stack}`);
-    });
-    for (const page of sequence.tabs) page.close();
-  }
-}
-await Promise.all(Array.from({ length: 10 }, work));
-console.log(counts);
-process.exit(failures ? 1 : 0);
+process.on("exit", () => console.log(JSON.stringify(counts)));
+await runAndExit(config.seeds.map((seed) => new Sequence(seed)));

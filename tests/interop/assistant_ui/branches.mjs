@@ -1,63 +1,49 @@
-// Drives the real assistant-ui runtime without a browser. It uses only the send route and the history route.
+// Drives the real assistant-ui runtime on a chat from `createChat`, without a browser.
 import assert from "node:assert/strict";
-import { setTimeout as sleep } from "node:timers/promises";
+import { Chat, useChat } from "@ai-sdk/react";
 import { AssistantRuntimeProvider } from "@assistant-ui/react";
-import { AssistantChatTransport, useChatRuntime } from "@assistant-ui/react-ai-sdk";
-import { createElement } from "react";
+import { useAISDKRuntime } from "@assistant-ui/react-ai-sdk";
+import { createChat } from "durable-streams-cluster/ai-sdk";
+import { createElement, useEffect } from "react";
 import { create } from "react-test-renderer";
+import { Network } from "./network.mjs";
+import { eventually, newChatId, question, storedMessages, turns } from "./support.mjs";
 
-const api = `${process.argv[2]}/api/chat`;
-/** The chat ID and the model's prompt of each request. */
-const requests = [];
-const transport = new AssistantChatTransport({
-  api,
-  headers: { "x-transport": "default", "x-model": "scripted" },
-  async fetch(url, init) {
-    const response = await fetch(url, init);
-    assert.equal(response.status, 200);
-    requests.push({ chatId: JSON.parse(init.body).id, prompt: JSON.parse(response.headers.get("x-prompt")) });
-    return response;
-  },
-});
+/** The model's prompt for each request. */
+const prompts = [];
+const network = new Network();
+network.deliver = async (_body, forward) => {
+  const response = await forward({ "x-report-prompt": "true" });
+  prompts.push(JSON.parse(response.headers.get("x-prompt")));
+  return response;
+};
+const chat = createChat(Chat, { id: newChatId(7), fetch: network.fetch });
 let runtime;
 
 function App() {
-  runtime = useChatRuntime({ transport });
+  useEffect(() => chat.connect(), []);
+  runtime = useAISDKRuntime(useChat({ chat }));
   return createElement(AssistantRuntimeProvider, { runtime });
 }
 
 const textOf = (parts) => parts.map((part) => part.text ?? "").join("");
 const shown = () => runtime.thread.getState().messages.map(({ id, content }) => ({ id, text: textOf(content) }));
 const message = (index) => runtime.thread.getMessageByIndex(index);
-const question = (number) => `text ends ${number}`;
-const turns = (numbers) => numbers.flatMap((number) => [question(number), `Answer to ${question(number)}`]);
-
-async function eventually(check) {
-  for (let attempt = 1; ; attempt++) {
-    try {
-      return await check();
-    } catch (error) {
-      if (attempt === 50) throw error;
-      await sleep(10 * attempt);
-    }
-  }
-}
 
 /** Perform an action that calls the model. Check that the page, the prompt and the store have the numbered turns. */
 async function run(action, numbers) {
-  const requestCount = requests.length;
+  const requestCount = prompts.length;
   action();
   await eventually(() => {
-    assert.equal(requests.length, requestCount + 1);
+    assert.equal(prompts.length, requestCount + 1);
     assert.ok(!runtime.thread.getState().isRunning);
     assert.deepEqual(
       shown().map(({ text }) => text),
-      turns(numbers),
+      turns(...numbers),
     );
   });
-  const { chatId, prompt } = requests.at(-1);
-  assert.deepEqual(prompt, shown().slice(0, -1));
-  const { messages } = await (await fetch(`${api}/${chatId}`)).json();
+  assert.deepEqual(prompts.at(-1), shown().slice(0, -1));
+  const messages = await storedMessages(chat.id);
   assert.deepEqual(
     messages.map(({ id, parts }) => ({ id, text: textOf(parts) })),
     shown(),

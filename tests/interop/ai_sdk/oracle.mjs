@@ -1,0 +1,84 @@
+// Judges each request by its effect on the store, by what its page has displayed, and by what its user has done.
+// It ignores the fields with which a request proves anything to the backend.
+import assert from "node:assert/strict";
+import { textOf } from "./support.mjs";
+
+export const isQuestion = (message) => message?.role === "user";
+/** An edit makes a new version of a question, and a continuation makes a new version of an answer. */
+export const versionOf = (message) =>
+  `${message.id} ${isQuestion(message) ? textOf(message) : message.metadata?.responseId}`;
+const contains = (messages, message) =>
+  messages.some((other) => other.id === message.id && (!isQuestion(message) || textOf(other) === textOf(message)));
+
+/** What the user of one page has seen and done. */
+export class Witness {
+  /** The versions of all messages that the page has displayed, and of the answers that it has requested. */
+  seen = new Set();
+  /** The IDs of the messages that the user has taken off the page. */
+  dismissedIds = new Set();
+  /** The IDs of the answers that the page has requested. Its user can replace them before they arrive. */
+  requestedIds = new Set();
+  /** The IDs of the question and the answer that the user's last request edits or regenerates. */
+  targetIds = [];
+
+  constructor(page) {
+    this.isSynced = page.isSynced;
+    page.onRender = (messages) => {
+      for (const message of messages) this.seen.add(versionOf(message));
+    };
+  }
+
+  recordChange(before, after) {
+    for (const message of before) {
+      if (!contains(after, message)) this.dismissedIds.add(message.id);
+    }
+  }
+
+  /** Check the effect of a request that the backend has accepted. */
+  assertRemovalsAreIntended(before, after) {
+    const targetIndex = before.findIndex(({ id }) => this.targetIds.includes(id));
+    for (const [index, message] of before.entries()) {
+      if (contains(after, message)) continue;
+      const label = `the request has removed the ${message.role} message "${textOf(message)}" at ${index}`;
+      if (this.isSynced) {
+        assert.ok(this.seen.has(versionOf(message)), `${label}, which its page has not shown`);
+        assert.ok(
+          this.dismissedIds.has(message.id) || this.requestedIds.has(message.id),
+          `${label}, but its user has not`,
+        );
+      } else {
+        assert.ok(targetIndex !== -1 && index >= targetIndex, `${label}, without an edit or a regeneration`);
+      }
+    }
+    this.seen.add(versionOf(after.at(-1)));
+    this.requestedIds.add(after.at(-1).id);
+  }
+}
+
+/** Check that the model has received the stored conversation, and that this is the one that the page has sent. */
+export function assertPrompt({ prompt, sent, after, isSynced }) {
+  const isContinuation = sent.at(-1).id === after.at(-1).id;
+  const answerId = after.at(-1).id;
+  const summarize = (messages) => messages.map((message) => ({ id: message.id, text: textOf(message) }));
+  // An answer without content is omitted from the prompt.
+  const isEarlier = ({ id, text }) => id !== answerId && text !== "";
+  assert.deepEqual(prompt.filter(isEarlier), summarize(after).filter(isEarlier));
+  assert.ok(!prompt.some(({ text }) => text === "forged"));
+  if (isContinuation && !isSynced) return;
+  assert.deepEqual(summarize(after.filter(isQuestion)), summarize(sent.filter(isQuestion)));
+  for (const message of sent.filter((message) => textOf(message) !== "forged")) {
+    // The store can have more of an answer than the page.
+    const text = prompt.find(({ id }) => id === message.id)?.text ?? "";
+    assert.ok(text.startsWith(textOf(message)), `the prompt has "${text}" in place of "${textOf(message)}"`);
+  }
+}
+
+/** Check that no text or tool call of an answer is lost or duplicated. */
+export function assertAnswers(answer, question) {
+  const text = textOf(answer);
+  const calls = answer.parts.filter((part) => part.toolCallId);
+  assert.ok(`Answer to ${question}`.startsWith(text) && calls.length <= 1, JSON.stringify(answer));
+  if (answer.metadata.responseStatus !== "finished") return;
+  if (text || calls.length === 0) assert.equal(text, `Answer to ${question}`);
+  else assert.match(question, /_tool/);
+}
