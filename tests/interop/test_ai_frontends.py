@@ -20,8 +20,9 @@ from tests.client.ai.corpus import STREAMS
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, Server, running_server
 
-pytestmark = pytest.mark.nightly(part="ai-frontends")
+pytestmark = pytest.mark.integration
 
+NIGHTLY = pytest.mark.nightly(part="ai-frontends")
 PROJECT = Path(__file__).parent / "ai_frontends"
 TENANT = "ann"
 
@@ -196,8 +197,8 @@ def make_backend(helper: ChatSessions) -> FastAPI:
         return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT, client_tools=["weather"])
 
     @app.get("/chats/{chat_id}")
-    async def history(chat_id: str) -> Response:
-        return await helper.history_response(chat_id, tenant=TENANT)
+    async def history(chat_id: str, since: str = "") -> Response:
+        return await helper.history_response(chat_id, tenant=TENANT, since=since)
 
     @app.get("/messages/{chat_id}")
     async def stored_messages(chat_id: str) -> list[Any]:
@@ -233,7 +234,12 @@ def server() -> Iterator[Server]:
 
 
 @pytest.mark.parametrize(
-    ("package", "transport"), [("tanstack-0", "official"), ("tanstack-1", "official"), ("tanstack-1", "chatConnection")]
+    ("package", "transport"),
+    [
+        pytest.param("tanstack-0", "official", marks=NIGHTLY),
+        pytest.param("tanstack-1", "official", marks=NIGHTLY),
+        ("tanstack-1", "chatConnection"),
+    ],
 )
 async def test_reloaded_page_equals_live_page(server: Server, package: str, transport: str) -> None:
     read_url = f"{server.url}/v1/stream"

@@ -16,13 +16,14 @@ import pytest
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, running_server
 
-pytestmark = pytest.mark.nightly(part="ai-frontends")
+pytestmark = pytest.mark.integration
 
 PROJECT = Path(__file__).parent / "ai_frontends"
 
 
+@pytest.mark.parametrize("seeds", ["0:20", pytest.param("0:500", marks=pytest.mark.nightly(part="ai-frontends"))])
 @pytest.mark.parametrize("language", ["python", "typescript"])
-def test_prompt_matches_page_and_tabs_agree(tmp_path: Path, language: str) -> None:
+def test_prompt_matches_page_and_tabs_agree(tmp_path: Path, language: str, seeds: str) -> None:
     key = secrets.token_hex(32)
     auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)
@@ -46,7 +47,7 @@ def test_prompt_matches_page_and_tabs_agree(tmp_path: Path, language: str) -> No
                 stack.enter_context(backend)
                 stack.callback(backend.kill)
                 backend_urls.append(f"http://{LOOPBACK}:{listener.getsockname()[1]}")
-        arguments = [language, os.environ.get("TANSTACK_SEEDS", "0:500"), server.url, *backend_urls]
-        print(npm.run_script(PROJECT / "sequences.mjs", arguments, 900, PROJECT))
+        arguments = [language, os.environ.get("TANSTACK_SEEDS", seeds), server.url, *backend_urls]
+        print(npm.run_script(PROJECT / "sequences.mjs", arguments, 1500, PROJECT))
         if language == "typescript":
             assert not log_file.read_text()

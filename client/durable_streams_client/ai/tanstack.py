@@ -37,6 +37,7 @@ from durable_streams_client.ai.chats import (
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.providers.fields import get_text
 from durable_streams_client.ai.tanstack_log import ChatLog, parse_request
 from durable_streams_client.ai.writer import NO_STORE, was_ended_by_other_client
 from durable_streams_client.errors import (
@@ -57,6 +58,8 @@ STOP_EPOCH = 1
 """The producer epoch of a stop request. It fences the writer of a response, whose epoch is 0."""
 MAX_ATTEMPTS = 20
 """The maximum number of attempts to store a request while other requests change the chat."""
+RECENT_REQUEST_COUNT = 10
+"""The number of requests that a history lists, so that a page can recognize one whose reply it has lost."""
 
 
 class ChatSessions(ChatBackend):
@@ -119,7 +122,7 @@ class ChatSessions(ChatBackend):
         async def plan() -> list[Chunk]:
             events = await asyncio.to_thread(log.plan_request, request, client_tools)
             # Only chatConnection sends `runId`.
-            return [*events, {**marker(RESPONSE_STARTED, sink.producer.id), "byChatConnection": "runId" in request}]
+            return [*events, {**marker(RESPONSE_STARTED, sink.producer.id), "requestId": get_text(request, "runId")}]
 
         try:
             await sink.acquire_lease()
@@ -137,15 +140,18 @@ class ChatSessions(ChatBackend):
         self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink)
         if log.title != old_title:
             await self._set_title(stream, log.title)
-        return await _encode_history(stream, log, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
+        since = get_text(request, "since")
+        return await _encode_history(stream, log, since, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
 
     @route
-    async def history_response(self, chat_id: str, *, tenant: str) -> Response:
+    async def history_response(self, chat_id: str, *, tenant: str, since: str = "") -> Response:
         """Return the initial state of a page. Creates a missing chat, so that the page can follow its stream.
 
         Args:
             chat_id: The chat ID.
             tenant: The owner of the chat.
+            since: The request's query parameter of that name. With it, the response omits the first ``keep`` messages,
+                which the page already has.
 
         Returns:
             A JSON object with the ``messages``, the ``path`` and ``offset`` at which the page continues to read, the
@@ -157,7 +163,7 @@ class ChatSessions(ChatBackend):
             DurableStreamError: The chat could not be read or created.
         """
         stream = self._chat_stream(chat_id, tenant)
-        return await _encode_history(stream, await self._open_log(stream, chat_id), HTTPStatus.OK)
+        return await _encode_history(stream, await self._open_log(stream, chat_id), since, HTTPStatus.OK)
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat's messages, including the stored part of a response in flight.
@@ -322,7 +328,7 @@ async def _catch_up(stream: Stream, log: ChatLog) -> None:
             return
 
 
-async def _encode_history(stream: Stream, log: ChatLog, status: int, **fields: str) -> Response:
+async def _encode_history(stream: Stream, log: ChatLog, since: str, status: int, **fields: str) -> Response:
     checkpoint = log.find_checkpoint()
     offset = checkpoint.offset
     if checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
@@ -332,13 +338,19 @@ async def _encode_history(stream: Stream, log: ChatLog, status: int, **fields: s
         "offset": offset,
         "lastResponseId": checkpoint.response_id,
         "responseId": log.latest_response_id,
+        "isPending": log.is_pending,
+        "requestIds": log.request_ids[-RECENT_REQUEST_COUNT:],
         **fields,
     }
+    if error := log.find_error(checkpoint):
+        history["error"] = error
 
     def encode() -> bytes:
+        messages = log.build_messages(checkpoint)
+        keep = log.count_unchanged(messages, since)
         # The encoder holds the GIL, so it gets one message at a time.
-        messages = encode_chunks(log.build_messages(checkpoint))
-        return b'{"messages":%b,%b' % (messages, encode_chunk(history).removeprefix(b"{"))
+        changed = encode_chunks(messages[keep:])
+        return b'{"keep":%d,"messages":%b,%b' % (keep, changed, encode_chunk(history).removeprefix(b"{"))
 
     return Response(await asyncio.to_thread(encode), status, NO_STORE, JSON_TYPE)
 
@@ -366,7 +378,8 @@ class _AgUiSink:
         self._terminal: Chunk | None = None
         """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
         # Until the response has started, the final message must not disturb another response.
-        lease = WriterLease(lease_duration_s, encode_chunks([marker(RESPONSE_ENDED, response_id)]))
+        final_event = {**marker(RESPONSE_ENDED, response_id), "error": expiry_text}
+        lease = WriterLease(lease_duration_s, encode_chunks([final_event]))
         self.producer = stream.producer(response_id, config=config, lease=lease)
         self._writer = ChunkWriter(self.producer)
 

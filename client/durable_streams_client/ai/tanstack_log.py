@@ -3,11 +3,12 @@
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from itertools import pairwise, takewhile
+from itertools import chain, pairwise, takewhile
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.ag_ui import (
     MESSAGES_REPLACED,
+    RESPONSE_ENDED,
     RESPONSE_STARTED,
     TERMINAL_TYPES,
     OpenItems,
@@ -17,11 +18,15 @@ from durable_streams_client.ai.ag_ui import (
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
-from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, is_only_thinking, needs_library
+from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, needs_library
 from durable_streams_client.types import START, Offset
 
 UNANSWERED_CALL_ERROR = "The tool call was interrupted."
 _CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again"
+_UNPROVEN_TEXT = (
+    "the request lacks or changes stored messages; reload the page, or use chatConnection to remove messages"
+)
+_MAX_REQUEST_ID_LENGTH = 128
 
 
 class Checkpoint(NamedTuple):
@@ -61,8 +66,8 @@ class ChatLog:
         self._events: list[Chunk] = []
         self._builder = MessageBuilder()
         self._overrides: dict[str, _Override] = {}
-        self._has_chat_connection = False
-        """Whether the pages are known to use ``chatConnection``, which needs no ``MESSAGES_SNAPSHOT``."""
+        self.request_ids: list[str] = []
+        """The ID that ``chatConnection`` has given to the request of each response, or else an empty string."""
         self.starts: dict[str, Checkpoint] = {}
         """The start of each response by its ID. An update by the backend counts as an empty response."""
         self._terminal: Chunk = {}
@@ -75,6 +80,11 @@ class ChatLog:
     def latest_response_id(self) -> str:
         """The ID of the latest response, or an empty string."""
         return self._latest_start.response_id
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the latest response is in flight or waits for a page."""
+        return bool(self.open_items.response_id or self._find_interrupts() or self._find_pending_calls())
 
     @property
     def title(self) -> str:
@@ -102,10 +112,12 @@ class ChatLog:
             if is_marker(event, RESPONSE_STARTED):
                 self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
                 self._terminal = {}
-                self._has_chat_connection |= bool(event.get("byChatConnection"))
+                self.request_ids.append(get_text(event, "requestId"))
                 self.starts[event["value"]] = self._latest_start
             elif event.get("type") in TERMINAL_TYPES:
                 self._terminal = event
+            elif is_marker(event, RESPONSE_ENDED) and event["value"] == self.latest_response_id and "error" in event:
+                self._terminal = {"type": "RUN_ERROR", "message": event["error"]}
             elif needs_library(event):
                 self._library_start = self._library_start or self._latest_start
         self.tail = next_offset
@@ -152,11 +164,26 @@ class ChatLog:
 
         A page must replay a response that waits for it, in order to execute its tools or to ask for approval.
         """
-        is_pending = self.open_items.response_id or self._find_interrupts() or self._find_pending_calls()
-        start = self._library_start or (self._latest_start if is_pending else None)
+        start = self._library_start or (self._latest_start if self.is_pending else None)
         if start is not None and start.event_count < len(self._events):
             return start
         return Checkpoint(len(self._events), self.tail, 0, self.latest_response_id)
+
+    def find_error(self, checkpoint: Checkpoint) -> str:
+        """Return the text with which the latest response has failed before a checkpoint, or an empty string."""
+        if checkpoint.event_count < len(self._events) or self._terminal.get("type") != "RUN_ERROR":
+            return ""
+        return get_text(self._terminal, "message")
+
+    def count_unchanged(self, messages: Sequence[Message], since: str) -> int:
+        """Return how many leading messages a page already has, if its history is from the response ``since``."""
+        known = self._build_messages_before(since)
+        while known and known[-1]["role"] != "user":  # That response may have changed the messages after its question.
+            known.pop()
+        return _count_common_prefix(known, messages)
+
+    def _build_messages_before(self, response_id: str) -> list[Message]:
+        return self.build_messages(self.starts[response_id]) if response_id in self.starts else []
 
     def plan_update(self, messages: list[Message]) -> list[Chunk]:
         """Return the events with which the backend replaces the conversation, or none if nothing changes.
@@ -171,7 +198,7 @@ class ChatLog:
             validate_messages({"messages": messages}, _is_valid_backend_message)
         messages = [repair_surrogates(_strip(message)) for message in messages]
         events = [self._encode_replacement(stored, messages, byBackend=True)]
-        if not self._has_chat_connection:
+        if not any(self.request_ids):  # The pages may use the official transport.
             events.append({"type": "MESSAGES_SNAPSHOT", "messages": messages})
         return [*events, *_encode_interruptions(_find_unanswered_calls(messages))]
 
@@ -186,15 +213,21 @@ class ChatLog:
         sent = list(map(repair_surrogates, body["messages"]))
         self._restore_answer_id(sent)
         last_response_id = self._find_last_response_id(body)
+        removed_ids = set(body.get("removedIds", ()))
+        shown_ids = removed_ids | _index(sent).keys()
         is_current = last_response_id == self.latest_response_id
+        is_proven = "removedIds" in body and is_current and _index_questions(stored).keys() <= shown_ids
         if sent[-1]["role"] == "user" and not body.get("resume"):
-            messages = self._follow_page(sent) if is_current else self._append_questions(stored, sent, last_response_id)
+            if is_proven:
+                messages = _add_missed_answers(stored, self._resolve(sent), removed_ids, asked_id=sent[-1]["id"])
+            else:
+                messages = self._apply_question(stored, sent, body)
             if not messages or messages[-1]["id"] != sent[-1]["id"]:  # The backend has removed the question.
                 raise RequestError(_CONFLICT_TEXT, HTTPStatus.CONFLICT)
             pending = {}
             results = []
         else:
-            messages = self._follow_page(sent) if is_current else stored
+            messages = _add_missed_answers(stored, self._resolve(sent), removed_ids) if is_proven else stored
             pending = self._find_pending_calls()
             results = self._accept_results(messages, sent, get_objects(body, "resume"), client_tools)
         interrupted_ids = [call_id for call_id in _find_unanswered_calls(messages) if call_id not in pending]
@@ -226,16 +259,16 @@ class ChatLog:
         answer["id"] = successor_id if successor_id in matching_ids else matching_ids[-1]
 
     def _find_last_response_id(self, body: Mapping[str, Any]) -> str | None:
-        """Return the latest response that a request's page has seen, or None if the request only adds messages."""
+        """Return the latest response that a request's page has seen, or None if the page names none."""
         # The official transport can send application data only.
         for fields in (body, get_object(body, "data")):
             if isinstance(response_id := fields.get("lastResponseId"), str):
                 return response_id
-        # Only pages send `data`. One that does not name a response counts as current, unless its chat was deleted.
-        return self.latest_response_id if "data" in body and self.latest_response_id else None
+        # Only pages send `data`. Any other caller has seen no response, so it can only add messages.
+        return None if "data" in body else ""
 
-    def _follow_page(self, sent: Sequence[Message]) -> list[Message]:
-        """Return the conversation that a current page shows. Only the content of questions comes from the page."""
+    def _resolve(self, sent: Sequence[Message]) -> list[Message]:
+        """Return the messages that a page has sent. Only the content of questions comes from the page."""
         versions = self._builder.index_versions()
         messages = []
         for message in sent:
@@ -251,17 +284,34 @@ class ChatLog:
                 messages.append(_strip(message))
         return messages
 
-    def _append_questions(
-        self, stored: list[Message], sent: Sequence[Message], last_response_id: str | None
-    ) -> list[Message]:
-        """Return the conversation with the new questions of a stale page, which must not change anything else."""
+    def _apply_question(self, stored: list[Message], sent: Sequence[Message], body: Mapping[str, Any]) -> list[Message]:
+        """Return the conversation after a question whose page has not proved that it has shown every turn.
+
+        New questions are appended. A page without ``chatConnection`` can also edit or regenerate a stored question,
+        unless it is known to be stale.
+        """
         versions = self._builder.index_versions()
-        seen = self.build_messages(self.starts[last_response_id]) if last_response_id in self.starts else []
-        if sent[-1]["id"] in versions or _has_changed(seen, sent, stored):
+        last_response_id = self._find_last_response_id(body)
+        if last_response_id is None:
+            last_response_id = self.latest_response_id
+        may_edit = "removedIds" not in body and last_response_id == self.latest_response_id
+        last = sent[-1]
+        if last["id"] not in versions:
+            kept = stored
+            # Unknown questions before the page's last answer were refused, or belong to a chat that no longer exists.
+            questions = list(takewhile(lambda message: message["role"] == "user", reversed(sent)))
+            added = [message for message in reversed(questions) if message["id"] not in versions]
+        elif may_edit and last["id"] in _index_questions(stored):
+            kept = list(takewhile(lambda message: message["id"] != last["id"], stored))
+            added = [last]
+        else:
             raise RequestError(_CONFLICT_TEXT, HTTPStatus.CONFLICT)
-        # Unknown questions before the page's last answer belong to a chat that was deleted or has expired.
-        questions = list(takewhile(lambda message: message["role"] == "user", reversed(sent)))
-        return [*stored, *(_strip(message) for message in reversed(questions) if message["id"] not in versions)]
+        seen_questions = _index_questions(self._build_messages_before(last_response_id))
+        # Unless the page lists its removals, each absent question that it should have counts as removed.
+        removed_ids = set(body.get("removedIds", seen_questions))
+        if _has_changed(kept, seen_questions, self._resolve(sent), removed_ids):
+            raise RequestError(_UNPROVEN_TEXT if may_edit else _CONFLICT_TEXT, HTTPStatus.CONFLICT)
+        return [*kept, *self._resolve(added)]
 
     def _encode_change(self, stored: list[Message], messages: list[Message], body: Mapping[str, Any]) -> list[Chunk]:
         versions = self._builder.index_versions()
@@ -343,6 +393,12 @@ def parse_request(body: Any) -> Chunk:
         body = {**body, "messages": list(map(_drop_stored_content, body["messages"]))}
     validate_messages(body, _is_valid_message)
     request: Chunk = body
+    removed_ids = request.get("removedIds", [])
+    if not isinstance(removed_ids, list) or not all(isinstance(key, str) for key in removed_ids):
+        raise RequestError('"removedIds" must be an array of message IDs')
+    request_id = request.get("runId", "")
+    if not isinstance(request_id, str) or len(request_id) > _MAX_REQUEST_ID_LENGTH:
+        raise RequestError(f'"runId" must be a string of at most {_MAX_REQUEST_ID_LENGTH} characters')
     return request
 
 
@@ -415,6 +471,10 @@ def _index(messages: Iterable[Message]) -> dict[str, Message]:
     return {message["id"]: message for message in messages}
 
 
+def _index_questions(messages: Iterable[Message]) -> dict[str, Message]:
+    return _index(message for message in messages if message["role"] == "user")
+
+
 def _find_unanswered_calls(messages: Iterable[Message]) -> dict[str, Chunk]:
     """Return the calls without a result by their IDs. If a model reuses an ID, a result belongs to the last call."""
     calls = {call["id"]: call for call in _iter_parts(messages, "tool-call")}
@@ -425,17 +485,40 @@ def _find_unanswered_calls(messages: Iterable[Message]) -> dict[str, Chunk]:
     }
 
 
-def _has_changed(seen: Sequence[Message], sent: Sequence[Message], stored: Sequence[Message]) -> bool:
-    """Return whether a page has removed or edited a message that it has seen and that is still in the conversation."""
-    sent_by_id = _index(sent)
-    stored_by_id = _index(stored)
-    for message in seen:
+def _add_missed_answers(
+    stored: Sequence[Message], shown: Sequence[Message], removed_ids: Collection[str], *, asked_id: str = ""
+) -> list[Message]:
+    """Return the conversation of a page that has shown every turn.
+
+    An answer that the page has missed stays with its question, unless that is ``asked_id``, which gets a new answer.
+    """
+    # Each message of the page, followed by the messages that the page has missed after it.
+    groups = {message["id"]: [message] for message in shown}
+    leading: list[Message] = []
+    group = leading
+    keeps_answers = True
+    for message in stored:
         key = message["id"]
-        if key not in stored_by_id or is_only_thinking(message):
-            continue
+        if message["role"] == "user":
+            keeps_answers = key in groups and key != asked_id
+        if key in groups:
+            group = groups[key]
+        elif keeps_answers and key not in removed_ids:
+            group.append(message)
+    return list(chain(leading, *groups.values()))
+
+
+def _has_changed(
+    kept: Sequence[Message], seen_questions: Mapping[str, Message], sent: Sequence[Message], removed_ids: set[str]
+) -> bool:
+    """Return whether a page has removed or edited one of the ``kept`` messages."""
+    sent_by_id = _index(sent)
+    for message in kept:
+        key = message["id"]
         if key not in sent_by_id:
-            return True
-        if message["role"] == "user" and sent_by_id[key]["parts"] not in (message["parts"], stored_by_id[key]["parts"]):
+            if key in removed_ids:
+                return True
+        elif key in seen_questions and sent_by_id[key]["parts"] not in (message["parts"], seen_questions[key]["parts"]):
             return True
     return False
 

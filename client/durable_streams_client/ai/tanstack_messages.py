@@ -518,7 +518,7 @@ def _convert_snapshot(
         if message["id"] in previous and "parts" not in source:
             old_parts = previous[message["id"]].message["parts"]
             message["parts"] += [part for part in old_parts if part.get("type") == "subagent"]
-        if message["role"] == "assistant" and messages and is_only_thinking(messages[-1]):
+        if message["role"] == "assistant" and messages and _is_only_thinking(messages[-1]):
             message["parts"][:0] = messages.pop()["parts"]
         messages.append(message)
         for part in message["parts"]:
@@ -529,7 +529,7 @@ def _convert_snapshot(
     return messages
 
 
-def is_only_thinking(message: Message) -> bool:
+def _is_only_thinking(message: Message) -> bool:
     """Return whether a snapshot merges a message into an assistant message that follows it."""
     return {part.get("type") for part in message["parts"]} == {"thinking"}
 

@@ -81,16 +81,20 @@ export function createChatHandler(options) {
     const writer = new ResponseWriter(backend, chat, runId);
     const plan = () => planRequest(log.transcript, parsed, clientTools);
     const { history, previousResponseId } = await writer.lease.renewDuring(async () => {
-      const previousResponseId = await log.startResponse(runId, plan).catch(retryIfExpired);
+      const previousResponseId = await log.startResponse(runId, parsed.requestId, plan).catch(retryIfExpired);
       backend.runInBackground(log.updateTitle());
-      const [history] = await Promise.all([log.historyBefore(runId), writer.prepare().catch(retryIfExpired)]);
+      const [history] = await Promise.all([
+        log.historyBefore(runId, parsed.since),
+        writer.prepare().catch(retryIfExpired),
+      ]);
       return { history, previousResponseId };
     });
 
+    const start = log.findStart(runId);
     const writing = writer.write((signal) => {
       const abortController = new AbortController();
       signal.addEventListener("abort", () => abortController.abort());
-      const messages = toUIMessages(toPrompt(history.messages));
+      const messages = toUIMessages(toPrompt(start.messages));
       const continuation = parsed.resume.length > 0 ? { resume: parsed.resume, parentRunId: previousResponseId } : {};
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
       return options.generate({ params, user, chatId: chat.id, body, request });
@@ -100,9 +104,9 @@ export function createChatHandler(options) {
   }
 
   /** @param {ChatContext} context */
-  async function loadHistory({ chat }) {
+  async function loadHistory({ chat, query }) {
     const log = await ChatLog.open(backend, chat);
-    return respond(await log.history());
+    return respond(await log.history(query.get("since") ?? ""));
   }
 
   /** @param {ChatContext} context */

@@ -618,7 +618,9 @@ test("chatConnection closes the backend's dead connections after any request tim
     }
     start(chatConnection({ api: "/chat", url: A, fetch: recordingFetch, onRetry() {} }));
     await advance(30_500);
-    assert.deepEqual(urls, ["/chat", ...Array(6).fill("http://app/durable-streams.js")]);
+    // After a send without a reply, the history shows whether the backend has stored it.
+    const recovery = start === starts[1] ? ["/chat"] : [];
+    assert.deepEqual(urls, ["/chat", ...Array(6).fill("http://app/durable-streams.js"), ...recovery]);
   }
 });
 

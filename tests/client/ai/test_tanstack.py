@@ -89,9 +89,16 @@ class Chat:
     async def history(self) -> Any:
         return json.loads(bytes((await self.sessions.history_response(self.id, tenant=self.id)).body))
 
-    async def page_fields(self) -> dict[str, Any]:
-        """Return the request fields of a ``chatConnection`` that is up to date."""
-        return {"runId": "r", "data": {}, "lastResponseId": (await self.history())["responseId"]}
+    async def page_fields(self, sent: list[Any] | None = None) -> dict[str, Any]:
+        """Return the request fields of a current ``chatConnection``, whose user has kept only ``sent``, if given."""
+        stored = await self.messages()
+        kept_ids = {message["id"] for message in sent or stored}
+        removed_ids = [message["id"] for message in stored if message["id"] not in kept_ids]
+        response_id = (await self.history())["responseId"]
+        return {"runId": "r", "data": {}, "lastResponseId": response_id, "removedIds": removed_ids}
+
+    async def replace(self, messages: list[Any]) -> None:
+        await self.respond(messages, **await self.page_fields(messages))
 
     async def messages(self) -> list[Any]:
         return await self.sessions.messages(self.id, tenant=self.id)
@@ -293,43 +300,69 @@ async def test_only_current_page_removes_messages(server: Server, messages: list
         for fields in (stale, {}):
             await chat.post({"messages": messages, **fields})
             assert (await chat.messages())[:3] == [USER_MESSAGE, EMPTY_ANSWER, question("other")]
-        await chat.respond(messages, **await chat.page_fields())
+        await chat.replace(messages)
         assert await chat.messages() == [*messages, EMPTY_ANSWER]
         (summary,) = await chat.sessions.list_chats(tenant=chat.id)
         assert summary["title"] == messages[0]["parts"][0]["content"]
 
 
-async def test_page_without_response_id_replaces_turns_recoverably(server: Server) -> None:
+async def test_page_without_chat_connection_edits_but_does_not_replace_turn(server: Server) -> None:
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("x"))
         first_turn = await chat.messages()
-        for message in (question("q", "edited"), question("other")):
-            await chat.respond([message], data={})
-            assert await chat.messages() == [message, EMPTY_ANSWER]
-        assert await chat.removed() == [*first_turn, question("q", "edited"), EMPTY_ANSWER]
+        events = await chat.events()
+        assert (await chat.post({"messages": [question("other")], "data": {}})).status_code == 409
+        assert await chat.events() == events
+        await chat.respond([question("q", "edited")], data={})
+        assert await chat.messages() == [question("q", "edited"), EMPTY_ANSWER]
+        assert await chat.removed() == first_turn
+
+
+async def test_reply_and_history_omit_messages_that_page_has(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.update(lambda _: [question(str(index), "x" * 1000) for index in range(400)])
+        since = (await chat.history())["lastResponseId"]
+        reply = await chat.start([*await chat.messages(), USER_MESSAGE], since=since, **await chat.page_fields())
+        assert (reply["keep"], reply["messages"]) == (400, [USER_MESSAGE])
+        assert (reply["requestIds"][-1], reply["isPending"]) == ("r", True)
+        await chat.update(lambda messages: [*messages[:398], question("398", "edited")])
+        history = json.loads(bytes((await chat.sessions.history_response(chat.id, tenant=chat.id, since=since)).body))
+        assert (history["keep"], history["messages"]) == (398, [question("398", "edited")])
+
+
+async def test_history_reports_failure_of_latest_response_only(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, RuntimeError("broken"))
+        assert (await chat.history())["error"] == DEFAULT_ERROR_TEXT
+        await chat.respond([question("next")])
+        assert "error" not in await chat.history()
+
+
+async def test_history_reports_backend_that_died_before_reply(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def die(*_: Any) -> None:
+        raise ConnectionError
+
+    async with new_chat(server) as chat:
+        chat.sessions = ChatSessions(chat.client, lease_duration_s=1)
+        monkeypatch.setattr(Producer, "set_final_message", die)
+        with pytest.raises(ConnectionError):
+            await chat.post({"messages": [USER_MESSAGE]})
+        events = chat.stream.consume().iter_json()
+        await read_until(events, "CUSTOM")
+        assert (await anext(events))["name"] == RESPONSE_ENDED
+        assert (await chat.history())["error"] == DEFAULT_ERROR_TEXT
 
 
 async def test_page_returns_to_earlier_branch_with_stored_answer(server: Server) -> None:
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("because"))
         branch = await chat.messages()
-        await chat.respond([question("other")], **await chat.page_fields())
+        await chat.replace([question("other")])
         forged = {**question("a", "forged"), "role": "assistant"}
-        await chat.respond([USER_MESSAGE, forged, question("next")], **await chat.page_fields())
+        await chat.replace([USER_MESSAGE, forged, question("next")])
         assert await chat.messages() == [*branch, question("next"), EMPTY_ANSWER]
         assert await chat.removed() == [question("other"), EMPTY_ANSWER]
         assert json.dumps(await chat.events()).count("because") == 1
-
-
-@pytest.mark.parametrize("shown", [[], [question("q", "edited")]])
-async def test_rejects_change_with_new_message_of_stale_page(server: Server, shown: list[Any]) -> None:
-    async with new_chat(server) as chat:
-        await chat.respond([USER_MESSAGE])
-        stale = await chat.page_fields()
-        await chat.respond([question("other")])
-        assert (await chat.post({"messages": [*shown, question("next")], **stale})).status_code == 409
-        await chat.start([USER_MESSAGE, question("next")], **stale)
-        assert await chat.messages() == [USER_MESSAGE, EMPTY_ANSWER, question("other"), EMPTY_ANSWER, question("next")]
 
 
 @pytest.mark.parametrize("page", ["stale", "current", "without ID"])
@@ -419,7 +452,7 @@ async def test_files_and_edits_do_not_copy_earlier_messages(server: Server) -> N
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE])
         for message in (question("next", "text"), {**question("next"), "parts": [IMAGE]}):
-            await chat.respond([USER_MESSAGE, message], **await chat.page_fields())
+            await chat.replace([USER_MESSAGE, message])
             assert await chat.messages() == [USER_MESSAGE, message, EMPTY_ANSWER]
         assert json.dumps(await chat.events()).count("why?") == 1
 
@@ -591,7 +624,8 @@ async def test_recognizes_unnamed_answer_by_opening_and_position(
     by_id = {message["id"]: message for message in [*stored, answer("random", text)]}
     async with new_chat(server) as chat:
         await chat.update(lambda _: stored)
-        await chat.start([*(by_id[key] for key in sent_ids), question("next")], **await chat.page_fields())
+        sent = [*(by_id[key] for key in sent_ids), question("next")]
+        await chat.start(sent, **await chat.page_fields(sent))
         assert await chat.messages() == [*(by_id[key] for key in expected_ids), question("next")]
 
 

@@ -1,102 +1,22 @@
 // The rules of `createChatHandler` that the generated sequences do not reach, with the real client and `chat()`.
 // Usage: node handler.test.mjs CLUSTER_URL
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Cluster } from "durable-streams-cluster/server";
-import { createChatHandler } from "durable-streams-cluster/server/tanstack";
 import { chatConnection, syncChatList } from "durable-streams-cluster/tanstack";
-import { ChatClient } from "tanstack-1";
-import { CLIENT_TOOLS, generate, PROVIDER_ERROR } from "./model.mjs";
-
-const [url] = process.argv.slice(2);
-const API = "http://backend/api/chat";
-const question = (id, content) => ({ id, role: "user", parts: [{ type: "text", content }] });
-const partsOf = (messages) => messages.flatMap(({ parts }) => parts);
-const textOf = (messages) => partsOf(messages).flatMap((part) => (part.type === "text" ? part.content : []));
-const callStatesOf = (messages) => partsOf(messages).flatMap((part) => (part.type === "tool-call" ? part.state : []));
-
-async function eventually(check) {
-  for (const deadline = Date.now() + 20_000; ; await sleep(25)) {
-    try {
-      return await check();
-    } catch (error) {
-      if (Date.now() > deadline) throw error;
-    }
-  }
-}
-
-/** A handler with one user and one chat. */
-class Application {
-  user = randomUUID();
-  errors = [];
-  /** The names of the client tools that pages have executed. */
-  executed = [];
-
-  constructor(t, options) {
-    this.t = t;
-    this.chats = createChatHandler({
-      cluster: new Cluster({ url }),
-      authenticate: (request) => (request.headers.has("anonymous") ? undefined : this.user),
-      generate,
-      clientTools: CLIENT_TOOLS,
-      onError: (error) => this.errors.push(error),
-      ...options,
-    });
-    t.after(() => this.chats.close({ timeoutMs: 0 }));
-  }
-
-  messages = () => this.chats.messages("chat", this);
-  list = () => this.chats.listChats(this);
-
-  request(method, path, body, headers) {
-    const init = { method, headers: { "content-type": "application/json", ...headers }, body: JSON.stringify(body) };
-    return this.chats(new Request(API + path, init));
-  }
-
-  /** Send a request as a current page would. */
-  async post(messages, fields) {
-    const { responseId } = await (await this.request("GET", "/chat")).json();
-    return this.request("POST", "/chat", { messages, lastResponseId: responseId, ...fields });
-  }
-
-  async open(id = "chat", headers = {}, network = (_, send) => send()) {
-    const fetch = (target, init) =>
-      network(init, () => this.chats(new Request(target, { ...init, headers: { ...init.headers, ...headers } })));
-    const connection = chatConnection({ api: `${API}/${id}`, fetch, onRetry() {} });
-    const tools = CLIENT_TOOLS.map((name) => ({
-      __toolSide: "client",
-      name,
-      description: "",
-      inputSchema: { type: "object", properties: { city: { type: "string" } }, required: ["city"] },
-      needsApproval: name === "client_approval",
-      execute: async () => this.executed.push(name),
-    }));
-    const page = await new Promise((resolve) => {
-      const onChunk = ({ type }) => type === "MESSAGES_SNAPSHOT" && resolve(client);
-      const client = new ChatClient({ threadId: id, connection, tools, onChunk });
-      client.attach();
-      client.subscribe();
-      this.t.after(() => client.unsubscribe());
-    });
-    return Object.assign(page, { stopResponse: connection.stop });
-  }
-}
-
-const waitForApproval = (page) =>
-  eventually(() => assert.ok(page.getInterrupts()[0].canResolve && !page.getIsLoading()));
-
-function waitForText(pages, text) {
-  return eventually(() => {
-    for (const page of pages) {
-      assert.deepEqual(textOf(page.getMessages()), text);
-      assert.ok(!page.getIsLoading() && !page.getSessionGenerating());
-      assert.match(page.getStatus(), /ready|error/);
-    }
-  });
-}
+import {
+  API,
+  Application,
+  callStatesOf,
+  eventually,
+  question,
+  textOf,
+  url,
+  waitForApproval,
+  waitForText,
+} from "./application.mjs";
+import { generate, PROVIDER_ERROR } from "./model.mjs";
 
 for (const approver of ["sender", "other tab", "new page"]) {
   for (const tool of ["server_approval", "client_approval"]) {
@@ -113,6 +33,20 @@ for (const approver of ["sender", "other tab", "new page"]) {
       assert.deepEqual([...app.errors, ...pages.flatMap((page) => page.getError() ?? page.getInterrupts())], []);
     });
   }
+}
+
+for (const tool of ["server_approval", "client_approval"]) {
+  test(`${tool} does not run after a denial`, async (t) => {
+    const app = new Application(t);
+    const page = await app.open();
+    await page.sendMessage(tool);
+    await waitForApproval(page);
+    page.getInterrupts()[0].resolveInterrupt(false);
+    await waitForText([page], [tool, "An answer"]);
+    assert.deepEqual(callStatesOf(await app.messages()), ["error"]);
+    assert.doesNotMatch(JSON.stringify(await app.messages()), /Visited/);
+    assert.deepEqual(app.executed, []);
+  });
 }
 
 for (const behavior of ["server_tool+client_tool", "server_approval+client_tool", "server_tool+client_approval"]) {
@@ -339,6 +273,7 @@ test("a page drops a question that was removed after the reply to its request wa
 
 test("another tab becomes ready if the messages are replaced before the first token", async (t) => {
   async function* waitForStop({ params }) {
+    yield { type: "RUN_STARTED" };
     await once(params.abortController.signal, "abort");
   }
   const app = new Application(t, { generate: waitForStop });
@@ -385,7 +320,7 @@ test("invalid requests get status 400, and do not create a chat", async (t) => {
   const app = new Application(t);
   const valid = { messages: [question("q", "text")], lastResponseId: "" };
   const withCall = { id: "q", role: "user", parts: [{ type: "tool-call", id: "c" }] };
-  for (const fields of [{ messages: [] }, { messages: [withCall] }, { lastResponseId: 1 }, { resume: [null] }]) {
+  for (const fields of [{ messages: [] }, { messages: [withCall] }, { removedIds: 1 }, { resume: [null] }]) {
     assert.equal((await app.request("POST", "/chat", { ...valid, ...fields })).status, 400);
   }
   assert.equal((await app.request("POST", "/chat/stop/unknown")).status, 204);

@@ -74,6 +74,7 @@ async function open(id, { tools, replay } = {}) {
     messages: () => comparable(chat.getMessages()),
     isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || (hasStatus && !isIdle(chat.getStatus())),
     hasError: () => chat.getError() !== undefined,
+    hasCurrentError: () => options.connection.currentError({ error: chat.getError() }) !== undefined,
     close: () => chat.unsubscribe(),
   };
 }
@@ -87,11 +88,22 @@ async function assertAgree(pages) {
   });
 }
 
+/** Only `chatConnection` reports a failure after a reload, and withdraws it after the next question. */
+async function assertErrors(pages, expected) {
+  if (transport === "official") return;
+  await eventually(() => {
+    for (const [name, page] of Object.entries(pages)) assert.equal(page.hasCurrentError(), expected, name);
+  });
+}
+
 // The backend pauses the first response of a chat halfway. `action` is the request that lets it continue or ends it.
 async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates, comparesStore }) {
   const id = `${name}:${packageName} ä%41?#&+@${crypto.randomUUID()}`;
   const toolInputs = [];
-  const execute = async (input) => (toolInputs.push(input), { temperature: -7 });
+  const execute = async (input) => {
+    toolInputs.push(input);
+    return { temperature: -7 };
+  };
   const tools = hasTool ? [{ __toolSide: "client", name: "weather", description: "", execute }] : [];
   const pages = { sender: await open(id, { tools }) };
   try {
@@ -113,12 +125,14 @@ async function check({ name, action, fails, shows = [], message = "Hello", hasTo
     pages.reloadedAfterEnd = await open(id);
     pages.replayed = await open(id, { replay: true });
     await assertAgree(pages);
+    await assertErrors(pages, fails);
 
     await (regenerates ? pages.sender.regenerate() : pages.sender.send("Next"));
     assert.ok(!pages.sender.hasError());
     assert.match(JSON.stringify(pages.sender.messages().at(-1)), /Next answer/);
     pages.reloadedAfterNext = await open(id);
     await assertAgree(pages);
+    await assertErrors(pages, false);
   } finally {
     for (const page of Object.values(pages)) page.close();
   }
@@ -127,7 +141,8 @@ async function check({ name, action, fails, shows = [], message = "Hello", hasTo
 let failures = 0;
 const queue = JSON.parse(cases);
 async function work() {
-  for (let next; (next = queue.shift()); ) {
+  while (queue.length > 0) {
+    const next = queue.shift();
     const timeout = sleep(60_000).then(() => assert.fail("a request of the page did not end"));
     await Promise.race([check(next), timeout]).catch((error) => {
       failures++;

@@ -1,5 +1,6 @@
 // Drives two tabs through random actions, and compares them with each other, a fresh page and the stored messages.
-// Also compares each prompt that the model receives with the page that has sent the request.
+// Also compares each prompt that the model receives with the page that has sent the request, and checks that no
+// request removes what its page has not displayed.
 // Usage: node sequences.mjs python|typescript FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
 import assert from "node:assert/strict";
 import { createHash, randomInt, randomUUID } from "node:crypto";
@@ -15,7 +16,13 @@ const STEP_COUNT = 8;
 const CONCURRENCY = 12;
 const MAX_FAILURES = 5;
 const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"];
-const ACTIONS = ["send", "send", "send", "send", "send", "stop", "approve", "reload", "lag", "notice", ...CHANGES];
+/** The changes that identify a stored question. A page without `chatConnection` can make no others. */
+const PLAIN_CHANGES = ["edit", "regenerate"];
+/** The ways in which a reloaded page sends a question without waiting for its history. */
+const EARLY_SENDS = ["before load", "during load", "after failed load", "during onResponse"];
+const OTHER_ACTIONS = ["queue", "stop", "approve", "reload", "early", "early", "plain", "plain", "lag", "notice"];
+const ACTIONS = [...Array(5).fill("send"), ...OTHER_ACTIONS, ...CHANGES];
+const ANSWER_ERROR = /provider has failed|was interrupted/;
 const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure", "blank"];
 /** The ways in which a request can fail. After "lost reply", the backend has stored the request. */
 const FAULTS = ["network", "overload", "lost reply"];
@@ -32,7 +39,10 @@ const TOOLS = [
 ];
 
 const counts = {};
-const count = (name) => (counts[name] = (counts[name] ?? 0) + 1);
+function count(name) {
+  counts[name] = (counts[name] ?? 0) + 1;
+}
+
 /** Return the texts of the questions. Another tab's question has no parts between its first two events. */
 const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0]?.content);
 
@@ -82,19 +92,53 @@ function isMerged(message, prompt) {
   return message.parts.every(({ content }) => storedParts.some((part) => part.content === content));
 }
 
-/** Check a prompt against the messages that its page showed. Only a stale page may lack some of the prompt. */
-function assertPrompt(prompt, shown, isCurrent) {
+/** Check a prompt against the messages that its page showed. Only a stale page may lack a question. */
+function assertPrompt(prompt, shown, isCurrent, isSettled) {
   assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content");
   const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }));
-  if (!isCurrent) return assert.equal(prompt.at(-1).id, shown.at(-1).id);
+  if (shown.at(-1).role === "user") assert.deepEqual(outline(prompt.slice(-1)), outline(shown.slice(-1)));
+  if (!isCurrent) return;
   shown = shown.map((message) => withStoredId(message, prompt)).filter(({ id }) => id !== FORGED_TEXT);
   shown = shown.filter((message) => !isMerged(message, prompt));
+  // A busy page can have missed an answer, and any page shows a message that has only reasoning as part of the next one.
+  const mayBeMissed = (message) => message.role !== "user" && (!isSettled || isOnlyThinking(message));
+  prompt = prompt.filter((message) => shown.some(({ id }) => id === message.id) || !mayBeMissed(message));
   assert.deepEqual(outline(prompt), outline(shown));
   // The page may not have read the end of an answer yet.
   const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("");
   for (const message of prompt) {
     const text = textOf(shown.find(({ id }) => id === message.id));
     assert.ok(text === FORGED_TEXT || textOf(message).startsWith(text), `the prompt lacks "${text}"`);
+  }
+}
+
+/** Return the keys under which the test records that a page has displayed these messages. */
+function displayKeys(messages) {
+  return messages.flatMap(({ id, role, parts }, index) => {
+    return role === "user" ? [id, parts[0]?.content] : [id, `answer to ${messages[index - 1]?.id}`];
+  });
+}
+
+/** Check what a request has removed from `before`, the prompt of the previous response, against its page's display. */
+function assertRemovals(before, { prompt, displayed, isPlain }) {
+  const askedIndex = before.findIndex(({ id, role }) => role === "user" && id === prompt.at(-1).id);
+  const indexOf = (message) => prompt.findIndex(({ id }) => id === message.id);
+  const remaining = questionsOf(prompt);
+  let isTurnKept = true;
+  // A plain page may remove what follows the question that it edits or regenerates.
+  for (const [index, message] of (isPlain && askedIndex >= 0 ? before.slice(0, askedIndex) : before).entries()) {
+    const [text] = questionsOf([message]);
+    if (text) isTurnKept = indexOf(message) >= 0 && index !== askedIndex;
+    const lost = [];
+    if (text && !remaining.includes(text)) lost.push(text);
+    // A snapshot, which plain requests cause, moves lone reasoning into the next message.
+    if (!text && isTurnKept && indexOf(message) < 0 && !isOnlyThinking(message)) lost.push(message.id);
+    const isUnanswered = prompt[indexOf(message) + 1]?.role === "user";
+    if (text && index === before.length - 1 && isTurnKept && isUnanswered) lost.push(`answer to ${message.id}`);
+    for (const key of lost) {
+      count("checked removal");
+      assert.ok(!isPlain && displayed.has(key), `"${remaining.at(-1)}" has removed "${key}" without proof`);
+    }
   }
 }
 
@@ -105,12 +149,13 @@ function describe({ message, operator, actual, expected }) {
 }
 
 async function eventually(check) {
-  for (let delayMs = 20, deadline = Date.now() + 20_000; ; await sleep((delayMs *= 1.3))) {
+  for (let delayMs = 20, deadline = Date.now() + 20_000; ; delayMs *= 1.3) {
     try {
       return await check();
     } catch (error) {
       if (Date.now() > deadline) throw error;
     }
+    await sleep(delayMs);
   }
 }
 
@@ -123,6 +168,10 @@ class Chat {
   branches = [];
   /** Whether the tabs have agreed since the last action, so that the next request comes from a current page. */
   isSettled = false;
+  /** The accepted requests, by the IDs of their responses. */
+  requests = new Map();
+  /** The IDs of the questions that plain pages have edited or regenerated. */
+  plainEditIds = new Set();
   requestCount = 0;
   errors = [];
 
@@ -132,6 +181,19 @@ class Chat {
   }
 
   get = async (path) => (await fetch(backends[0] + path, { headers: { cookie: this.cookie } })).json();
+
+  hasPrompt(text) {
+    return [...this.requests.values()].some(({ prompt }) => questionsOf(prompt).includes(text));
+  }
+
+  /** Return whether a user has discarded a question, or has edited or regenerated an earlier one in a plain page. */
+  mayLack(text) {
+    if (this.removable.has(text)) return true;
+    return [...this.requests.values()].some(({ prompt }) => {
+      const index = prompt.findIndex(({ id }) => this.plainEditIds.has(id));
+      return index >= 0 && questionsOf(prompt.slice(index)).includes(text);
+    });
+  }
 
   /** Let the backend insert a message at the start of the chat. */
   async addNotice() {
@@ -151,44 +213,65 @@ class Tab {
   fault;
   /** Whether the tab's request must be accepted, because the tab was current and no other action has begun since. */
   isCurrent = false;
+  /** Whether the next request for the history fails. */
+  failsLoad = false;
+  /** Whether a request waits in `onResponse`, after it has collected its messages, until the history is shown. */
+  waitsInOnResponse = false;
+  #onReply = () => {};
+  #displayed = new Set();
+  /** What the tab had displayed when it collected the messages of each request, by the request's run ID. */
+  #displayedByRunId = new Map();
   #lag;
   catchUp = () => {};
 
   /** With a `history`, the tab uses the official transport, and reads through ReadProxy. */
   constructor(chat, index, history) {
     this.chat = chat;
-    const token = () => (this.tokenCount++, chat.get("/token"));
+    this.isPlain = Boolean(history);
+    const token = () => {
+      this.tokenCount++;
+      return chat.get("/token");
+    };
     const proxyUrl = IS_PYTHON ? `${backends[0]}/streams` : undefined;
     const reads = index === 0 ? { url: proxyUrl } : { url: `${cluster}/v1/stream/`, token };
     const api = backends[index] + chat.path;
     const options = history
       ? this.#useOfficialTransport(api, `${backends[index]}/streams`, history)
-      : { connection: chatConnection({ api, ...reads, fetch: this.#fetch }) };
+      : { connection: chatConnection({ api, ...reads, fetch: this.#fetch, onRetry() {} }) };
+    this.connection = options.connection;
     this.stop ??= options.connection.stop;
     const onChunk = (event) => {
       this.isLoaded ||= event.type === "MESSAGES_SNAPSHOT";
-      if (event.type === "RUN_ERROR" && !/provider has failed|was interrupted/.test(event.message))
-        chat.errors.push(event.message);
+      if (event.type === "RUN_ERROR" && !ANSWER_ERROR.test(event.message)) chat.errors.push(event.message);
     };
-    this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, onChunk, ...options });
+    const onMessagesChange = (messages) => {
+      for (const key of displayKeys(messages)) this.#displayed.add(key);
+    };
+    const onResponse = () => {
+      this.#displayedByRunId.set(this.client.getCurrentRunId(), new Set(this.#displayed));
+      if (this.waitsInOnResponse && !this.isLoaded) return eventually(() => assert.ok(this.isLoaded));
+    };
+    const callbacks = { onChunk, onMessagesChange, onResponse };
+    this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, ...callbacks, ...options });
     this.client.attach();
-    this.client.subscribe();
   }
 
   #useOfficialTransport(sendUrl, root, { messages, path, offset, lastResponseId }) {
     const forwardedProps = { lastResponseId };
-    const readUrl = `${root}/${path.split("/").map(encodeURIComponent).join("/")}`;
     const headers = { cookie: this.chat.cookie };
     this.isLoaded = true;
     this.stop = () => this.#fetch(`${sendUrl}/stop/${forwardedProps.lastResponseId || "none"}`, { method: "POST" });
+    const readUrl = path && `${root}/${path.split("/").map(encodeURIComponent).join("/")}`;
+    const connection = durableStreamConnection({
+      sendUrl,
+      readUrl,
+      headers,
+      initialOffset: offset,
+      fetchClient: this.#fetch,
+    });
     return {
-      connection: durableStreamConnection({
-        sendUrl,
-        readUrl,
-        headers,
-        initialOffset: offset,
-        fetchClient: this.#fetch,
-      }),
+      // Without a path, the page only sends.
+      connection: path ? connection : { send: connection.send, subscribe: () => new ReadableStream() },
       initialMessages: messages,
       forwardedProps,
       onCustomEvent(name, value) {
@@ -204,8 +287,15 @@ class Tab {
     if (!url.includes(chat.path) || url.includes("/events?")) {
       const response = await fetchWithLatency(url, { ...init, headers });
       if (!response.body) return response;
-      const transform = async (bytes, output) => (await this.#lag, output.enqueue(bytes));
+      const transform = async (bytes, output) => {
+        await this.#lag;
+        output.enqueue(bytes);
+      };
       return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
+    }
+    if (this.failsLoad && !init.method) {
+      this.failsLoad = false;
+      return new Response("unavailable", { status: 503 });
     }
     chat.requestCount++;
     try {
@@ -214,12 +304,13 @@ class Tab {
       return response;
     } finally {
       chat.requestCount--;
+      this.#onReply();
     }
   };
 
   async #post(url, init) {
     const { chat, fault } = this;
-    const { messages, resume, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body);
+    const { messages, resume, runId, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body);
     const [question] = questionsOf(messages.slice(-1));
     this.fault = undefined;
     if (fault) count(fault);
@@ -230,16 +321,20 @@ class Tab {
     const response = await fetchWithLatency(url, init);
     const { isCurrent } = this;
     this.isCurrent = false;
-    count(`${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`);
+    count(
+      `${this.isPlain ? "plain " : ""}${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`,
+    );
     if (isCurrent && question && !response.ok) chat.errors.push(`a current page could not send "${question}"`);
     if (response.ok) {
-      const { previousResponseId } = await response.clone().json();
+      const { responseId, previousResponseId } = await response.clone().json();
       const prompt = await (await fetch(new URL(`/prompts/${requestId}`, url))).json();
-      const hasSeenAll = isCurrent || previousResponseId === lastResponseId;
+      const displayed = this.#displayedByRunId.get(runId);
+      chat.requests.set(responseId, { previousResponseId, prompt, displayed, isPlain: this.isPlain });
+      const hasSeenAll = isCurrent || (!this.isPlain && previousResponseId === lastResponseId);
       count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page");
       for (const text of questionsOf(hasSeenAll ? messages : prompt)) chat.accepted.add(text);
       try {
-        assertPrompt(prompt, messages, hasSeenAll);
+        assertPrompt(prompt, messages, hasSeenAll, isCurrent);
       } catch (error) {
         chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`);
       }
@@ -254,9 +349,19 @@ class Tab {
     this.#lag = new Promise((resolve) => (this.catchUp = resolve));
   }
 
+  nextReply() {
+    return new Promise((resolve) => {
+      this.#onReply = resolve;
+    });
+  }
+
   close() {
     this.catchUp();
     this.client.unsubscribe();
+  }
+
+  get errorText() {
+    return this.connection.currentError({ error: this.client.getError() })?.message;
   }
 
   get state() {
@@ -283,11 +388,17 @@ async function assertAgree(chat, tabs) {
     const { busyReasons, messages } = tabs[0].state;
     if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
     assert.equal(chat.requestCount, 0);
+    // Tabs that only watch look idle between a snapshot and the start of its run.
+    assert.notEqual(messages.at(-1)?.role, "user", "the last question has no answer");
     const expected = { ...tabs[0].state, busyReasons: [] };
     for (const tab of tabs) assert.deepEqual(tab.state, expected);
     assert.deepEqual(comparable(await chat.get(`${chat.path}/messages`)), expected.messages);
+    // Only the failure of a tab's own request can distinguish its error from that of the others.
+    const errors = tabs.filter(({ isPlain }) => !isPlain).map(({ errorText }) => errorText);
+    const answerErrors = new Set(errors.filter((text) => !text || ANSWER_ERROR.test(text)));
+    assert.ok(answerErrors.size <= 1, `the tabs have different errors: ${JSON.stringify(errors)}`);
     const shown = questionsOf(expected.messages);
-    const lost = [...chat.accepted].filter((text) => !shown.includes(text) && !chat.removable.has(text));
+    const lost = [...chat.accepted].filter((text) => !shown.includes(text) && !chat.mayLack(text));
     assert.deepEqual({ lost, shown }, { lost: [], shown: [...new Set(shown)].filter((q) => chat.accepted.has(q)) });
   });
   assert.ok(chat.errors.length === 0, chat.errors.join("\n"));
@@ -342,15 +453,23 @@ async function act(tab, action, text, pick) {
   // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
   if (client.getInterruptState().resuming) return client.reload();
   // It also refuses one until the user has answered an approval that it can resolve.
-  if (approval && (action === "approve" || (action === "send" && approval.canResolve))) {
+  if (approval && (action === "approve" || (["send", "queue"].includes(action) && approval.canResolve))) {
     const approved = pick([true, false]);
     if (approval.canResolve) return approval.resolveInterrupt(approved);
     return client.resumeInterruptsUnsafe([{ interruptId: approval.id, status: "resolved", payload: { approved } }]);
   }
+  if (action === "queue") {
+    count("queued question");
+    return Promise.all([client.sendMessage(`first ${text} text`), send("queue")]);
+  }
   if (action === "send" || action === "approve" || index === undefined) return send(pick(["queue", "interrupt"]));
   const changed = change(chat, messages, action, index, parts, pick);
   const kept = questionsOf(changed);
-  for (const question of questionsOf(messages)) if (!kept.includes(question)) chat.removable.add(question);
+  if (!tab.isPlain) {
+    for (const question of questionsOf(messages)) if (!kept.includes(question)) chat.removable.add(question);
+  } else if (PLAIN_CHANGES.includes(action)) {
+    chat.plainEditIds.add(messages[index].id);
+  }
   client.setMessagesManually(changed);
   return action === "edit" || action === "regenerate" ? client.reload() : send("interrupt");
 }
@@ -359,11 +478,36 @@ async function act(tab, action, text, pick) {
 async function failAndRetry(tab, action, text, pick) {
   const fault = pick(FAULTS);
   tab.fault = fault;
-  await act(tab, action, text, pick);
+  // After a lost reply, the action lasts as long as its answer.
+  const acting = act(tab, action, text, pick);
+  await (fault === "lost reply" ? tab.nextReply() : acting);
   const shown = questionsOf(tab.client.getMessages());
   await sleep(pick([0, 100]));
   if (fault !== "lost reply") assert.deepEqual(questionsOf(tab.client.getMessages()), shown);
   tab.client.reload().catch((error) => tab.chat.errors.push(error.message));
+}
+
+/** Send a question from a page that has not loaded its history. The backend must accept it. */
+async function sendEarly(tab, moment, text) {
+  const { chat, client } = tab;
+  count(`question ${moment}`);
+  tab.failsLoad = moment === "after failed load";
+  tab.waitsInOnResponse = moment === "during onResponse";
+  if (moment !== "before load") client.subscribe();
+  chat.accepted.add(text);
+  client.sendMessage(text).catch((error) => chat.errors.push(error.message));
+  // TanStack AI drops a request that is interrupted before it reaches the connection.
+  if (tab.waitsInOnResponse) await eventually(() => assert.ok(chat.hasPrompt(text), `"${text}" was not accepted`));
+}
+
+/** Perform one action in a page without `chatConnection`, which has no messages, earlier ones or the stored ones. */
+async function actInPlainPage(chat, index, text, pick) {
+  const stored = await chat.get(`${chat.path}/messages`);
+  const tab = new Tab(chat, index, { messages: pick([[], pick(chat.branches) ?? [], stored, stored]) });
+  const action = pick(["send", "send", ...PLAIN_CHANGES, ...CHANGES]);
+  act(tab, action, text, pick).catch((error) => chat.errors.push(error.message));
+  await tab.nextReply();
+  tab.close();
 }
 
 async function runSequence(seed, trace) {
@@ -377,7 +521,12 @@ async function runSequence(seed, trace) {
   const behaviors = [...BEHAVIORS, ...HANGING_BEHAVIORS, ...(isAgent ? AGENT_BEHAVIORS : [])].filter(
     (name) => !(isOfficial || chat.usesLibraryStop) || !/client_tool$|approval/.test(name),
   );
-  const open = async (index) => new Tab(chat, index, isOfficial && (await chat.get(chat.path)));
+  async function open(index) {
+    const tab = new Tab(chat, index, isOfficial && (await chat.get(chat.path)));
+    tab.client.subscribe();
+    return tab;
+  }
+  const allowedChanges = isOfficial ? PLAIN_CHANGES : CHANGES;
   const tabs = [await open(0), await open(1)];
   try {
     for (let step = 0; step < STEP_COUNT; step++) {
@@ -391,11 +540,22 @@ async function runSequence(seed, trace) {
       count(tabs[index].state.busyReasons.length > 0 ? "action while busy" : "action while idle");
       const canFail = chat.isSettled && !isOfficial && (action === "send" || CHANGES.includes(action));
       const isWaiting = /"(input-complete|approval-requested)"/.test(JSON.stringify(tabs[index].state.messages));
-      for (const tab of tabs) tab.isCurrent = chat.isSettled && tab === tabs[index] && CHANGES.includes(action);
+      for (const tab of tabs) tab.isCurrent = chat.isSettled && tab === tabs[index] && allowedChanges.includes(action);
       chat.isSettled = false;
       if (canFail && !isWaiting && pick([true, false, false])) {
         trace.push("the request fails and is retried");
         await failAndRetry(tabs[index], action, text, pick);
+      } else if (action === "plain" || (isOfficial && action === "early")) {
+        await actInPlainPage(chat, index, text, pick);
+      } else if (action === "early") {
+        tabs[index].close();
+        tabs[index] = new Tab(chat, index);
+        await sendEarly(tabs[index], pick(EARLY_SENDS), text);
+      } else if (CHANGES.includes(action) && !allowedChanges.includes(action)) {
+        act(tabs[index], action, text, pick).catch((error) => chat.errors.push(error.message));
+        await tabs[index].nextReply();
+        tabs[index].close();
+        tabs[index] = await open(index);
       } else if (action === "reload") {
         tabs[index].close();
         tabs[index] = await open(index);
@@ -409,6 +569,10 @@ async function runSequence(seed, trace) {
     tabs.push(await open(seed % 2));
     await assertAgree(chat, tabs);
     await assertRecoverable(chat);
+    for (const request of chat.requests.values()) {
+      // A notice has no prompt. `assertAgree` checks the questions in that case too.
+      assertRemovals(chat.requests.get(request.previousResponseId)?.prompt ?? [], request);
+    }
     count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "backend tools" : "a model"}`);
   } finally {
     for (const tab of tabs) tab.close();

@@ -5,17 +5,20 @@ import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { ClusterError } from "../cluster.js";
 import { LeaseKeeper } from "../lease-keeper.js";
-import { customEvent, interruptionEvents, RESPONSE_ENDED, RESPONSE_STARTED, STOPPED } from "./events.js";
+import { customEvent, FAILED, interruptionEvents, RESPONSE_ENDED, RESPONSE_STARTED, STOPPED } from "./events.js";
 import { Transcript } from "./transcript.js";
 
 /** @import { ChatBackend } from "../chats/backend.js" */
 /** @import { Chat } from "../chats/store.js" */
 /** @import { Event } from "./events.js" */
+/** @import { Message } from "./transcript.js" */
 
 /** The maximum number of attempts to store a request while other requests change the chat. */
 const MAX_ATTEMPTS = 20;
 /** The producer epoch that fences the writer of a response, whose epoch is 0. */
 const STOP_EPOCH = 1;
+/** The number of requests that a history lists, so that a page can recognize one whose reply it has lost. */
+const RECENT_REQUEST_COUNT = 10;
 
 /**
  * @param {string} responseId
@@ -73,32 +76,58 @@ export class ChatLog {
   /**
    * Return the initial state of a page. The page must replay a response that is in flight or waits for it, in order to
    * execute its tools or to ask for approval.
+   * @param {string} since The `lastResponseId` of the history that the page already has.
    */
-  async history() {
-    const { messages, activeId, latestId, interrupts, pendingCalls } = this.transcript;
-    if (activeId || interrupts.size > 0 || pendingCalls.size > 0) return this.historyBefore(latestId);
-    return { messages, path: this.#chat.path, offset: this.tail, lastResponseId: latestId, responseId: latestId };
+  async history(since) {
+    const { messages, activeId, latestId, interrupts, pendingCalls, error } = this.transcript;
+    if (activeId || interrupts.size > 0 || pendingCalls.size > 0) return this.historyBefore(latestId, since);
+    return { ...this.#describe(messages, latestId, since), offset: this.tail, isPending: false, error };
   }
 
   /**
    * Return the state from which a page replays a response.
    * @param {string} responseId
+   * @param {string} since
    */
-  async historyBefore(responseId) {
-    const { path } = this.#chat;
+  async historyBefore(responseId, since) {
+    const { messages, appendOffset } = this.findStart(responseId);
+    const { nextOffset } = await this.#backend.store.read(this.#chat.path, { offset: appendOffset, limit: "1" });
+    return { ...this.#describe(messages, responseId, since), offset: nextOffset, isPending: true };
+  }
+
+  /** @param {string} responseId */
+  findStart(responseId) {
     const start = this.transcript.starts.get(responseId);
     if (!start) throw new RequestError("The chat was deleted.", 409);
-    const { nextOffset } = await this.#backend.store.read(path, { offset: start.appendOffset, limit: "1" });
-    return { messages: start.messages, path, offset: nextOffset, lastResponseId: responseId, responseId };
+    return start;
+  }
+
+  /**
+   * @param {Message[]} messages
+   * @param {string} responseId
+   * @param {string} since
+   */
+  #describe(messages, responseId, since) {
+    const keep = this.transcript.countUnchanged(messages, since);
+    const recentStarts = [...this.transcript.starts.values()].slice(-RECENT_REQUEST_COUNT);
+    return {
+      keep,
+      messages: messages.slice(keep),
+      path: this.#chat.path,
+      lastResponseId: responseId,
+      responseId,
+      requestIds: recentStarts.map(({ requestId }) => requestId),
+    };
   }
 
   /**
    * Store a page's request and start a response, whose producer then holds a lease and has used sequence number 0.
    * @param {string} responseId
+   * @param {string} requestId
    * @param {() => Event[]} plan
    * @returns {Promise<string>} The ID of the previous response.
    */
-  async startResponse(responseId, plan) {
+  async startResponse(responseId, requestId, plan) {
     if (this.#sizeBytes > MAX_CHAT_BYTES) throw new RequestError("The chat is too large. Start a new one.", 413);
     const producer = producerHeaders(responseId);
     let hasLease = false;
@@ -106,9 +135,9 @@ export class ChatLog {
       return await this.#commit(responseId, async () => {
         const events = plan();
         // Until the response has started, the final message must not disturb another response.
-        await this.#acquireLease(producer, [customEvent(RESPONSE_ENDED, responseId)]);
+        await this.#acquireLease(producer, [{ ...customEvent(RESPONSE_ENDED, responseId), error: FAILED.message }]);
         hasLease = true;
-        return [...events, this.#startEvent(responseId)];
+        return [...events, { ...this.#startEvent(responseId), requestId }];
       });
     } catch (error) {
       // If the request was stored after all, the release is a duplicate, and the lease's expiry ends the response.

@@ -8,9 +8,22 @@ import { findParts, findUnansweredCalls, indexById } from "./transcript.js";
 /** @import { Message, Transcript } from "./transcript.js" */
 
 /** @typedef {{interruptId: string, status: "resolved" | "cancelled", payload?: any}} Resolution */
-/** @typedef {{sent: Message[], lastResponseId: string, resume: Resolution[]}} PageRequest */
+
+/**
+ * @typedef {object} PageRequest
+ * @property {Message[]} sent
+ * @property {Set<string> | undefined} removedIds The messages that the page has shown and its user has removed. Only
+ *   `chatConnection` sends them.
+ * @property {string | undefined} lastResponseId The latest response that the page has seen, if it names one.
+ * @property {Resolution[]} resume
+ * @property {string} requestId
+ * @property {string} since The `lastResponseId` of the history that the page already has.
+ */
 
 const CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again";
+const UNPROVEN_TEXT =
+  "the request lacks or changes stored messages; reload the page, or use chatConnection to remove messages";
+const MAX_REQUEST_ID_LENGTH = 128;
 const UNANSWERED_CALL_ERROR = "The tool call was interrupted.";
 const ASSISTANT_PART_TYPES = ["tool-call", "tool-result", "thinking", "subagent"];
 /** TanStack AI copies its list for each text event, so every read would take quadratic time in this number. */
@@ -21,16 +34,29 @@ const MAX_APPENDED_MESSAGES = 10;
  * @returns {PageRequest}
  * @throws {RequestError} The request is invalid.
  */
-export function parseRequest({ messages, lastResponseId, resume = [] }) {
+export function parseRequest({ messages, data, lastResponseId, removedIds, resume = [], runId = "", since }) {
   // The content of other messages is not stored, so it cannot make a request invalid.
   validateMessages(messages, (message) => isMessage(message) && (message.role !== "user" || hasValidParts(message)));
-  if (typeof lastResponseId !== "string") {
-    throw new RequestError('"lastResponseId" is missing; use chatConnection from durable-streams-cluster/tanstack');
+  if (removedIds !== undefined && !(Array.isArray(removedIds) && removedIds.every(isText))) {
+    throw new RequestError('"removedIds" must be an array of message IDs');
+  }
+  if (!isText(runId) || runId.length > MAX_REQUEST_ID_LENGTH) {
+    throw new RequestError(`"runId" must be a string of at most ${MAX_REQUEST_ID_LENGTH} characters`);
   }
   if (!Array.isArray(resume) || !resume.every(isResolution)) {
     throw new RequestError('"resume" must be an array of objects, each with "interruptId" and "status"');
   }
-  return { sent: messages, lastResponseId, resume };
+  // Only pages send `data`. Any other caller has seen no response, so it can only add messages.
+  const defaultResponseId = data === undefined ? "" : undefined;
+  return {
+    sent: messages,
+    removedIds: removedIds && new Set(removedIds),
+    // The official transport can send application data only.
+    lastResponseId: [lastResponseId, data?.lastResponseId].find(isText) ?? defaultResponseId,
+    resume,
+    requestId: runId,
+    since: isText(since) ? since : "",
+  };
 }
 
 /**
@@ -42,16 +68,16 @@ export function parseRequest({ messages, lastResponseId, resume = [] }) {
  * @throws {RequestError} The request conflicts with a change that its page has not seen, or supplies a forbidden result.
  */
 export function planRequest(transcript, request, clientTools) {
-  const { sent, lastResponseId, resume } = request;
-  const isCurrent = lastResponseId === transcript.latestId;
+  const { sent, resume } = request;
+  const isProven = hasShownAllTurns(transcript, request);
   const last = sent[sent.length - 1];
   if (last.role === "user" && resume.length === 0) {
-    const messages = isCurrent ? followPage(transcript, sent) : appendQuestions(transcript, request);
+    const messages = isProven ? followPage(transcript, request, last.id) : applyQuestion(transcript, request);
     // The backend has removed the question.
     if (messages.at(-1)?.id !== last.id) throw new RequestError(CONFLICT_TEXT, 409);
     return [...encodeChange(transcript, messages, []), ...encodeInterruptions(messages, new Map())];
   }
-  const messages = isCurrent ? followPage(transcript, sent) : transcript.messages;
+  const messages = isProven ? followPage(transcript, request) : transcript.messages;
   const results = acceptResults(transcript, messages, request, clientTools);
   const decisions = resume.filter(({ payload }) => typeof (payload?.approved ?? payload) === "boolean");
   const approvals = decisions.map(({ interruptId, payload }) => [interruptId, payload.approved ?? payload]);
@@ -88,11 +114,45 @@ export function toPrompt(messages) {
 }
 
 /**
- * Return the conversation that a current page shows. Only the content of questions comes from the page.
+ * Return whether a request proves that its page has shown the latest version of every stored turn.
+ * @param {Transcript} transcript
+ * @param {PageRequest} request
+ */
+function hasShownAllTurns({ messages, latestId }, { sent, removedIds, lastResponseId }) {
+  if (!removedIds || lastResponseId !== latestId) return false;
+  const sentById = indexById(sent);
+  return messages.every(({ id, role }) => role !== "user" || sentById.has(id) || removedIds.has(id));
+}
+
+/**
+ * Return the conversation of a page that has shown every turn. An answer that it has missed stays with its question.
+ * @param {Transcript} transcript
+ * @param {PageRequest} request
+ * @param {string} [askedId] The question that gets a new answer.
+ */
+function followPage(transcript, { sent, removedIds }, askedId) {
+  const shown = resolveMessages(transcript, sent);
+  /** Each message of the page, followed by the messages that the page has missed after it. */
+  const groups = new Map(shown.map((message) => [message.id, [message]]));
+  /** @type {Message[]} */
+  const leading = [];
+  let group = leading;
+  let keepsAnswers = true;
+  for (const message of transcript.messages) {
+    const { id, role } = message;
+    if (role === "user") keepsAnswers = groups.has(id) && id !== askedId;
+    group = groups.get(id) ?? group;
+    if (keepsAnswers && !groups.has(id) && !removedIds?.has(id)) group.push(message);
+  }
+  return [leading, ...groups.values()].flat();
+}
+
+/**
+ * Return the messages that a page has sent. Only the content of questions comes from the page.
  * @param {Transcript} transcript
  * @param {Message[]} sent
  */
-function followPage({ versions, overrides }, sent) {
+function resolveMessages({ versions, overrides }, sent) {
   return sent.flatMap((message) => {
     const override = overrides.get(message.id);
     if (override && !override.replacement) return [];
@@ -103,36 +163,46 @@ function followPage({ versions, overrides }, sent) {
 }
 
 /**
- * Return the conversation with the new questions of a stale page, which must not change anything else.
+ * Return the conversation after a question without proof. New questions are appended. A page without `chatConnection`
+ * can also edit or regenerate a stored question, unless it is known to be stale.
  * @param {Transcript} transcript
  * @param {PageRequest} request
  */
-function appendQuestions({ messages, versions, starts }, { sent, lastResponseId }) {
-  const seen = starts.get(lastResponseId)?.messages ?? [];
-  if (versions.has(sent[sent.length - 1].id) || hasChanged(seen, sent, messages)) {
-    throw new RequestError(CONFLICT_TEXT, 409);
-  }
-  // Unknown questions before the page's last answer belong to a chat that was deleted or has expired.
+function applyQuestion(transcript, { sent, removedIds, lastResponseId = transcript.latestId }) {
+  const { messages: stored, versions, starts, latestId } = transcript;
+  const mayEdit = !removedIds && lastResponseId === latestId;
+  const last = sent[sent.length - 1];
+  let kept = stored;
+  // Unknown questions before the page's last answer were refused, or belong to a chat that no longer exists.
   const questions = sent.slice(sent.map(({ role }) => role === "user").lastIndexOf(false) + 1);
-  return [...messages, ...questions.filter(({ id }) => !versions.has(id)).map((each) => toVersion(each, versions))];
+  let added = questions.filter(({ id }) => !versions.has(id));
+  if (versions.has(last.id)) {
+    const index = stored.findIndex(({ id, role }) => id === last.id && role === "user");
+    if (!mayEdit || index < 0) throw new RequestError(CONFLICT_TEXT, 409);
+    kept = stored.slice(0, index);
+    added = [last];
+  }
+  const seen = starts.get(lastResponseId)?.messages ?? [];
+  if (hasChanged(kept, seen, resolveMessages(transcript, sent), removedIds)) {
+    throw new RequestError(mayEdit ? UNPROVEN_TEXT : CONFLICT_TEXT, 409);
+  }
+  return [...kept, ...resolveMessages(transcript, added)];
 }
 
 /**
- * Return whether a page has removed or edited a message that it has seen and that is still in the conversation.
- * @param {Message[]} seen
+ * Return whether a page has removed or edited one of the `kept` messages.
+ * @param {Message[]} kept
+ * @param {Message[]} seen The conversation at the start of the latest response that the page has seen.
  * @param {Message[]} sent
- * @param {Message[]} stored
+ * @param {Set<string> | undefined} removedIds Without them, each absent question of `seen` counts as removed.
  */
-function hasChanged(seen, sent, stored) {
+function hasChanged(kept, seen, sent, removedIds) {
   const sentById = indexById(sent);
-  const storedById = indexById(stored);
-  return seen.some(({ id, role, parts }) => {
-    // A page that loads the history merges a message that has only reasoning into the next one.
-    const isOnlyThinking = parts.length > 0 && parts.every(({ type }) => type === "thinking");
-    if (!storedById.has(id) || isOnlyThinking) return false;
+  const seenQuestions = indexById(seen.filter(({ role }) => role === "user"));
+  return kept.some(({ id, parts }) => {
     const sentParts = sentById.get(id)?.parts;
-    if (!sentParts) return true;
-    return role === "user" && !isSame(sentParts, parts) && !isSame(sentParts, storedById.get(id)?.parts);
+    if (!sentParts) return (removedIds ?? seenQuestions).has(id);
+    return seenQuestions.has(id) && !isSame(sentParts, parts) && !isSame(sentParts, seenQuestions.get(id)?.parts);
   });
 }
 
@@ -273,4 +343,9 @@ function hasValidParts({ role, parts }) {
 /** @param {any} value */
 function isResolution(value) {
   return typeof value?.interruptId === "string" && ["resolved", "cancelled"].includes(value.status);
+}
+
+/** @param {unknown} value */
+function isText(value) {
+  return typeof value === "string";
 }

@@ -1,5 +1,6 @@
 // The state of a TanStack AI chat, built from its events by TanStack AI's own processor. Performs no I/O.
 import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
+import { isSame } from "../chats/json.js";
 import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
 
 /** @import { Event } from "./events.js" */
@@ -12,6 +13,7 @@ import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from 
  * @typedef {object} Start
  * @property {Message[]} messages The conversation at that point.
  * @property {string} appendOffset The offset of the append that ends with the start event.
+ * @property {string} requestId The page's ID for its request, or an empty string.
  */
 
 /**
@@ -71,12 +73,31 @@ export class Transcript {
     return findUnansweredCalls(isFinished && this.#terminal?.outcome?.type !== "cancelled" ? this.messages : []);
   }
 
+  /** @returns {string | undefined} The text with which the latest response has failed. */
+  get error() {
+    return this.#terminal?.type === "RUN_ERROR" ? this.#terminal.message : undefined;
+  }
+
+  /**
+   * Return the number of leading messages that a page already has, if its history is from the response `since`.
+   * @param {Message[]} messages
+   * @param {string} since
+   */
+  countUnchanged(messages, since) {
+    const known = this.starts.get(since)?.messages ?? [];
+    // That response may have changed the messages after its question.
+    const limit = known.map(({ role }) => role).lastIndexOf("user") + 1;
+    let count = 0;
+    while (count < limit && isSame(known[count], messages[count])) count++;
+    return count;
+  }
+
   /** @param {Event} event */
   #apply(event) {
     const name = customName(event);
     if (name === RESPONSE_STARTED) {
       const messages = this.#collect();
-      this.starts.set(event.value, { messages, appendOffset: event.appendOffset });
+      this.starts.set(event.value, { messages, appendOffset: event.appendOffset, requestId: event.requestId ?? "" });
       this.latestId = event.value;
       this.activeId = event.value;
       this.turn = 0;
@@ -86,6 +107,7 @@ export class Transcript {
     } else if (name === RESPONSE_ENDED) {
       if (event.value !== this.activeId) return;
       this.activeId = "";
+      if (event.error) this.#terminal = { type: "RUN_ERROR", message: event.error };
       this.#load(this.#collect());
     } else if (name === MESSAGES_REPLACED) {
       this.#replace(event.value);

@@ -1,0 +1,172 @@
+// The HTTP requests of a TanStack AI page.
+import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
+import { connect, ReadError } from "../durable-streams.js";
+
+/** @import { Options } from "../durable-streams.js" */
+/** @import { ChatEvent, Message } from "./events.js" */
+
+/**
+ * The state from which a page follows a chat.
+ * @typedef {object} History
+ * @property {Message[]} messages
+ * @property {string} path
+ * @property {string} offset
+ * @property {string} lastResponseId The latest response that starts before `offset`.
+ * @property {string} responseId The chat's latest response.
+ * @property {boolean} isPending Whether that response is in flight or waits for a page.
+ * @property {string[]} requestIds The requests of the most recent responses, oldest first.
+ * @property {string} [error] The text with which the latest response has failed before `offset`.
+ * @property {string} [previousResponseId] In a reply, the response before the one that the request has started.
+ */
+
+const RETRY_MS = 1000;
+/** The backend holds a long poll for up to 15 seconds. */
+const RESPONSE_TIMEOUT_MS = 30_000;
+const VISIBILITY_CHECK_MS = 250;
+
+/** The client of one chat's routes. */
+export class Backend {
+  #api;
+  #options;
+  #streams;
+  /** @type {History | undefined} The latest history. The backend omits the messages that are unchanged since then. */
+  #cached;
+
+  /**
+   * @param {string} api
+   * @param {Partial<Options>} options
+   */
+  constructor(api, options) {
+    this.#api = api;
+    this.#options = options;
+    this.#streams = options.url ? connect({ ...options, url: options.url }) : undefined;
+  }
+
+  /** @param {AbortSignal} [signal] */
+  loadHistory(signal) {
+    return this.#fetchHistory((since) => {
+      const query = since ? `?${new URLSearchParams({ since })}` : "";
+      return this.#call(this.#api + query, { signal });
+    });
+  }
+
+  /**
+   * Start a response, and return the history before it.
+   * @param {object} fields
+   * @param {Record<string, string>} [extraHeaders]
+   */
+  send(fields, extraHeaders) {
+    const headers = { ...extraHeaders, "content-type": "application/json" };
+    return this.#fetchHistory((since) => {
+      const body = JSON.stringify({ ...fields, since });
+      return this.#call(this.#api, { method: "POST", headers, body });
+    });
+  }
+
+  /** @param {string} responseId */
+  async stop(responseId) {
+    await this.#call(`${this.#api}/stop/${responseId}`, { method: "POST" });
+  }
+
+  /**
+   * Wait for the events after an offset.
+   * @param {string} path
+   * @param {string} offset
+   * @param {AbortSignal} signal
+   */
+  async readEvents(path, offset, signal) {
+    const page = await this.#poll(path, new URLSearchParams({ offset, live: "long-poll" }), signal);
+    /** @type {ChatEvent[]} */
+    const events = page.status === 204 ? [] : await page.json();
+    const nextOffset = page.headers.get("stream-next-offset") ?? offset;
+    return { events, nextOffset, isClosed: page.headers.has("stream-closed") };
+  }
+
+  /**
+   * Pause the polls of a hidden tab, because a browser opens only six connections to a host over HTTP/1.1.
+   * @param {AbortSignal} signal
+   */
+  async pauseWhileHidden(signal) {
+    while (!this.#streams && globalThis.document?.hidden) await sleep(VISIBILITY_CHECK_MS, signal);
+  }
+
+  /**
+   * Repeat an operation until it succeeds, fails permanently or is aborted.
+   * @template T
+   * @param {() => Promise<T>} operation
+   * @param {AbortSignal} [signal]
+   */
+  async retry(operation, signal) {
+    const { onRetry = console.warn } = this.#options;
+    for (;;) {
+      try {
+        return await operation();
+      } catch (error) {
+        if (signal?.aborted || !isTemporary(error)) throw error;
+        onRetry(/** @type {Error} */ (error));
+        await sleep(RETRY_MS, signal);
+      }
+    }
+  }
+
+  /**
+   * @param {(since: string | undefined) => Promise<Response>} request
+   * @returns {Promise<History>}
+   */
+  async #fetchHistory(request) {
+    const base = this.#cached;
+    const response = await request(base?.lastResponseId);
+    /** @type {History & {keep: number}} */
+    const { keep, ...history } = await response.json();
+    const kept = base?.messages.slice(0, keep) ?? [];
+    this.#cached = { ...history, messages: [...kept, ...history.messages] };
+    // TanStack AI modifies some of the parts that it receives.
+    return structuredClone(this.#cached);
+  }
+
+  /**
+   * @param {string} path
+   * @param {URLSearchParams} query
+   * @param {AbortSignal} signal
+   */
+  #poll(path, query, signal) {
+    if (!this.#streams) return this.#call(`${this.#api}/events?${query}`, { signal });
+    const root = String([this.#options.url].flat()[0]).replace(/\/?$/, "/");
+    const url = root + path.split("/").map(encodeURIComponent).join("/");
+    return this.#streams.fetch(`${url}?${query}`, { signal }).then(checkStatus);
+  }
+
+  /**
+   * Send a request to the backend. On a dead network, it fails after a timeout, and its retry gets a new connection.
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  #call(url, init) {
+    const { credentials, fetch = globalThis.fetch } = this.#options;
+    const timeouts = {
+      responseMs: RESPONSE_TIMEOUT_MS,
+      onTimeout: () => closeDeadConnections(fetch, this.#api, credentials),
+    };
+    return sendWithTimeouts((limited) => fetch(url, limited), { credentials, ...init }, timeouts).then(checkStatus);
+  }
+}
+
+/** @param {unknown} error */
+export function isTemporary(error) {
+  return !(error instanceof ReadError) || error.status >= 500 || error.status === 429;
+}
+
+/** @param {Response} response */
+async function checkStatus(response) {
+  if (response.ok) return response;
+  throw new ReadError({ status: response.status, message: (await response.text()) || undefined });
+}
+
+/**
+ * @param {number} durationMs
+ * @param {AbortSignal} [signal]
+ */
+async function sleep(durationMs, signal) {
+  await new Promise((resolve) => setTimeout(resolve, durationMs));
+  signal?.throwIfAborted();
+}

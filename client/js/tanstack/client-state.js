@@ -1,0 +1,123 @@
+// The state of the TanStack AI client, which a connection can change only through events.
+import { CANCELLED, INTERMEDIATE, MESSAGE_START_TYPES, TERMINAL_TYPES } from "./events.js";
+
+/** @import { ChatEvent, Message } from "./events.js" */
+
+/**
+ * What the client's `error` reports. No event clears it, so it can only become outdated.
+ * @typedef {{kind: "none" | "outdated" | "subscription" | "request"} | {kind: "answer", responseId: string}} ErrorState
+ */
+
+export class ClientState {
+  /** The ID that TanStack AI has given to the page's latest request. */
+  requestId = "";
+  /** @type {ErrorState} */
+  error = { kind: "none" };
+  /**
+   * Whether the status is "streaming" without an assistant message in progress, as after another page's question, or is
+   * an outdated "error". Only the end of such a message, or a request of the page, changes that status.
+   */
+  #isWaitingForAnswer = false;
+  /** @type {Set<string | undefined>} */
+  #runIds = new Set();
+  /** @type {Set<string>} */
+  #activityIds = new Set();
+
+  get isRunning() {
+    return this.#runIds.size > 0;
+  }
+
+  /** @param {string} requestId */
+  startRequest(requestId) {
+    this.requestId = requestId;
+    this.error = { kind: "none" };
+    this.#isWaitingForAnswer = false;
+  }
+
+  /** @param {ChatEvent} event */
+  observe({ type, runId, messageId, role }) {
+    if (MESSAGE_START_TYPES.includes(type)) this.#isWaitingForAnswer = role === "user";
+    if (type === "MESSAGES_SNAPSHOT") this.#isWaitingForAnswer = this.isRunning;
+    if (type === "RUN_STARTED") this.#runIds.add(runId);
+    if (TERMINAL_TYPES.includes(type)) this.#runIds.delete(runId);
+    if (type === "ACTIVITY_SNAPSHOT" && messageId) this.#activityIds.add(messageId);
+  }
+
+  /**
+   * Mark the error as outdated, unless it reports the latest response or a request that has not been stored.
+   * @param {string} responseId The chat's latest response.
+   * @param {(string | undefined)[]} storedRequestIds
+   */
+  reviewError(responseId, storedRequestIds) {
+    const { error } = this;
+    if (error.kind === "none" || error.kind === "outdated") return;
+    if (error.kind === "answer" && error.responseId === responseId) return;
+    if (error.kind === "request" && !storedRequestIds.includes(this.requestId)) return;
+    this.error = { kind: "outdated" };
+    this.#isWaitingForAnswer = true;
+  }
+
+  /**
+   * @param {Message[]} messages
+   * @returns {Generator<ChatEvent>}
+   */
+  *replaceMessages(messages) {
+    // The page may skip the answer's events.
+    if (this.#isWaitingForAnswer) yield* emptyAnswer(CANCELLED);
+    // A snapshot keeps the activities that it omits, so they first become ordinary messages.
+    const activities = [...this.#activityIds].map((id) => ({ id, role: "user", parts: [] }));
+    if (activities.length > 0) yield { type: "MESSAGES_SNAPSHOT", messages: [...messages, ...activities] };
+    yield { type: "MESSAGES_SNAPSHOT", messages };
+    for (const { id, role } of messages) {
+      if (role === "activity") this.#activityIds.add(id);
+    }
+  }
+
+  /**
+   * Set the error and the status that a page has after it has watched an answer fail.
+   * @param {string} message
+   * @param {Message[]} messages The messages that the page shows.
+   */
+  *reportFailure(message, messages) {
+    yield* emptyAnswer({ type: "RUN_ERROR", message });
+    yield* this.replaceMessages(messages);
+  }
+
+  /** End the active runs, but not the page's request. */
+  abandon() {
+    return [...this.#runIds].map((runId) => ({ ...INTERMEDIATE, runId }));
+  }
+
+  /** End the active runs and the page's request, and withdraw pending approvals by replacing them with an empty list. */
+  *reset() {
+    const resetId = `reset-${Math.random()}`;
+    yield* this.abandon();
+    yield* emptyRun(resetId, { type: "RUN_FINISHED", outcome: { type: "interrupt", interrupts: [] } });
+    // While a request is waiting, TanStack AI attributes that list to the request's run.
+    if (this.requestId) yield* emptyRun(this.requestId, CANCELLED);
+    yield* emptyRun(resetId, CANCELLED);
+  }
+}
+
+/**
+ * @param {string} runId
+ * @param {ChatEvent} terminal
+ * @returns {ChatEvent[]}
+ */
+function emptyRun(runId, terminal) {
+  return [
+    { type: "RUN_STARTED", runId },
+    { ...terminal, runId },
+  ];
+}
+
+/**
+ * Return a run that changes the client's status. A snapshot must follow it, to remove its message.
+ * @param {ChatEvent} terminal
+ * @returns {ChatEvent[]}
+ */
+function emptyAnswer(terminal) {
+  const runId = `skipped-${Math.random()}`;
+  const [start, end] = emptyRun(runId, terminal);
+  return [start, { type: "TEXT_MESSAGE_START", messageId: runId, role: "assistant" }, end];
+}

@@ -1,0 +1,87 @@
+// The record of what a page has shown, from which a request gets its proof for each removal.
+//
+// TanStack AI collects the messages of a request, awaits `onResponse`, and only then calls the connection. A message that
+// arrives in between is absent from the request, although the user has not removed it. Each entry therefore has a time.
+import { MESSAGE_START_TYPES } from "./events.js";
+
+/** @import { ChatEvent, Message } from "./events.js" */
+
+/**
+ * A version of the conversation that the page has shown.
+ * @typedef {object} View
+ * @property {number} shownAtMs
+ * @property {string} responseId The latest response in it.
+ * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
+ */
+
+export class DisplayLog {
+  /** @type {View[]} */
+  #views = [{ shownAtMs: 0, responseId: "", refusedIds: new Set() }];
+  /** @type {Map<string, number>} The time since which the page has had each message, unless its user has removed it. */
+  #shownAtMsById = new Map();
+  #snapshotAtMs = 0;
+
+  get hasHistory() {
+    return this.#snapshotAtMs > 0;
+  }
+
+  /** @param {string} responseId */
+  addView(responseId) {
+    this.#views.push({ shownAtMs: Date.now(), responseId, refusedIds: new Set() });
+  }
+
+  /**
+   * Forget the messages that an event takes off the page, so that they do not count as removed by the user.
+   * @param {ChatEvent} event An event that the page is about to apply.
+   */
+  prepare({ type, messages = [] }) {
+    if (type !== "MESSAGES_SNAPSHOT") return;
+    const ids = new Set(listShownIds(messages));
+    this.#shownAtMsById = new Map([...this.#shownAtMsById].filter(([id]) => ids.has(id)));
+  }
+
+  /** @param {ChatEvent} event An event that the page has applied. */
+  observe({ type, messages = [], messageId, parentMessageId }) {
+    const nowMs = Date.now();
+    if (type === "MESSAGES_SNAPSHOT") {
+      this.#shownAtMsById = new Map(listShownIds(messages).map((id) => [id, this.#shownAtMsById.get(id) ?? nowMs]));
+      this.#snapshotAtMs = nowMs;
+    } else if (MESSAGE_START_TYPES.includes(type) || type === "TEXT_MESSAGE_CONTENT") {
+      const id = parentMessageId ?? messageId;
+      if (id && !this.#shownAtMsById.has(id)) this.#shownAtMsById.set(id, nowMs);
+    }
+  }
+
+  /**
+   * Record a request. Return the view from which it was made, and the messages that the user has removed.
+   * @param {Message[]} messages
+   * @param {string} runId TanStack AI's ID for the request, which has the time at which it collected the messages.
+   */
+  addRequest(messages, runId) {
+    const collectedAtMs = Number(/^run-(\d+)-/.exec(runId)?.[1] ?? Date.now());
+    const view = this.#views.filter(({ shownAtMs }) => shownAtMs <= collectedAtMs).at(-1) ?? this.#views[0];
+    const sentIds = new Set(messages.map(({ id }) => id));
+    const removedIds = [];
+    for (const [id, shownAtMs] of this.#shownAtMsById) {
+      if (shownAtMs < collectedAtMs && !sentIds.has(id)) removedIds.push(id);
+    }
+    // A later snapshot has taken the new question off the page.
+    if (this.#snapshotAtMs < collectedAtMs) {
+      for (const id of sentIds) this.#shownAtMsById.set(id, 0);
+    }
+    return { view, removedIds };
+  }
+}
+
+/**
+ * Return the IDs in a snapshot that the page's requests include. TanStack AI omits activities, and merges a message that
+ * has only reasoning into the next answer.
+ * @param {Message[]} messages
+ */
+function listShownIds(messages) {
+  return messages.flatMap(({ id, role, parts = [] }, index) => {
+    const isOnlyThinking = parts.length > 0 && parts.every(({ type }) => type === "thinking");
+    const isMerged = isOnlyThinking && messages[index + 1]?.role === "assistant";
+    return role === "activity" || isMerged ? [] : [id];
+  });
+}

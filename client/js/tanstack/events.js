@@ -1,0 +1,61 @@
+// The AG-UI events and the messages of TanStack AI, with the fields that a connection uses.
+
+/** @typedef {{id: string, role: string, parts?: {type: string}[]}} Message */
+/** @typedef {{metadata?: Record<string, {interruptedRunId?: string}>}} Interrupt */
+
+/**
+ * @typedef {object} ChatEvent
+ * @property {string} type
+ * @property {string} [runId]
+ * @property {string} [messageId]
+ * @property {string} [parentMessageId]
+ * @property {string} [role]
+ * @property {Message[]} [messages]
+ * @property {string} [message] The text of an error.
+ * @property {string} [name] The name of a custom event.
+ * @property {unknown} [value] The value of a custom event.
+ * @property {string} [requestId] The request that has started a response.
+ * @property {string} [error] The text with which a response has failed before its first run.
+ * @property {{type: string, interrupts?: Interrupt[]}} [outcome]
+ */
+
+export const RESPONSE_STARTED = "durable-streams.response-started";
+export const RESPONSE_ENDED = "durable-streams.response-ended";
+export const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+export const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
+export const MESSAGE_START_TYPES = ["TEXT_MESSAGE_START", "TEXT_MESSAGE_CHUNK", "TOOL_CALL_START", "TOOL_CALL_CHUNK"];
+/** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
+export const INTERMEDIATE = { type: "RUN_FINISHED", finishReason: "tool_calls", outcome: undefined };
+/** The end of a run after which TanStack AI neither executes tools nor asks for approvals. */
+export const CANCELLED = { type: "RUN_FINISHED", finishReason: "stop", outcome: { type: "cancelled" } };
+
+/** @param {ChatEvent} event */
+export function customName(event) {
+  return event.type === "CUSTOM" ? event.name : undefined;
+}
+
+/**
+ * Return a run that fails without a message.
+ * @param {string} runId
+ * @param {string} message
+ * @returns {ChatEvent[]}
+ */
+export function failedRun(runId, message) {
+  return [
+    { type: "RUN_STARTED", runId },
+    { type: "RUN_ERROR", runId, message },
+  ];
+}
+
+/**
+ * Bind the interrupts of an event to a page's request. TanStack AI cannot resolve those that name another run.
+ * @param {ChatEvent} event
+ * @param {string} interruptedRunId
+ */
+export function bindInterrupts(event, interruptedRunId) {
+  for (const interrupt of event.outcome?.interrupts ?? []) {
+    const binding = interrupt.metadata?.["tanstack:interruptBinding"];
+    if (binding) binding.interruptedRunId = interruptedRunId;
+  }
+  return event;
+}

@@ -1,0 +1,335 @@
+// The connection of one page to its chat. It shows a history and then follows the stream. A request interrupts that, and
+// the page continues from the request's outcome.
+import { ReadError } from "../durable-streams.js";
+import { isTemporary } from "./backend.js";
+import { ClientState } from "./client-state.js";
+import { DisplayLog } from "./display-log.js";
+import {
+  bindInterrupts,
+  CANCELLED,
+  customName,
+  failedRun,
+  INTERMEDIATE,
+  MESSAGES_REPLACED,
+  RESPONSE_ENDED,
+  RESPONSE_STARTED,
+  TERMINAL_TYPES,
+} from "./events.js";
+
+/** @import { Backend, History } from "./backend.js" */
+/** @import { ChatEvent, Message } from "./events.js" */
+
+/**
+ * @typedef {object} Run
+ * @property {string} runId
+ * @property {object[]} [clientTools]
+ * @property {{interruptId: string}[]} [resume]
+ * @property {Record<string, string>} [headers]
+ */
+
+/**
+ * The outcome of a request:
+ * - `accepted`: The page follows its response from `history`.
+ * - `settled`: It needs no response, because that has ended or another page has sent the same tool results.
+ * - `retryable`: A question has failed for a temporary reason. The page keeps it until the chat changes.
+ * - `failed`: The page returns to the stored messages.
+ * @typedef {{state: "accepted", history: History}
+ *   | {state: "settled"}
+ *   | {state: "retryable", error: unknown, messages: Message[]}
+ *   | {state: "failed", error: unknown}} Outcome
+ */
+
+/** How long a request without a reply tries to learn whether it was stored, before it reports its error. */
+const RECOVERY_TIMEOUT_MS = 5000;
+
+export class Session {
+  #backend;
+  #client = new ClientState();
+  #display = new DisplayLog();
+  #reading = new AbortController();
+  /** @type {Promise<History | undefined> | undefined} It has no result if the page has unsubscribed. */
+  #firstLoad;
+  /** @type {Promise<Outcome> | undefined} The page's latest request, until the page shows its outcome. */
+  #request;
+  #position = {
+    /** The latest response that the page knows of. */
+    responseId: "",
+    /** The response whose events the page is applying. It is an earlier one during a replay. */
+    appliedId: "",
+    /** The offset up to which the page has applied all events. It is empty while the page applies more. */
+    offset: "",
+  };
+  /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
+  #answeredId = "";
+
+  /** @param {Backend} backend */
+  constructor(backend) {
+    this.#backend = backend;
+  }
+
+  get isErrorOutdated() {
+    return this.#client.error.kind === "outdated";
+  }
+
+  /** @param {AbortSignal} signal */
+  async *subscribe(signal) {
+    // The subscriber can be a new client, which has shown nothing.
+    this.#display = new DisplayLog();
+    this.#firstLoad = this.#loadHistory(signal).catch((error) => {
+      if (!signal.aborted) throw error;
+      return undefined;
+    });
+    try {
+      let history = await this.#firstLoad;
+      while (!signal.aborted) {
+        yield* this.#readUntilInterrupted(signal, history);
+        history = undefined;
+      }
+    } catch (error) {
+      this.#client.error = { kind: "subscription" };
+      throw error;
+    }
+  }
+
+  /**
+   * @param {Message[]} messages
+   * @param {object | undefined} data
+   * @param {Run} run
+   */
+  async send(messages, data, run) {
+    if (isToolResult(messages, run)) this.#answeredId = this.#position.appliedId;
+    // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
+    this.#reading.abort();
+    this.#client.startRequest(run.runId);
+    this.#request = this.#submit(messages, data, run);
+    const outcome = await this.#request;
+    if (!("error" in outcome)) return;
+    if (this.#client.requestId === run.runId) this.#client.error = { kind: "request" };
+    throw outcome.error;
+  }
+
+  async stop() {
+    const { requestId } = this.#client;
+    let { responseId } = this.#position;
+    const outcome = await this.#request;
+    if (outcome?.state === "accepted") {
+      responseId = outcome.history.responseId;
+    } else if (outcome) {
+      // The request may have started a response although it has failed.
+      const history = await this.#loadHistory();
+      if (history.requestIds.at(-1) === requestId) responseId = history.responseId;
+    }
+    if (responseId) await this.#backend.retry(() => this.#backend.stop(responseId));
+  }
+
+  /**
+   * Send a request after the first load and the previous request.
+   * @param {Message[]} messages
+   * @param {object | undefined} data
+   * @param {Run} run
+   * @returns {Promise<Outcome>}
+   */
+  async #submit(messages, data, run) {
+    const { runId, clientTools: tools, resume } = run;
+    const { view, removedIds } = this.#display.addRequest(messages, runId);
+    const previous = await this.#request;
+    // The page has not missed a turn if its own previous request is the only new one.
+    if (previous?.state === "accepted" && previous.history.previousResponseId === view.responseId) {
+      view.responseId = previous.history.responseId;
+    }
+    const last = messages.at(-1);
+    const isQuestion = last?.role === "user";
+    const showsRefusedChange = view.refusedIds.size > 0;
+    let change = { messages, removedIds, lastResponseId: view.responseId };
+    if (showsRefusedChange && isQuestion && !view.refusedIds.has(last.id)) {
+      const added = messages.filter(({ id }) => !view.refusedIds.has(id));
+      change = { messages: added, removedIds: [], lastResponseId: "" };
+    }
+    try {
+      await this.#firstLoad;
+      const history = await this.#backend.send({ ...change, data, runId, tools, resume }, run.headers);
+      return { state: "accepted", history };
+    } catch (error) {
+      if (isTemporary(error)) {
+        const state = isQuestion && !showsRefusedChange ? "retryable" : "failed";
+        return (await this.#recover(runId)) ?? { state, error, messages };
+      }
+      // Every open page executes a client tool, and the backend accepts only the first result.
+      const isConflict = error instanceof ReadError && error.status === 409;
+      if (isConflict && isToolResult(messages, run)) return { state: "settled" };
+      for (const { id } of messages) view.refusedIds.add(id);
+      return { state: "failed", error };
+    }
+  }
+
+  /**
+   * Return the outcome of a request if the backend has stored it, and only its reply was lost.
+   * @param {string} requestId
+   * @returns {Promise<Outcome | undefined>}
+   */
+  async #recover(requestId) {
+    const history = await this.#backend.loadHistory(AbortSignal.timeout(RECOVERY_TIMEOUT_MS)).catch(() => undefined);
+    if (!history?.requestIds.includes(requestId)) return undefined;
+    if (history.isPending && history.requestIds.at(-1) === requestId) return { state: "accepted", history };
+    return { state: "settled" };
+  }
+
+  /** @param {AbortSignal} [signal] */
+  #loadHistory(signal) {
+    return this.#backend.retry(() => this.#backend.loadHistory(signal), signal);
+  }
+
+  /**
+   * Yield and record events until the page sends a request, or must load the history again.
+   * @param {AbortSignal} subscription
+   * @param {History} [loaded]
+   */
+  async *#readUntilInterrupted(subscription, loaded) {
+    this.#reading = new AbortController();
+    const signal = AbortSignal.any([subscription, this.#reading.signal]);
+    const display = this.#display;
+    try {
+      for await (const event of this.#read(signal, loaded)) {
+        signal.throwIfAborted();
+        this.#client.observe(event);
+        if (event.type === "RUN_ERROR") this.#client.error = { kind: "answer", responseId: this.#position.responseId };
+        display.prepare(event);
+        yield event;
+        display.observe(event);
+        signal.throwIfAborted();
+      }
+    } catch (error) {
+      if (!signal.aborted) throw error;
+    }
+  }
+
+  /**
+   * Yield the history and the events after it.
+   * @param {AbortSignal} signal
+   * @param {History} [loaded]
+   * @returns {AsyncGenerator<ChatEvent>}
+   */
+  async *#read(signal, loaded) {
+    const outcome = await this.#request;
+    const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
+    const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
+    signal.throwIfAborted();
+    const keepsQuestion = outcome?.state === "retryable" && history.offset === (loaded ?? this.#position).offset;
+    this.#request = undefined;
+    this.#position = { responseId: history.responseId, appliedId: history.lastResponseId, offset: "" };
+    this.#client.reviewError(history.responseId, history.requestIds);
+
+    if (!keepsQuestion) {
+      yield* this.#showHistory(history, accepted !== undefined);
+    } else if (this.#display.hasHistory) {
+      yield* this.#client.reset();
+    } else {
+      const storedIds = new Set(history.messages.map(({ id }) => id));
+      const unsent = outcome.messages.filter(({ id }) => !storedIds.has(id));
+      yield* this.#showHistory({ ...history, messages: [...history.messages, ...unsent] }, false);
+    }
+
+    for await (const events of this.#readBatches(history, signal)) {
+      if (keepsQuestion) return;
+      const needsHistory = yield* this.#showEvents(events, accepted?.responseId);
+      if (needsHistory) return;
+    }
+  }
+
+  /**
+   * @param {History} history
+   * @param {boolean} isReply Whether the page's request waits for the events after this history.
+   */
+  *#showHistory({ messages, lastResponseId, error }, isReply) {
+    const client = this.#client;
+    // The failure of an earlier answer must not hide that of the page's request.
+    const failure = client.error.kind === "request" ? undefined : error;
+    // A reset ends the answer in progress as a success. It also ends the connection status "connecting".
+    const resetsFirst = !isReply && !failure && this.#display.hasHistory;
+    yield* resetsFirst ? client.reset() : client.abandon();
+    yield* client.replaceMessages(messages);
+    this.#display.addView(lastResponseId);
+    if (failure) yield* client.reportFailure(failure, messages);
+    if (!isReply && !resetsFirst) yield* client.reset();
+  }
+
+  /**
+   * Yield the events after a history. An outage does not end the page's request, because reading resumes at its offset.
+   * @param {History} history
+   * @param {AbortSignal} signal
+   */
+  async *#readBatches({ path, offset }, signal) {
+    for (;;) {
+      this.#position.offset = offset;
+      let attemptCount = 0;
+      const read = () => {
+        attemptCount++;
+        return this.#backend.readEvents(path, offset, signal);
+      };
+      const page = await this.#backend.retry(read, signal).catch((error) => {
+        if (attemptCount === 1) throw error;
+      });
+      signal.throwIfAborted();
+      // The chat has expired or was replaced during an outage, so the page needs a new history.
+      if (!page) return;
+      if (page.events.length > 0) {
+        this.#position.offset = "";
+        yield page.events;
+      } else if (!this.#client.isRunning) {
+        await this.#backend.pauseWhileHidden(signal);
+      }
+      if (page.isClosed) throw new ReadError({ status: 410, message: "the chat is closed" });
+      offset = page.nextOffset;
+    }
+  }
+
+  /**
+   * Yield stored events as the page must apply them. Return whether it must load the history instead of the rest.
+   * @param {ChatEvent[]} events
+   * @param {string} [ownResponseId] The response to the page's request.
+   * @returns {Generator<ChatEvent, boolean>}
+   */
+  *#showEvents(events, ownResponseId) {
+    const client = this.#client;
+    const position = this.#position;
+    for (const [index, event] of events.entries()) {
+      const name = customName(event);
+      if (name === MESSAGES_REPLACED) return true;
+      if (name === RESPONSE_ENDED && event.value === position.responseId && event.error) {
+        // The backend has died before it started a run.
+        yield* failedRun(position.responseId, event.error);
+      }
+      const isReplay = position.appliedId !== position.responseId;
+      if (name === RESPONSE_STARTED) {
+        const responseId = String(event.value);
+        if (!isReplay) {
+          client.reviewError(responseId, [event.requestId]);
+          yield* client.reset();
+          position.responseId = responseId;
+        }
+        position.appliedId = responseId;
+        this.#display.addView(responseId);
+      }
+      const isFinish = event.type === "RUN_FINISHED";
+      const isSuperseded = isFinish && events.slice(index).map(customName).includes(RESPONSE_STARTED);
+      // The page must not act on these interrupts, but they have changed their tool calls. The history has the result.
+      if (isSuperseded && !isReplay && event.outcome?.type === "interrupt") return true;
+      const isAnswered = isSuperseded || (isFinish && position.appliedId === this.#answeredId);
+      if (isReplay && TERMINAL_TYPES.includes(event.type)) yield { ...event, ...INTERMEDIATE };
+      else if (isAnswered) yield { ...event, ...CANCELLED };
+      else if (position.appliedId === ownResponseId) yield bindInterrupts(event, client.requestId);
+      else yield event;
+    }
+    return false;
+  }
+}
+
+/**
+ * Return whether a request has only the results of client tools.
+ * @param {Message[]} messages
+ * @param {Run} run
+ */
+function isToolResult(messages, { resume }) {
+  if (!resume) return messages.at(-1)?.role === "assistant";
+  return resume.every(({ interruptId }) => interruptId.startsWith("client_tool_"));
+}

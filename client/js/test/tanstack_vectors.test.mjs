@@ -1,0 +1,32 @@
+// The request rules for TanStack AI. tests/client/ai/test_tanstack_vectors.py runs the same vectors.
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+import { parseRequest, planRequest } from "../server/tanstack/requests.js";
+import { findParts, Transcript } from "../server/tanstack/transcript.js";
+
+const suite = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/tanstack.json", import.meta.url)));
+
+function applyRequest({ chat, request, clientTools = [] }) {
+  const transcript = new Transcript();
+  for (const name of chat) transcript.extend(structuredClone(suite.events[name]));
+  const body = { ...request, messages: request.messages.map((name) => suite.messages[name]) };
+  transcript.extend(planRequest(transcript, parseRequest(body), clientTools));
+  const outputs = {};
+  const approvals = {};
+  for (const { id, output, approval } of findParts(transcript.messages, "tool-call")) {
+    if (output !== undefined) outputs[id] = output;
+    if (approval) approvals[approval.id] = approval.approved;
+  }
+  return { messages: transcript.messages.map(({ parts }) => parts[0].content), outputs, approvals };
+}
+
+for (const { name, result, ...vector } of suite.vectors) {
+  test(name, () => {
+    if (result.status) {
+      assert.throws(() => applyRequest(vector), { status: result.status, message: new RegExp(result.error) });
+    } else {
+      assert.deepEqual(applyRequest(vector), { outputs: {}, approvals: {}, ...result });
+    }
+  });
+}

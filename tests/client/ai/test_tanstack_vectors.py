@@ -1,0 +1,43 @@
+"""The request rules for TanStack AI. ``client/js/test/tanstack_vectors.test.mjs`` runs the same vectors."""
+
+import json
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from durable_streams_client.ai import ag_ui_run_input
+from durable_streams_client.ai.chats import RequestError
+from durable_streams_client.ai.tanstack_log import ChatLog, parse_request
+from durable_streams_client.types import START
+
+SUITE = json.loads((Path(__file__).parent / "vectors" / "tanstack.json").read_text())
+
+
+def apply_request(vector: dict[str, Any]) -> dict[str, Any]:
+    log = ChatLog("chat")
+    for name in vector["chat"]:
+        log.extend(deepcopy(SUITE["events"][name]), START)
+    body = {**vector["request"], "messages": [SUITE["messages"][name] for name in vector["request"]["messages"]]}
+    log.extend(log.plan_request(parse_request(body), vector.get("clientTools", ())), START)
+    messages = log.build_messages()
+    resume = ag_ui_run_input("chat", body, messages).get("resume") or ()
+    return {
+        "messages": [message["parts"][0]["content"] for message in messages],
+        "outputs": {
+            part["id"]: part["output"] for message in messages for part in message["parts"] if "output" in part
+        },
+        "approvals": {entry["interruptId"]: entry["payload"]["approved"] for entry in resume},
+    }
+
+
+@pytest.mark.parametrize("vector", SUITE["vectors"], ids=lambda vector: vector["name"])
+def test_request_has_expected_result(vector: dict[str, Any]) -> None:
+    result = vector["result"]
+    if "status" in result:
+        with pytest.raises(RequestError, match=result["error"]) as raised:
+            apply_request(vector)
+        assert raised.value.status == result["status"]
+    else:
+        assert apply_request(vector) == {"outputs": {}, "approvals": {}, **result}

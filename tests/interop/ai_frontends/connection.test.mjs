@@ -1,0 +1,228 @@
+// The first load, the status and the downloads of a page with `chatConnection`.
+// Usage: node connection.test.mjs CLUSTER_URL
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Cluster } from "durable-streams-cluster/server";
+import { Application, eventually, textOf, url, waitForText } from "./application.mjs";
+
+const FAILURE = "The answer was interrupted.";
+
+/** A network that a test can disconnect. An outage also loses the replies that are in flight. */
+class Network {
+  isOnline = true;
+  failureCount = 0;
+  postCount = 0;
+  downloadedBytes = 0;
+
+  send = async ({ method }, send) => {
+    if (method === "POST") this.postCount++;
+    const response = this.isOnline && (await send());
+    if (!this.isOnline) {
+      this.failureCount++;
+      throw new TypeError("offline");
+    }
+    const { byteLength } = await response.clone().arrayBuffer();
+    this.downloadedBytes += byteLength;
+    return response;
+  };
+
+  async reconnectAfterFailure() {
+    await eventually(() => assert.ok(this.failureCount > 0));
+    this.isOnline = true;
+  }
+}
+
+test("questions wait for a first load that fails, and land after the history", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(2);
+  const network = new Network();
+  network.isOnline = false;
+  const page = app.createPage({ network: network.send });
+  page.sendMessage("first text");
+  page.sendMessage("queued text");
+  await network.reconnectAfterFailure();
+  assert.deepEqual([page.getConnectionStatus(), network.postCount], ["connecting", 0]);
+  await waitForText([page], [...texts, "first text", "An answer", "queued text", "An answer"]);
+  assert.equal(page.getError(), undefined);
+});
+
+test("a refused first load is reported, and the next question loads again", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(1);
+  const headers = { anonymous: "true" };
+  const page = app.createPage({ headers });
+  await page.sendMessage("refused text");
+  assert.deepEqual([page.currentError().status, page.getConnectionStatus()], [401, "error"]);
+  delete headers.anonymous;
+  await page.reload();
+  await waitForText([page], [...texts, "refused text", "An answer"]);
+});
+
+test("a history that arrives during onResponse does not count as removed", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(2);
+  const onResponse = () => eventually(() => assert.deepEqual(textOf(page.getMessages()), texts));
+  const page = app.createPage({ onResponse });
+  page.subscribe();
+  await page.sendMessage("text");
+  assert.deepEqual(textOf(await app.messages()), [...texts, "text", "An answer"]);
+});
+
+test("an interrupting question keeps the answer that its page has not received", async (t) => {
+  const app = new Application(t);
+  const network = new Network();
+  const page = await app.open("chat", {}, (init, send) => (init.body ? send() : network.send(init, send)));
+  network.isOnline = false;
+  page.sendMessage("first text");
+  await eventually(async () => assert.deepEqual(textOf(await app.messages()), ["first text", "An answer"]));
+  page.sendMessage("second text", undefined, { whenBusy: "interrupt" });
+  await network.reconnectAfterFailure();
+  await waitForText([page], ["first text", "An answer", "second text", "An answer"]);
+});
+
+test("a question that fails during the first load is shown after the history, and can be retried", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(1);
+  const failures = [new Response(null, { status: 503 })];
+  const page = app.createPage({ network: async ({ body }, send) => (body && failures.pop()) || send() });
+  await page.sendMessage("text");
+  await waitForText([page], [...texts, "text"]);
+  assert.equal(page.currentError().status, 503);
+  await page.reload();
+  await waitForText([page], [...texts, "text", "An answer"]);
+});
+
+for (const hasOutage of [false, true]) {
+  test(`a page recovers the answer after a lost reply ${hasOutage ? "and an outage" : "alone"}`, async (t) => {
+    const network = new Network();
+    const page = await new Application(t).open("chat", {}, async (init, send) => {
+      if (!init.body) return network.send(init, send);
+      await send();
+      network.isOnline = !hasOutage;
+      throw new TypeError("connection reset");
+    });
+    await page.sendMessage("text");
+    assert.equal(page.currentError()?.message, hasOutage ? "connection reset" : undefined);
+    network.isOnline = true;
+    await waitForText([page], ["text", "An answer"]);
+    assert.deepEqual([page.currentError(), page.getStatus()], [undefined, "ready"]);
+  });
+}
+
+test("a failure is reported live, after an outage and after a reload, until the chat continues", async (t) => {
+  const app = new Application(t);
+  const network = new Network();
+  const pages = [await app.open(), await app.open(), await app.open("chat", {}, network.send)];
+  network.isOnline = false;
+  await pages[0].sendMessage("failure");
+  await network.reconnectAfterFailure();
+  pages.push(await app.open());
+  await waitForText(pages, ["failure", "An "]);
+  for (const page of pages) {
+    await eventually(() => assert.deepEqual([page.currentError()?.message, page.getStatus()], [FAILURE, "error"]));
+    await eventually(() => assert.equal(page.getMessages().length, 2));
+  }
+  await pages[0].sendMessage("text");
+  await waitForText(pages, ["failure", "An ", "text", "An answer"]);
+  for (const page of pages) assert.deepEqual([page.currentError(), page.getStatus()], [undefined, "ready"]);
+});
+
+test("pages report a backend that has died between storing a question and its reply", async (t) => {
+  async function refuseFinalMessage(target, init) {
+    return String(init.body).includes("RUN_ERROR") ? new Response(null, { status: 403 }) : fetch(target, init);
+  }
+  const app = new Application(t, { cluster: new Cluster({ url, fetch: refuseFinalMessage }), leaseSeconds: 3 });
+  const pages = [await app.open(), await app.open()];
+  await pages[0].sendMessage("text");
+  pages.push(await app.open());
+  for (const page of pages) await eventually(() => assert.equal(page.currentError()?.message, FAILURE));
+  await waitForText(pages, ["text"]);
+});
+
+test("an outage does not end the request, so a queued question keeps waiting", async (t) => {
+  const network = new Network();
+  const page = await new Application(t).open("chat", {}, (init, send) =>
+    init.body ? send() : network.send(init, send),
+  );
+  network.isOnline = false;
+  page.sendMessage("text-hangs");
+  page.sendMessage("queued text");
+  await eventually(() => assert.ok(network.failureCount > 1));
+  network.isOnline = true;
+  await eventually(() => assert.deepEqual(textOf(page.getMessages()), ["text-hangs", "An "]));
+  assert.deepEqual([page.getIsLoading(), page.getQueue().length], [true, 1]);
+});
+
+test("a page continues after its chat was deleted during an outage", async (t) => {
+  const app = new Application(t);
+  await app.seed(1);
+  const network = new Network();
+  const page = await app.open("chat", {}, network.send);
+  network.isOnline = false;
+  await app.request("DELETE", "/chat");
+  await network.reconnectAfterFailure();
+  await waitForText([page], []);
+});
+
+for (const method of ["stopResponse", "stop"]) {
+  test(`${method} while offline is delivered later`, async (t) => {
+    const app = new Application(t);
+    const network = new Network();
+    const pages = [await app.open("chat", {}, network.send), await app.open()];
+    pages[0].sendMessage("text-hangs");
+    await eventually(() => assert.deepEqual(textOf(pages[0].getMessages()), ["text-hangs", "An "]));
+    network.isOnline = false;
+    pages[0][method]();
+    await network.reconnectAfterFailure();
+    await waitForText(pages, ["text-hangs", "An "]);
+  });
+}
+
+test("a stop reaches a response whose reply was lost in an outage", async (t) => {
+  const app = new Application(t);
+  const network = new Network();
+  const page = await app.open("chat", {}, (init, send) => {
+    const reply = network.send(init, send);
+    if (init.body) network.isOnline = false;
+    return reply;
+  });
+  await page.sendMessage("text-hangs");
+  const stopping = page.stopResponse();
+  await network.reconnectAfterFailure();
+  await stopping;
+  assert.equal((await (await app.request("GET", "/chat")).json()).isPending, false);
+});
+
+test("a refused question does not make the next one fail, even before the page has dropped it", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(1);
+  const refuse = async ({ body }, send) => (body?.includes("too large") ? new Response(null, { status: 413 }) : send());
+  const page = await app.open("chat", {}, refuse);
+  await page.sendMessage("too large");
+  assert.equal(page.currentError().status, 413);
+  await page.sendMessage("text");
+  assert.equal(page.getError(), undefined);
+  await waitForText([page], [...texts, "text", "An answer"]);
+});
+
+test("in a chat of 200 turns, a page downloads the history once, and then only the changes", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(200);
+  const networks = [new Network(), new Network()];
+  const pages = await Promise.all(networks.map(({ send }) => app.open("chat", {}, send)));
+  function assertDownloads(step, maxBytes) {
+    for (const network of networks) {
+      t.diagnostic(`${step}: ${network.downloadedBytes} bytes`);
+      assert.ok(network.downloadedBytes < maxBytes);
+      network.downloadedBytes = 0;
+    }
+  }
+  assertDownloads("load", 1.1 * JSON.stringify(texts).length);
+  await pages[0].sendMessage("text");
+  await waitForText(pages, [...texts, "text", "An answer"]);
+  assertDownloads("turn", 15_000);
+  pages[0].setMessagesManually(pages[0].getMessages().slice(0, -2));
+  await pages[0].sendMessage("edited text");
+  await waitForText(pages, [...texts, "edited text", "An answer"]);
+  assertDownloads("edit", 15_000);
+});
