@@ -46,6 +46,12 @@ UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")
 FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api cluster/storage lint regression simulation)
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
+# The virtual environment that has the lowest supported version of each dependency.
+LOWEST = .cache/lowest
+LOWEST_INSTALL = $(BIN)/uv pip install --quiet --python $(LOWEST) --requirements -
+LOWEST_PYTEST = $(LOWEST)/bin/python -m pytest --seeds 1 -n 2 --dist worksteal $(call ABORT_AFTER,600) $(ARGS)
+AGENT_FRAMEWORKS = ^(mcp|openai-agents)==
+AGENT_TESTS = $(addprefix tests/client/integrations/,test_mcp.py test_openai_agents.py)
 # Checks that programs are installed. Each argument is PROGRAM=DEBIAN-PACKAGE.
 REQUIRE = sh tests/preflight.sh --debian
 COMPILER = cc=gcc cc=libc6-dev
@@ -97,7 +103,7 @@ notes: $(VENV)/.examples ## Example: people and an agent edit one document, on h
 ##@ Test tiers
 
 # The official suite mostly waits for timeouts, so two cores need more than two jobs.
-test: preflight node ## Lint, types, unit tests, one simulation seed, the official suite on one node; no root
+test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed, the official suite on one node; no root
 	@$(MAKE) --jobs 4 --output-sync lint unit-first-half unit-second-half conformance types sim SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
@@ -212,6 +218,8 @@ nightly-kubernetes-sharding: dev .cache/kubernetes/.installed .cache/seaweedfs/.
 nightly-packaging: node ## Install the npm tarball, and the wheel and the sdist with pip and uv on every Python 3.11-3.14 found
 	$(NIGHTLY) -n 2
 
+nightly-lowest: lowest-python lowest-npm ## Python dependencies and npm peers at the lowest versions that their ranges allow
+
 nightly-benchmark: node ## Check that the benchmark runs; too short to be a measurement
 	@$(REQUIRE) $(COMPILER) wrk=wrk
 	$(BIN)/python -m benchmarks --quick
@@ -234,7 +242,7 @@ lint: node ## Run ruff, import-linter, Biome and tsc; check that generated code 
 types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and generators
 	$(BIN)/mypy
 	$(BIN)/mypy examples
-	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/generate_sync.py tools/javascript.py
+	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/generate_sync.py tools/javascript.py tools/lower_bounds.py
 
 types-tests: dev ## Run mypy leniently on the nightly tests and the shared harnesses
 	$(BIN)/mypy --config-file tests/mypy.ini
@@ -353,6 +361,24 @@ unit-first-half: dev
 
 unit-second-half: dev
 	$(UNIT) $(addprefix --ignore=,$(FIRST_HALF))
+
+# Parts of `make nightly-lowest`.
+
+# The agent frameworks are installed last, because they require later versions of Starlette and PyJWT than we do.
+lowest-python: node
+	@$(REQUIRE) $(COMPILER) $(NETNS) $(POSTGRES)
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
+	$(BIN)/python -m tools.lower_bounds >$(LOWEST)/bounds.txt
+	grep -vE '$(AGENT_FRAMEWORKS)' $(LOWEST)/bounds.txt | $(LOWEST_INSTALL) --group test --group s3-store --editable .
+	$(LOWEST_PYTEST) -m 'not (nightly or serial)' tests/client tests/cluster tests/e2e/postgres \
+		$(addprefix --ignore=,tests/client/js $(AGENT_TESTS))
+	$(LOWEST_PYTEST) tests/e2e/test_backup.py tests/e2e/postgres/test_hard_cases.py
+	grep -E '$(AGENT_FRAMEWORKS)' $(LOWEST)/bounds.txt | $(LOWEST_INSTALL)
+	$(LOWEST_PYTEST) $(AGENT_TESTS)
+
+lowest-npm: node
+	LOWEST_PEERS=1 $(PYTEST) -m 'not nightly' -n 2 --dist worksteal $(ARGS) tests/client/js \
+		$(addprefix tests/interop/,test_ai_sdk*.py test_ai_frontends.py test_tanstack*.py)
 
 # Prerequisites
 
