@@ -40,11 +40,11 @@ export { directFetch } from "./direct-fetch.js";
  *
  * It sends no request until `connect` is called or a message is sent, so it can be created during a render. A message
  * waits for the history, and `stop()` stops the answer on the server.
- * @template Init, Instance
- * @param {new (init: Init) => Instance} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
- * @param {Omit<NoInfer<Init>, "transport"> & TransportOptions & SyncOptions} options The options of that class, with
- *   those of the transport in place of `transport`.
- * @returns {Instance & Connectable}
+ * @template {new (init: never) => object} ChatClass
+ * @param {ChatClass} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
+ * @param {Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions} options The options
+ *   of that class, with those of the transport in place of `transport`.
+ * @returns {InstanceType<ChatClass> & Connectable}
  * @throws {TypeError} An argument is invalid.
  */
 export function createChat(Chat, options) {
@@ -56,7 +56,7 @@ export function createChat(Chat, options) {
   }
   // The public types are structural, because a framework's package can have its own copy of the package `ai`.
   const chat = createSubclassInstance(/** @type {never} */ (Chat), options);
-  return /** @type {Instance & Connectable} */ (chat);
+  return /** @type {InstanceType<ChatClass> & Connectable} */ (chat);
 }
 
 /**

@@ -50,11 +50,11 @@ export type Connectable = {
  *
  * It sends no request until `connect` is called or a message is sent, so it can be created during a render. A message
  * waits for the history, and `stop()` stops the answer on the server.
- * @template Init, Instance
- * @param {new (init: Init) => Instance} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
- * @param {Omit<NoInfer<Init>, "transport"> & TransportOptions & SyncOptions} options The options of that class, with
- *   those of the transport in place of `transport`.
- * @returns {Instance & Connectable}
+ * @template {new (init: never) => object} ChatClass
+ * @param {ChatClass} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
+ * @param {Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions} options The options
+ *   of that class, with those of the transport in place of `transport`.
+ * @returns {InstanceType<ChatClass> & Connectable}
  * @throws {TypeError} An argument is invalid.
  */
-export declare function createChat<Init, Instance>(Chat: new (init: Init) => Instance, options: Omit<NoInfer<Init>, "transport"> & TransportOptions & SyncOptions): Instance & Connectable;
+export declare function createChat<ChatClass extends new (init: never) => object>(Chat: ChatClass, options: Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions): InstanceType<ChatClass> & Connectable;
