@@ -126,8 +126,8 @@ async def send(body: dict[str, Any], user: User) -> Response:
 
 
 @app.get("/api/chat/{chat_id}")
-async def get_history(chat_id: str, user: User) -> Response:
-    return await chats.history_response(chat_id, tenant=user)
+async def get_history(chat_id: str, user: User, after: str = "") -> Response:
+    return await chats.history_response(chat_id, after, tenant=user)
 
 
 @app.get("/api/chat/{chat_id}/stream")

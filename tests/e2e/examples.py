@@ -14,11 +14,16 @@ from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environm
 EXAMPLES = ROOT / "examples"
 
 
-def build_example(name: str, directory: Path) -> Path:
-    """Copy an example into ``directory``, build its pages with the installed Node.js, and return the copy's path."""
+def build_example(name: str, directory: Path, additions: Path | None = None) -> Path:
+    """Copy an example into ``directory``, build its pages with the installed Node.js, and return the copy's path.
+
+    The files under ``additions`` are added to the copy before the build.
+    """
     examples_dir = directory / "examples"
     example_dir = examples_dir / name
     shutil.copytree(EXAMPLES / name, example_dir, ignore=shutil.ignore_patterns("node_modules", "built", ".next"))
+    if additions:
+        shutil.copytree(additions, example_dir, dirs_exist_ok=True)
     shutil.copy(EXAMPLES / "__main__.py", examples_dir)
     (directory / "client").symlink_to(ROOT / "client")  # An example can refer to client/js by a relative path.
     npm.build(example_dir)

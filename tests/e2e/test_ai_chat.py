@@ -49,6 +49,7 @@ RUN_STATUSES = texts(".run b")
 ANSWER_LENGTH = f"({ANSWERS}.at(-1) ?? '').length"
 RUN_LENGTH = f"Number({texts('.run data')}[0] ?? 0)"
 IS_IDLE = f"{texts('footer form button')}[0] === 'Send'"
+IS_LOADING = "document.querySelector('main [role=status]')"
 SHOWS_LOGIN = "document.querySelector('.login')"
 
 
@@ -156,6 +157,7 @@ async def load(tab: Tab, url: str | None = None) -> None:
     await tab.evaluate("window.isStale = true")
     await tab.navigate(url or await tab.evaluate("location.href"))
     await tab.wait_until("!window.isStale && document.querySelector('footer')")
+    await tab.wait_until(f"!{IS_LOADING}")
 
 
 async def expect(tab: Tab, expression: str, value: object) -> None:

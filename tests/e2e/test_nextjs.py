@@ -16,9 +16,9 @@ import httpx
 import pytest
 
 from tests.e2e import examples
-from tests.e2e.devtools import Browser, Tab, running_browser
+from tests.e2e.devtools import TIMEOUT_S, Browser, Tab, running_browser
 from tests.e2e.model_calls import ALERT, ModelCall, ask, click, running_model
-from tests.e2e.test_ai_chat import ANSWERS, QUESTIONS, save_screenshot, texts
+from tests.e2e.test_ai_chat import ANSWERS, IS_LOADING, QUESTIONS, save_screenshot, texts
 from tests.interop.failover.deployment import running_deployment
 from tests.interop.failover.test_node_tutorial import kill_during_write
 from tests.support import nginx, npm
@@ -27,6 +27,8 @@ from tests.support.server_process import LOOPBACK, Process, free_ports, wait_unt
 
 pytestmark = pytest.mark.nightly(part="browser")
 
+ADDITIONS = Path(__file__).with_name("nextjs_additions")
+TRAFFIC_RECORDER = Path(__file__).with_name("chat_traffic.mjs").read_text()
 SCRIPT = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))
 ANSWER = SCRIPT["ANSWER"].strip() + " "
 TITLES = texts("nav a")
@@ -55,7 +57,7 @@ server {{
 @pytest.fixture(scope="module")
 def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the example, which also checks its types, and return its directory."""
-    directory = examples.build_example("nextjs", tmp_path_factory.mktemp("examples"))
+    directory = examples.build_example("nextjs", tmp_path_factory.mktemp("examples"), ADDITIONS)
     model_dir = directory.with_name("ai-chat")
     model_dir.mkdir()
     shutil.copy(examples.EXAMPLES / "ai-chat" / "model.py", model_dir)
@@ -126,9 +128,15 @@ def application(example_dir: Path, tmp_path: Path) -> Iterator[Application]:
 
 
 @pytest.fixture
-def url(example_dir: Path) -> Iterator[str]:
+def word_pause_s() -> float:
+    """Return the scripted model's delay between two words."""
+    return 0.05
+
+
+@pytest.fixture
+def url(example_dir: Path, word_pause_s: float) -> Iterator[str]:
     """Serve the example with its own node and the scripted model, and yield its URL."""
-    env = {"CHAT_PAUSE": "0.05", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
+    env = {"CHAT_PAUSE": str(word_pause_s), "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
     with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, example_url):
         yield example_url
 
@@ -151,6 +159,63 @@ async def wait_until_finished(tab: Tab, calls: list[ModelCall]) -> None:
     await wait_for_texts(tab, ANSWERS, [call.text for call in calls])
     await tab.wait_until(f"{IS_IDLE} && !{IS_GENERATING}")
     assert await tab.evaluate(ALERT) == ""
+
+
+async def expect_turns(tab: Tab, backend: httpx.AsyncClient, questions: list[str]) -> None:
+    """Check that a tab and the stored chat ``large`` have these turns, and wait until the tab has nothing to load."""
+    await wait_for_texts(tab, ANSWERS, [ANSWER] * len(questions))
+    history = (await backend.get("/api/chat/large")).json()
+    await tab.wait_until(f"traffic.watchedId === {history['responseId']!r}")
+    stored = [message["parts"][-1]["text"] for message in history["messages"]]
+    assert stored[0::2] == questions
+    assert stored[1::2] == [ANSWER] * len(questions)
+    assert await tab.evaluate(QUESTIONS) == questions
+    assert await tab.evaluate(ALERT) == ""
+
+
+@pytest.mark.parametrize("word_pause_s", [0])
+async def test_large_chat_survives_early_messages_and_is_downloaded_once(url: str, tmp_path: Path) -> None:
+    """Regression: a message that was sent before the history had arrived replaced the whole chat."""
+    async with running_browser(tmp_path) as browser, httpx.AsyncClient(base_url=url, timeout=TIMEOUT_S) as backend:
+        tab = await browser.open_tab(url)
+        await log_in(tab, "alice", "wonderland")
+        (cookie,) = (await tab.call("Network.getCookies"))["cookies"]
+        backend.cookies.set(cookie["name"], cookie["value"])
+        await tab.navigate("about:blank")
+        questions = [f"Question {number}." + " More text." * 100 for number in range(200)]
+        for number, text in enumerate(questions):
+            message = {"id": f"question-{number}", "role": "user", "parts": [{"type": "text", "text": text}]}
+            (await backend.post("/api/chat", json={"id": "large", "message": message})).raise_for_status()
+        await tab.call("Page.enable")
+        await tab.call("Page.addScriptToEvaluateOnNewDocument", source=TRAFFIC_RECORDER)
+
+        # A mount effect sends a message.
+        await tab.navigate(f"{url}/chat/large/ask")
+        questions.append("Sent on mount")
+        await wait_for_texts(tab, QUESTIONS, questions[-1:])
+        await tab.evaluate("traffic.releaseHistory()")
+        await expect_turns(tab, backend, questions)
+        assert await tab.evaluate("traffic.fullLoads") == 1
+
+        # The user clicks a suggestion while the history is loading.
+        await tab.navigate(f"{url}/chat/large")
+        await tab.wait_until(f"{IS_LOADING} && traffic.fullLoads > 0")
+        questions.append("Will this answer survive a reload?")
+        await click(tab, questions[-1])
+        await wait_for_texts(tab, QUESTIONS, questions[-1:])
+        await tab.evaluate("traffic.releaseHistory()")
+        await expect_turns(tab, backend, questions)
+        assert await tab.evaluate(f"!{IS_LOADING}")
+
+        # A short turn downloads only what has changed.
+        load_bytes = await tab.evaluate("traffic.bytes")
+        questions.append("Hello")
+        await click(tab, "Send", text=questions[-1])
+        await expect_turns(tab, backend, questions)
+        turn_bytes = await tab.evaluate("traffic.bytes") - load_bytes
+        print(f"downloaded {load_bytes} bytes for the history and one turn, and {turn_bytes} bytes for the next turn")
+        assert len(ANSWER) < turn_bytes < 50_000 < load_bytes
+        assert await tab.evaluate("traffic.fullLoads") == 1
 
 
 async def test_tool_edit_sidebar_sharing_and_logout(url: str, tmp_path: Path) -> None:

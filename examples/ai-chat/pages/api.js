@@ -26,6 +26,4 @@ export async function deleteAccount() {
   location.replace("/?login")
 }
 
-export const chatPath = (id) => `/chat/${encodeURIComponent(id)}`
-
 export const pageUrl = (id) => `/?chat=${encodeURIComponent(id)}`

@@ -1,12 +1,12 @@
-// One chat, with the AI SDK's default transport. It talks only to the backend.
+// One chat. It talks only to the backend.
 import { useChat } from "@ai-sdk/react"
-import { syncChat } from "durable-streams-cluster/ai-sdk"
-import { useEffect } from "react"
+import { useEffect, useState } from "react"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Please fail halfway"]
 
 export function Conversation({ chat }) {
-  useEffect(() => syncChat(chat), [chat])
+  const [connection, setConnection] = useState("loading")
+  useEffect(() => chat.connect(setConnection), [chat])
   const { messages, sendMessage, regenerate, stop, status, error } = useChat({ chat })
   const isBusy = status === "submitted" || status === "streaming"
 
@@ -20,10 +20,11 @@ export function Conversation({ chat }) {
   return (
     <main>
       <div className="scroller">
-        {messages.length === 0 ? (
+        {messages.length === 0 && connection !== "loading" && !error ? (
           <Welcome />
         ) : (
           <section>
+            {connection === "loading" && <p role="status">Loading…</p>}
             {messages.map((message) => (
               <article key={message.id} className={message.role}>
                 {message.parts.map((part, index) => (
@@ -32,7 +33,7 @@ export function Conversation({ chat }) {
               </article>
             ))}
             {error && <p role="alert">{error.message}</p>}
-            {!isBusy && (
+            {messages.length > 0 && !isBusy && (
               <button type="button" className="regenerate" onClick={() => regenerate()}>
                 Regenerate
               </button>

@@ -1,9 +1,10 @@
 // The layout and the chat list. A chat's URL is /?chat=ID.
 import { Chat } from "@ai-sdk/react"
 import { generateId } from "ai"
+import { createChat } from "durable-streams-cluster/ai-sdk"
 import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
-import { chatPath, deleteAccount, get, pageUrl, post } from "./api.js"
+import { deleteAccount, get, pageUrl, post } from "./api.js"
 import { Conversation } from "./chat.jsx"
 import { Dashboard } from "./dashboard.jsx"
 import { Login } from "./login.jsx"
@@ -68,8 +69,7 @@ async function loadPage() {
   const session = await get("/session")
   const id = query.get("chat") || `${Date.now()}-${generateId()}` // The dashboard needs IDs that sort by time.
   history.replaceState(null, "", pageUrl(id))
-  const { messages } = await get(chatPath(id))
-  return <App session={session} chat={new Chat({ id, messages })} />
+  return <App session={session} chat={createChat(Chat, { id })} />
 }
 
 const page = await loadPage().catch((error) => <p className="notice">{error.message}</p>)

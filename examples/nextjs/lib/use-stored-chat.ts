@@ -1,13 +1,15 @@
 import { Chat, useChat } from "@ai-sdk/react"
-import { syncChat } from "durable-streams-cluster/ai-sdk"
+import { type ConnectionState, createChat } from "durable-streams-cluster/ai-sdk"
 import { useEffect, useMemo, useState } from "react"
 
-/** Like `useChat`, for a stored chat. `isDenied` becomes true after a logout, or when a share link is revoked. */
+/** Like `useChat`, for a stored chat. `connection` becomes `denied` after a logout, or when a share link is revoked. */
 export function useStoredChat(id: string) {
-  const chat = useMemo(() => new Chat({ id }), [id])
-  const [isDenied, setIsDenied] = useState(false)
+  const chat = useMemo(() => createChat(Chat, { id }), [id])
+  const [connection, setConnection] = useState<ConnectionState>("loading")
+  const isDenied = connection === "denied"
   useEffect(() => {
-    if (!isDenied) return syncChat(chat, { onRetry: ({ status }) => setIsDenied(status === 401 || status === 404) })
+    // A revoked link never works again, so the page stops retrying.
+    if (!isDenied) return chat.connect(setConnection)
   }, [chat, isDenied])
-  return { ...useChat({ chat }), isDenied }
+  return { ...useChat({ chat }), connection }
 }

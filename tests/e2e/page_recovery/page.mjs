@@ -1,8 +1,8 @@
 // The page of test_recovery.py: a Yjs document and a database on one connection, and two chats.
 import { createStateSchema } from "@durable-streams/state/db";
-import { AbstractChat, DefaultChatTransport } from "ai";
+import { AbstractChat } from "ai";
 import { connect } from "durable-streams-cluster";
-import { directFetch, syncChat } from "durable-streams-cluster/ai-sdk";
+import { createChat, directFetch } from "durable-streams-cluster/ai-sdk";
 import { connectStreamDB } from "durable-streams-cluster/stream-db";
 import { connectYjs } from "durable-streams-cluster/yjs";
 import { Awareness } from "y-protocols/awareness";
@@ -53,9 +53,9 @@ globalThis.openPage = async (url, path) => {
 
 /** Open a chat. With `url`, it reads its answers directly from that stream root. */
 globalThis.openChat = (api, id, url) => {
-  const transport = new DefaultChatTransport({ api, fetch: url && directFetch({ url, token }) });
-  const chat = new (class extends AbstractChat {})({ id, transport, state: new ChatState() });
-  syncChat(chat, { api });
+  const fetch = url && directFetch({ url, token });
+  const chat = createChat(AbstractChat, { id, api, fetch, state: new ChatState() });
+  chat.connect();
   return chat;
 };
 

@@ -150,7 +150,8 @@ def create_backend(chats: UIMessageStreams, root: str, may_finish: asyncio.Event
         return await chats.send_response(body["id"], body, generate, tenant="ann", read_url=read_url)
 
     async def history(request: Request) -> Response:
-        return await chats.history_response(request.path_params["id"], tenant="ann")
+        after = request.query_params.get("after", "")
+        return await chats.history_response(request.path_params["id"], after, tenant="ann")
 
     async def resume(request: Request) -> Response:
         return await chats.resume_response(request.path_params["id"], tenant="ann")
@@ -212,6 +213,7 @@ async def test_answers_continue_after_all_connections_have_died(tmp_path: Path) 
                 proxy.kill_connections()
             may_finish.set()
             await page.tab.wait_until("chats.every((chat) => answerOf(chat) === 'one two')")
+            await page.tab.wait_until("chats.every((chat) => chat.status === 'ready' && !chat.error)")
 
 
 async def test_document_is_read_after_the_tab_was_hidden_twice_during_an_outage(tmp_path: Path) -> None:

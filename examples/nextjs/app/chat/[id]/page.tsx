@@ -8,8 +8,8 @@ const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answe
 
 export default function ChatPage() {
   const { id } = useParams<{ id: string }>()
-  const { messages, sendMessage, regenerate, stop, status, error, isDenied } = useStoredChat(id)
-  if (isDenied) redirect("/login")
+  const { messages, sendMessage, regenerate, stop, status, error, connection } = useStoredChat(id)
+  if (connection === "denied") redirect("/login")
   const isBusy = status === "submitted" || status === "streaming"
 
   function send(form: FormData) {
@@ -25,6 +25,7 @@ export default function ChatPage() {
     <main>
       <div className="scroller">
         <section>
+          {connection === "loading" && <p role="status">Loading…</p>}
           {messages.map((message) => (
             <Message key={message.id} message={message}>
               {message.role === "user" && !isBusy && <Button label="Edit" onClick={() => edit(message)} />}

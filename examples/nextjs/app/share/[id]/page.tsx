@@ -6,11 +6,12 @@ import { useStoredChat } from "@/lib/use-stored-chat"
 /** A share ID takes the place of a chat ID. It needs no login, and allows only reading. */
 export default function SharePage() {
   const { id } = useParams<{ id: string }>()
-  const { messages, error, isDenied } = useStoredChat(id)
-  if (isDenied) return <main role="alert">This chat is no longer shared.</main>
+  const { messages, error, connection } = useStoredChat(id)
+  if (connection === "denied") return <main role="alert">This chat is no longer shared.</main>
   return (
     <main>
       <section>
+        {connection === "loading" && <p role="status">Loading…</p>}
         {messages.map((message) => (
           <Message key={message.id} message={message} />
         ))}
