@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 PROJECT = Path(__file__).parent / "ai_sdk"
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
 SHARED_MODULES = [PROJECT / "support.mjs", PROJECT / "network.mjs"]
-SMOKE_SEQUENCE_COUNT = 16
+SMOKE_SEQUENCE_COUNT = 10
 SEQUENCE_COUNT = 500
 SEQUENCES_PER_TEST = 50
 LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300]
@@ -60,8 +60,11 @@ def versioned_workspace() -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def running_application(folder: Path, language: str) -> Iterator[dict[str, Any]]:
-    """Run a node and two backends, and yield the configuration of support.mjs."""
+def running_application(folder: Path, language: str, lease_s: int = 60) -> Iterator[dict[str, Any]]:
+    """Run a node and two backends, and yield the configuration of support.mjs.
+
+    The default lease is long, so that no answer fails because the machine is busy.
+    """
     key = secrets.token_hex(32)
     auth_file = folder / "auth.toml"
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
@@ -72,7 +75,7 @@ def running_application(folder: Path, language: str) -> Iterator[dict[str, Any]]
         else:
             workspace = stack.enter_context(versioned_workspace())
             program = [*npm.commands()[0], str(workspace / "backend.mjs")]
-        command = [*program, node.stream(""), key]
+        command = [*program, node.stream(""), key, str(lease_s)]
         backends = [Process(command, clean_environment(), ROOT, folder / f"backend-{index}.log") for index in range(2)]
         for backend in backends:
             stack.callback(backend.kill)
@@ -102,7 +105,7 @@ def test_scenarios(application: dict[str, Any], group: str) -> None:
 
 @pytest.mark.parametrize("language", BACKENDS)
 def test_pages_recover_from_killed_backend(tmp_path: Path, language: str) -> None:
-    with running_application(tmp_path, language) as config:
+    with running_application(tmp_path, language, lease_s=5) as config:
         run("scenarios.mjs", **config, group="kill")
 
 

@@ -438,7 +438,11 @@ class UIMessageStreams(ChatBackend):
 
     async def _replay_last_message(self, chat: UIChatLog, read_url: str | None, sdk_version: int) -> Response:
         message = chat.transcript.messages[-1]
-        replay = [*replay_chunks(message, sdk_version), chat.terminal or {"type": "finish"}]
+        terminal = chat.terminal
+        if terminal is None and message["metadata"]["responseStatus"] == "failed":
+            # After a backend update, only the status of the message is known.
+            terminal = error_chunk("The answer was interrupted.")
+        replay = [*replay_chunks(message, sdk_version), terminal or {"type": "finish"}]
         events = await asyncio.to_thread(_encode_events, replay)
         if read_url is None:
             return Response(events + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")

@@ -65,10 +65,10 @@ export class Synchronizer {
   #delivery;
   /** @type {{error: Error, refusedId?: string} | undefined} An error that a reconnection does not resolve. */
   #failure;
-  /** The ID of the last response whose end the page has reported. */
+  /** The ID of the last response whose end the page has reported since its last request. */
   #reportedId = "";
-  /** The ID of the last answer whose delivery has ended early, unless the user has stopped it. */
-  #interruptedId = "";
+  /** Whether the user has clicked Stop since the last request. */
+  #isStopped = false;
 
   /**
    * @param {AbstractChat<UIMessage>} chat
@@ -114,6 +114,8 @@ export class Synchronizer {
     const chat = this.#chat;
     const refusedId = this.#failure?.refusedId;
     this.#failure = undefined;
+    this.#reportedId = "";
+    this.#isStopped = false;
     if (refusedId) chat.messages = this.#conversation.discardRefused(refusedId, chat.messages);
 
     const last = chat.lastMessage;
@@ -142,7 +144,7 @@ export class Synchronizer {
   /** Stop the answer on the server, as soon as the backend can be reached. */
   stop() {
     this.#stop.recordStop(this.#conversation.answer);
-    this.#interruptedId = "";
+    this.#isStopped = true;
     if (!this.#stop.isPending) return;
     this.#backgroundState = "loading";
     this.#wake();
@@ -160,7 +162,6 @@ export class Synchronizer {
       delivery.cancel();
     }
     if (delivery.state === "complete") this.#reportedId = delivery.responseId;
-    if (delivery.state === "broken" || delivery.state === "cancelled") this.#interruptedId = delivery.answerId;
     if (delivery.state === "broken") this.#connection.report("reconnecting");
     this.#backgroundState = delivery.state === "broken" ? "delayed" : "loading";
     this.#wake();
@@ -268,11 +269,11 @@ export class Synchronizer {
       return;
     }
     chat.clearError();
-    if (!answer || chat.lastMessage?.id !== answer.id) return;
-    if (isStreaming(answer) || answer.parts.some(isPendingCall)) {
+    const isShown = answer && chat.lastMessage?.id === answer.id;
+    if (isShown && (isStreaming(answer) || answer.parts.some(isPendingCall))) {
       // The replay of a finished answer executes the client tools that the page has missed.
       if (responseId !== this.#reportedId && responseId !== this.#stop.deliveredId) this.#backgroundState = "resuming";
-    } else if (responseStatus === "finished" && answer.id === this.#interruptedId) {
+    } else if (!this.#isStopped) {
       this.#continueQueue();
     }
   }

@@ -1,7 +1,7 @@
 // A chat backend for Vercel's AI SDK, as specified in docs/reference/ai-sdk.md.
 // SPDX-License-Identifier: Apache-2.0
 import { ChatLog } from "./ai-sdk/log.js";
-import { isUnfinishedTool, MessageBuilder, replayChunks } from "./ai-sdk/messages.js";
+import { ERROR_CHUNK, isUnfinishedTool, MessageBuilder, replayChunks } from "./ai-sdk/messages.js";
 import { applyRequest, applyUpdate, parseRequest, toPrompt } from "./ai-sdk/requests.js";
 import { followResponse, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
 import { ChatBackend } from "./chats/backend.js";
@@ -148,8 +148,11 @@ export function createChatHandler(options) {
     const last = transcript.messages.at(-1);
     if (last?.role !== "assistant") return respond();
     const initial = transcript.extendedMessage;
-    if (!initial || !isStreaming)
-      return replayResponse([...(await replayChunks(last)), terminal ?? { type: "finish" }]);
+    if (!initial || !isStreaming) {
+      // After a backend update, only the status of the message is known.
+      const end = terminal ?? (last.metadata?.responseStatus === "failed" ? ERROR_CHUNK : { type: "finish" });
+      return replayResponse([...(await replayChunks(last)), end]);
+    }
     return follow(chat, initial, initial.parts.length > 0 ? await replayChunks(initial) : []);
   }
 

@@ -4,7 +4,7 @@ import { convertToModelMessages, jsonSchema, stepCountIs, streamText, tool } fro
 import { Cluster, mint, tenantPrefix } from "durable-streams-cluster/server";
 import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
 
-const [url, signingKey] = process.argv.slice(2);
+const [url, signingKey, leaseSeconds] = process.argv.slice(2);
 const USER = "alice";
 const PAUSES_MS = { hangs: 3_600_000, dies: 300, lasts: 16_000, slow: 300 };
 const USAGE = { inputTokens: { total: 1 }, outputTokens: { total: 1 } };
@@ -25,6 +25,8 @@ async function* play(kind, ending, question, signal) {
   if (kind === "text") {
     yield { type: "text-start", id };
     yield { type: "text-delta", id, delta: "Answer to " };
+    // Pages get the text of an error part, but a generic text after an exception.
+    if (ending === "errs") yield { type: "error", error: "scripted failure" };
     await applyEnding(ending, signal);
     yield { type: "text-delta", id, delta: question };
     yield { type: "text-end", id };
@@ -83,7 +85,7 @@ function createHandlers(options) {
   return { default: createChatHandler(common), direct: createChatHandler({ ...common, readUrl: url }) };
 }
 
-const handlers = createHandlers();
+const handlers = createHandlers({ leaseSeconds: Number(leaseSeconds) });
 
 /** Return handlers whose writer is as silent as a dead process: its appends and heartbeats never arrive. */
 function createDyingHandlers() {

@@ -1,4 +1,4 @@
-// A process of the TypeScript backend. Usage: node backend.mjs STREAM_ROOT SIGNING_KEY
+// A process of the TypeScript backend. Usage: node backend.mjs STREAM_ROOT SIGNING_KEY LEASE_SECONDS
 import { createServer } from "node:http";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";

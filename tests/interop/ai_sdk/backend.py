@@ -1,4 +1,4 @@
-"""A backend process with a scripted model. Usage: python -m MODULE GRPC_TARGET READ_URL SIGNING_KEY
+"""A backend process with a scripted model. Usage: python -m MODULE GRPC_TARGET READ_URL SIGNING_KEY LEASE_SECONDS
 
 A user's message is ``KIND ENDING NUMBER``. The kind selects a text answer, a tool call or a recorded provider stream.
 The ending says what happens halfway through the answer.
@@ -43,7 +43,7 @@ async def approved_tool(city: str) -> str:
 async def play(items: list[Any], ending: str) -> AsyncIterator[Any]:
     for index, item in enumerate(items):
         if index == len(items) // 2:
-            if ending == "fails":
+            if ending in ("fails", "errs"):
                 raise RuntimeError("scripted failure")
             await asyncio.sleep({"hangs": 3600, "dies": 0.3, "lasts": 16, "slow": 0.3}.get(ending, 0))
         yield item
@@ -101,7 +101,7 @@ def generate_with_pydantic_ai(messages: list[Any]) -> AsyncIterator[Any]:
     return adapter.run_stream(model=FunctionModel(stream_function=lambda _messages, _info: play(items, ending)))
 
 
-async def main(target: str, read_url: str, key: str) -> None:
+async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
     app = FastAPI()
     token = tokens.mint(key, create=TENANTS, append=TENANTS, read=TENANTS, delete=TENANTS, list=TENANTS)
 
@@ -173,7 +173,7 @@ async def main(target: str, read_url: str, key: str) -> None:
 
     async with (
         Client(target, token=token) as client,
-        UIMessageStreams(client, format_error=repr) as chats,
+        UIMessageStreams(client, lease_duration_s=int(lease_s), format_error=repr) as chats,
         serving(app) as (server, url),
     ):
         server.config.timeout_keep_alive = 3600  # Closing an idle connection could race with its next request.

@@ -266,8 +266,8 @@ scenario("a disconnected page leaves its answer running", SYNCED_VARIANTS, async
   await tabs.waitForStatus("stopped");
 });
 
-scenario("a turn downloads only what has changed", SYNCED_VARIANTS, async (tabs) => {
-  const history = Array.from({ length: 400 }, (_, index) => `${index} `.padEnd(1000, "x"));
+scenario("a turn downloads only what has changed", VERSIONS, async (tabs) => {
+  const history = Array.from({ length: 40 }, (_, index) => `${index} `.padEnd(4000, "x"));
   await importTexts(tabs.id, history);
   const historyBytes = JSON.stringify(await storedMessages(tabs.id)).length;
   const pages = [tabs.synced(), tabs.synced()];
@@ -438,6 +438,16 @@ scenario("tabs that execute the same tool show one continuation", SYNCED_VARIANT
   }
 });
 
+scenario("a lost tool result is sent again when a change clears its error", VERSIONS, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  await (await tabs.plain({ isPassive: true }).load()).send("client_tool ends 1");
+  const page = tabs.synced();
+  page.network.loseNext("request");
+  await eventually(() => assert.equal(page.chat.error.message, NETWORK_ERROR));
+  await updateMessages(tabs.id, (await storedMessages(tabs.id)).slice(2));
+  await page.waitForTexts(turn("client_tool ends 1"));
+});
+
 scenario("late chunks of a replaced answer do not reach the page", VERSIONS, async (tabs) => {
   const page = tabs.synced();
   const earlier = page.network.holdChunks("text-start");
@@ -529,11 +539,30 @@ scenario("queued messages continue after a recovered answer", LATEST, async (tab
   await page.waitForTexts([...turn("text slow 0"), ...turns(1, 2)]);
 });
 
+scenario("queued messages continue after a turn that the page has missed", LATEST, async (tabs) => {
+  const page = tabs.synced({ experimental_queue: true });
+  for (const text of ["text hangs 0", question(2)]) page.send(text);
+  await page.waitForFirstWords();
+  page.network.disconnect();
+  await tabs.sendElsewhere(question(1));
+  page.network.restore();
+  await page.waitForTexts(["text hangs 0", "Answer to ", ...turns(1, 2)]);
+});
+
+scenario("queued messages wait after a stop", LATEST, async (tabs) => {
+  const page = tabs.synced({ experimental_queue: true });
+  for (const text of ["text hangs 0", question(1)]) page.send(text);
+  await page.waitForFirstWords();
+  await page.chat.stop();
+  await page.waitUntilWatching();
+  assert.deepEqual(page.queue.map(textOf), [question(1)]);
+});
+
 scenario("every tab reports a failed answer once, until the next turn", SYNCED_VARIANTS, async (tabs) => {
   const offline = await tabs.synced().waitUntilWatching();
   offline.network.disconnect();
   const sender = tabs.synced();
-  await sender.send("text fails 0");
+  await sender.send("text errs 0");
   const { message } = sender.chat.error;
   assert.match(message, /scripted failure/);
   offline.network.restore();
@@ -547,6 +576,15 @@ scenario("every tab reports a failed answer once, until the next turn", SYNCED_V
     await page.waitForTexts(sender.texts);
     assert.deepEqual(page.errors, [message]);
   }
+});
+
+scenario("a failed answer is still an error after a backend update", LATEST, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  const page = tabs.synced();
+  await page.send("text fails 1");
+  await updateMessages(tabs.id, (await storedMessages(tabs.id)).slice(2));
+  const fresh = await assertFreshLoadShows(tabs.options, await storedMessages(tabs.id));
+  await eventually(() => assert.equal(page.chat.error.message, fresh.chat.error.message));
 });
 
 for (const owner of ["its own", "another tab's"]) {

@@ -48,6 +48,7 @@ const REFUSAL = "scripted refusal";
 const CONFLICT = /changed in another tab|removed or replaced/;
 const ANSWER_FAILURE = /scripted (failure|death)|The answer was interrupted/;
 const ACTION_COUNT = 8;
+const CONCURRENCY = 10;
 const counts = {};
 
 function count(name) {
@@ -98,6 +99,7 @@ class Sequence {
   /** The versions of the messages that the backend's own code has removed. */
   moderated = new Set();
   #draws = 0;
+  #hangingAnswer;
   #lastWrite = Promise.resolve();
   #fail;
   #failure = new Promise((_resolve, reject) => {
@@ -145,7 +147,9 @@ class Sequence {
     for (const tab of [0, 1]) await this.reload(tab);
     let tab = 0;
     for (let step = 0; step < ACTION_COUNT; step++) {
-      await sleep(this.pick([0, 30, 200, 500]));
+      await sleep(this.pick([0, 0, 30, 200]));
+      const waitsForAnswer = this.pick([true, false]);
+      if (waitsForAnswer) await eventually(() => assert.ok(!this.tabs[tab].isBusy || this.#hangingAnswer));
       tab = this.pick([tab, tab, 1 - tab]);
       const page = this.tabs[tab];
       let action = this.pick(ACTIONS);
@@ -190,6 +194,7 @@ class Sequence {
     page.witness.assertRemovalsAreIntended(before, after);
     assert.ok(!after.some((message) => this.moderated.has(versionOf(message))), "a moderated message has returned");
     assertPrompt({ prompt: JSON.parse(response.headers.get("x-prompt")), sent, after, isSynced: page.isSynced });
+    this.#hangingAnswer = lastQuestion(after).includes("hangs") ? after.at(-1) : undefined;
     this.prompts.set(after.at(-1).metadata.responseId, lastQuestion(after));
     for (const message of after.filter(isQuestion)) this.storedTexts.add(textOf(message));
     for (const other of this.tabs) other.isStale ||= other !== page || lastQuestion(after).includes("dies");
@@ -221,10 +226,9 @@ class Sequence {
   }
 
   async stopHangingAnswer() {
-    const stored = await storedMessages(this.options.id);
-    const hangs = statusOf(stored) === "streaming" && lastQuestion(stored).includes("hangs");
-    if (hangs) await stopResponse(this.options.id, stored.at(-1));
-    return stored;
+    const answer = this.#hangingAnswer;
+    this.#hangingAnswer = undefined;
+    if (answer) await stopResponse(this.options.id, answer);
   }
 
   // Actions
@@ -407,11 +411,12 @@ class Sequence {
     const stored = await eventually(async () => {
       const lastWrite = this.#lastWrite;
       await lastWrite;
-      const messages = await this.stopHangingAnswer();
-      assert.notEqual(statusOf(messages), "streaming");
+      await this.stopHangingAnswer();
       const areIdle = () =>
         this.tabs.every((page) => (page.isSynced ? page.isWatching : !page.isBusy && !page.isResuming));
       assert.ok(areIdle(), "a page is still busy");
+      const messages = await storedMessages(this.options.id);
+      assert.notEqual(statusOf(messages), "streaming");
       const fresh = await assertFreshLoadShows(this.options, messages);
       for (const page of this.tabs) {
         if (page.isSynced) this.assertStatusIsTrue(page, messages, fresh.chat.error?.message);
@@ -455,7 +460,7 @@ class Sequence {
     }
     assert.equal(error, freshError);
     // The AI SDK holds its queue after a stop or a failure, and while it waits for the user.
-    const mayHoldQueue = page.hasStopped || page.pendingApproval || statusOf(stored) !== "finished";
+    const mayHoldQueue = page.hasStopped || page.pendingApproval || error;
     if (page.queue.length > 0) return assert.ok(mayHoldQueue, "the queue is stuck");
     page.assertShows(page.hasStopped ? withUnsentToolAnswers(stored, page) : stored);
     const hasPendingTool = page.chat.lastMessage?.parts.some(({ state }) => state === "input-available");
@@ -489,4 +494,7 @@ function withUnsentToolAnswers(messages, page) {
 }
 
 process.on("exit", () => console.log(JSON.stringify(counts)));
-await runAndExit(config.seeds.map((seed) => new Sequence(seed)));
+await runAndExit(
+  config.seeds.map((seed) => new Sequence(seed)),
+  CONCURRENCY,
+);

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const CONCURRENCY = 16;
+const WAIT_TIMEOUT_MS = 40_000;
 const TEST_TIMEOUT_MS = 120_000;
 const MAX_FAILURES = 8;
 
@@ -31,8 +31,11 @@ export async function updateMessages(id, messages) {
 
 /** Store a conversation whose texts alternate between the user and the assistant. */
 export function importTexts(id, texts) {
-  const toMessage = (text, index) =>
-    withText({ id: `imported-${index}`, role: index % 2 ? "assistant" : "user" }, text);
+  const toMessage = (text, index) => ({
+    id: `imported-${index}`,
+    role: index % 2 ? "assistant" : "user",
+    parts: [{ type: "text", text, state: "done" }],
+  });
   return updateMessages(id, texts.map(toMessage));
 }
 
@@ -46,11 +49,12 @@ export async function stopResponse(id, message) {
 }
 
 export async function eventually(check) {
+  const deadline = performance.now() + WAIT_TIMEOUT_MS;
   for (let attempt = 1; ; attempt++) {
     try {
       return await check();
     } catch (error) {
-      if (attempt === 50) throw error;
+      if (performance.now() > deadline) throw error;
       await sleep(20 * attempt);
     }
   }
@@ -60,7 +64,7 @@ export async function eventually(check) {
  * Run tests concurrently, print their failures, and exit the process.
  * @param {{name: string, run: () => Promise<void>, describe?: () => string, close?: () => void}[]} tests
  */
-export async function runAndExit(tests) {
+export async function runAndExit(tests, concurrency = 16) {
   const waiting = [...tests];
   let passedCount = 0;
   let failedCount = 0;
@@ -76,9 +80,10 @@ export async function runAndExit(tests) {
         console.log(`FAILED ${test.name}\n${test.describe?.() ?? ""}\n${error.stack}\n`);
       }
       test.close?.();
+      if ((passedCount + failedCount) % 25 === 0) console.log(`${passedCount + failedCount} tests have ended`);
     }
   }
-  await Promise.all(Array.from({ length: CONCURRENCY }, work));
+  await Promise.all(Array.from({ length: concurrency }, work));
   console.log(`${passedCount} of ${tests.length} passed`);
   process.exit(passedCount > 0 && failedCount === 0 ? 0 : 1);
 }
