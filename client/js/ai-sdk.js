@@ -71,6 +71,8 @@ function createSubclassInstance(Chat, options) {
     #synchronizer;
 
     constructor() {
+      const shouldContinue = async () =>
+        Boolean(await sendAutomaticallyWhen?.({ messages: this.messages })) && this.#synchronizer.canContinue;
       super({
         ...options,
         transport: {
@@ -78,15 +80,14 @@ function createSubclassInstance(Chat, options) {
           sendMessages: async (request) => this.#synchronizer.submit(request),
           reconnectToStream: async ({ abortSignal }) => this.#synchronizer.takeResumedStream(abortSignal),
         },
-        sendAutomaticallyWhen: async (context) =>
-          Boolean(await sendAutomaticallyWhen?.(context)) && this.#synchronizer.canContinue,
+        sendAutomaticallyWhen: shouldContinue,
       });
       /** @param {Error} error */
       const showError = (error) => {
         super.setStatus({ status: "error", error });
         onError?.(error);
       };
-      this.#synchronizer = new Synchronizer(this, new ChatRoutes(options), { showError, onRetry });
+      this.#synchronizer = new Synchronizer(this, new ChatRoutes(options), { showError, onRetry, shouldContinue });
 
       // The base class defines these methods as fields, so an override cannot reach them through `super`.
       const { sendMessage, stop } = /** @type {AbstractChat<UIMessage>} */ (this);

@@ -23,6 +23,8 @@ export class Conversation {
   #base;
   /** @type {Set<string>} The IDs of all messages that are known to have been stored. */
   #storedIds = new Set();
+  /** @type {Map<string, UIMessage["parts"][number]>} The answered tool calls, which a replay resets on the page. */
+  #answeredCalls = new Map();
   /** The cursor of the last history, or an empty string before the first one. */
   cursor = "";
   /** The ID of the newest response or update that the page has shown. Requests send it as their proof. */
@@ -30,7 +32,7 @@ export class Conversation {
 
   /** @param {UIMessage[]} initialMessages */
   constructor(initialMessages) {
-    this.#base = [...initialMessages];
+    this.#base = initialMessages.filter(canBeStored);
   }
 
   get isLoaded() {
@@ -60,7 +62,9 @@ export class Conversation {
     // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
     for (const id of history.removedIds) this.#storedIds.add(id);
 
-    const stored = this.#stored.map((message) => (message === this.answer ? withToolAnswers(message, page) : message));
+    const stored = this.#stored.map((message) =>
+      message === this.answer ? this.#withToolAnswers(message, page) : message,
+    );
     if (isSameConversation(oldBase, stored) && !unsent.some(({ id }) => this.#storedIds.has(id))) {
       const answers = new Map(stored.filter(({ role }) => role === "assistant").map((answer) => [answer.id, answer]));
       const messages = page.map((message) => answers.get(message.id) ?? message);
@@ -77,7 +81,7 @@ export class Conversation {
    * @param {UIMessage[]} page
    */
   confirm(sent, answer, page) {
-    this.#base = [...sent.filter(({ id }) => id !== answer.id), answer];
+    this.#base = [...sent.filter((message) => canBeStored(message) && message.id !== answer.id), answer];
     this.responseId = metadataOf(answer).responseId ?? "";
     for (const { id } of this.#base) this.#storedIds.add(id);
 
@@ -108,6 +112,41 @@ export class Conversation {
     let start = page.length;
     while (page[start - 1]?.role === "user" && !this.#storedIds.has(page[start - 1].id)) start--;
     return page.slice(start);
+  }
+
+  /** @param {string} id */
+  hasStored(id) {
+    return this.#storedIds.has(id);
+  }
+
+  /**
+   * Return whether the backend can derive a request's messages from the last one alone.
+   * @param {UIMessage[]} request
+   */
+  changesOnlyLast(request) {
+    const index = this.#base.findIndex(({ id }) => id === request.at(-1)?.id);
+    const earlier = index < 0 ? this.#base : this.#base.slice(0, index);
+    return isSameConversation(request.slice(0, -1).filter(canBeStored), earlier);
+  }
+
+  /**
+   * Return a stored answer with the tool results and approvals that the page has not sent yet.
+   * @param {UIMessage} stored
+   * @param {UIMessage[]} page
+   */
+  #withToolAnswers(stored, page) {
+    /** @type {(callId: string, index: number) => string} Some providers reuse a call ID in a later step. */
+    const keyOf = (callId, index) => `${metadataOf(stored).responseId} ${index} ${callId}`;
+    const localParts = page.find((message) => isSameVersion(message, stored))?.parts ?? [];
+    for (const [index, part] of localParts.entries()) {
+      const isAnswered = isToolUIPart(part) && part.state !== "input-streaming" && !isPendingCall(part);
+      if (isAnswered) this.#answeredCalls.set(keyOf(part.toolCallId, index), part);
+    }
+    const parts = stored.parts.map((part, index) => {
+      if (!isToolUIPart(part) || !isPendingCall(part)) return part;
+      return this.#answeredCalls.get(keyOf(part.toolCallId, index)) ?? part;
+    });
+    return { ...stored, parts };
   }
 
   /**
@@ -156,19 +195,11 @@ export function isPendingCall(part) {
 }
 
 /**
- * Return a stored answer with the tool results and approvals that the page has not sent yet.
- * @param {UIMessage} stored
- * @param {UIMessage[]} page
+ * Return false for an assistant message that the application has made up, such as a greeting.
+ * @param {UIMessage} message
  */
-function withToolAnswers(stored, page) {
-  const local = page.find((message) => isSameVersion(message, stored));
-  const parts = stored.parts.map((part, index) => {
-    // The position identifies the call, because some providers reuse a call ID in a later step.
-    const call = local?.parts[index];
-    if (!call || !isToolUIPart(call) || !isPendingCall(part)) return part;
-    return call.state === "approval-responded" || call.state.startsWith("output-") ? call : part;
-  });
-  return { ...stored, parts };
+function canBeStored(message) {
+  return message.role !== "assistant" || metadataOf(message).responseId !== undefined;
 }
 
 /**

@@ -47,8 +47,9 @@ export class ChatRoutes {
    * Send the page's messages. The request cannot be aborted, because the page must learn whether they were stored.
    * @param {SendOptions} request
    * @param {{lastResponseId: string, answerId: string}} fields
+   * @param {boolean} changesOnlyLast Whether the application may omit the earlier messages.
    */
-  async send(request, fields) {
+  async send(request, fields, changesOnlyLast) {
     const { prepareSendMessagesRequest: prepare } = this.#options;
     const transport = new DefaultChatTransport({
       ...this.#options,
@@ -56,7 +57,15 @@ export class ChatRoutes {
       async prepareSendMessagesRequest(context) {
         const { id, messages, trigger, messageId } = context;
         const prepared = await prepare?.(context);
-        const body = prepared?.body ?? { ...context.body, id, messages, trigger, messageId };
+        /** @type {{messages?: unknown[], [field: string]: unknown}} */
+        const body = { ...(prepared?.body ?? { ...context.body, id, messages, trigger, messageId }) };
+        const sent = body.messages ?? [body.message];
+        if (sent.length === 1 && !changesOnlyLast) {
+          body.messages = [...messages.slice(0, -1), ...sent];
+          body.trigger = trigger;
+          // The backend would append a lone message, although the user has removed all earlier ones.
+          if (messages.length === 1) delete body.message;
+        }
         return { ...prepared, body: { ...body, ...fields } };
       },
     });
@@ -123,6 +132,7 @@ export class ChatRoutes {
 
   /** @type {typeof fetch} */
   #fetch = async (url, init = {}) => {
+    init.signal?.throwIfAborted();
     const { fetch = globalThis.fetch } = this.#options;
     const onTimeout = () => closeDeadConnections(fetch, this.#api, init.credentials);
     const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout };

@@ -17,6 +17,8 @@ const RETRY_DELAY_MS = 1000;
 /** A request fails after this many failed loads and conflicts. */
 const MAX_REQUEST_FAILURES = 5;
 const DENIED_STATUS_CODES = [401, 403, 404];
+/** The client errors that say nothing about the message. */
+const TEMPORARY_STATUS_CODES = [401, 408, 429];
 const CONFLICT_TEXT = "The chat was changed in another tab. Check the new messages and try again.";
 const FAILED_ANSWER_TEXT = "The answer was interrupted.";
 
@@ -42,6 +44,21 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @property {Error} [conflict] The backend's refusal with status 409, until the page has loaded the change.
  */
 
+/**
+ * An error that a reconnection does not resolve.
+ * @typedef {object} Failure
+ * @property {Error} error
+ * @property {string} [newAnswerId] The ID of the message that the failed request would have added.
+ * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it.
+ */
+
+/**
+ * @typedef {object} Callbacks
+ * @property {(error: Error) => void} showError
+ * @property {(error: Error) => void} onRetry
+ * @property {() => Promise<boolean>} shouldContinue Evaluates `sendAutomaticallyWhen`.
+ */
+
 /** @param {ChatStatus} status */
 export function isBusy(status) {
   return status === "submitted" || status === "streaming";
@@ -63,17 +80,19 @@ export class Synchronizer {
   #request;
   /** @type {Delivery | undefined} The newest response of the `Chat`. */
   #delivery;
-  /** @type {{error: Error, refusedId?: string} | undefined} An error that a reconnection does not resolve. */
+  /** @type {Failure | undefined} */
   #failure;
   /** The ID of the last response whose end the page has reported since its last request. */
   #reportedId = "";
+  /** The ID of an answer whose delivery has ended early, until the page has recovered it or sent a request. */
+  #interruptedId = "";
   /** Whether the user has clicked Stop since the last request. */
   #isStopped = false;
 
   /**
    * @param {AbstractChat<UIMessage>} chat
    * @param {ChatRoutes} routes
-   * @param {{showError: (error: Error) => void, onRetry: (error: Error) => void}} callbacks
+   * @param {Callbacks} callbacks
    */
   constructor(chat, routes, callbacks) {
     this.#chat = chat;
@@ -115,6 +134,7 @@ export class Synchronizer {
     const refusedId = this.#failure?.refusedId;
     this.#failure = undefined;
     this.#reportedId = "";
+    this.#interruptedId = "";
     this.#isStopped = false;
     if (refusedId) chat.messages = this.#conversation.discardRefused(refusedId, chat.messages);
 
@@ -159,9 +179,11 @@ export class Synchronizer {
     if (error && delivery.state === "open") {
       // A callback or a schema of the application has failed, and would fail again in a replay.
       this.#failure = { error };
+      this.#reportedId = delivery.responseId;
       delivery.cancel();
     }
     if (delivery.state === "complete") this.#reportedId = delivery.responseId;
+    else this.#interruptedId = delivery.answerId;
     if (delivery.state === "broken") this.#connection.report("reconnecting");
     this.#backgroundState = delivery.state === "broken" ? "delayed" : "loading";
     this.#wake();
@@ -240,22 +262,35 @@ export class Synchronizer {
     const request = this.#request;
     const { messages, hasChanged, validity } = conversation.merge(history, this.#chat.messages);
     this.#chat.messages = messages;
-    if (!request) this.#finishLoad(hasChanged, history.errorText);
+    if (hasChanged) this.#reviewFailure(validity);
+    if (!request) this.#finishLoad(history.errorText);
     else if (request.conflict && wasCurrent) this.#failRequest(request, request.conflict, { isRefused: true });
     else this.#revalidate(request, validity);
     this.#connection.report("connected");
   }
 
   /**
+   * End a failure after a change of the stored chat. Tell the user if that has discarded a failed edit or approval.
+   * @param {RequestValidity} validity
+   */
+  #reviewFailure(validity) {
+    if (!this.#failure || this.#conversation.findUnsentQuestions(this.#chat.messages).length > 0) return;
+    const { error, newAnswerId = "" } = this.#failure;
+    this.#failure = undefined;
+    if (validity !== "conflicting" || error.message === CONFLICT_TEXT) return;
+    if (this.#conversation.hasStored(newAnswerId)) return;
+    this.#failure = { error: new Error(CONFLICT_TEXT) };
+    this.#callbacks.showError(this.#failure.error);
+  }
+
+  /**
    * Show the status of the stored chat, and choose the next state.
-   * @param {boolean} hasChanged
    * @param {string} errorText
    */
-  #finishLoad(hasChanged, errorText = FAILED_ANSWER_TEXT) {
+  #finishLoad(errorText = FAILED_ANSWER_TEXT) {
     const chat = this.#chat;
     const { answer } = this.#conversation;
     const { responseId = "", responseStatus } = metadataOf(answer);
-    if (hasChanged && this.#conversation.findUnsentQuestions(chat.messages).length === 0) this.#failure = undefined;
     if (this.#stop.findResponseId(answer)) return;
     this.#stop.clear();
     // A resume would clear a failure, or add an answer that the user has removed. The page then polls the answer.
@@ -270,16 +305,21 @@ export class Synchronizer {
     }
     chat.clearError();
     const isShown = answer && chat.lastMessage?.id === answer.id;
-    if (isShown && (isStreaming(answer) || answer.parts.some(isPendingCall))) {
+    if (isShown && (isStreaming(answer) || chat.lastMessage?.parts.some(isPendingCall))) {
       // The replay of a finished answer executes the client tools that the page has missed.
       if (responseId !== this.#reportedId && responseId !== this.#stop.deliveredId) this.#backgroundState = "resuming";
-    } else if (!this.#isStopped) {
-      this.#continueQueue();
+    } else if (!this.#isStopped && !this.#failure) {
+      this.#continue().catch(this.#callbacks.showError);
     }
   }
 
-  /** Send the next queued message. The AI SDK pauses its queue after an interruption, even if the answer recovers. */
-  #continueQueue() {
+  /** Send the automatic request or the next queued message. The AI SDK sends neither after an interruption. */
+  async #continue() {
+    const isRecovered = this.#chat.lastMessage?.id === this.#interruptedId;
+    this.#interruptedId = "";
+    const shouldContinue = isRecovered && (await this.#callbacks.shouldContinue());
+    if (this.#isStopped || this.isReceiving) return;
+    if (shouldContinue) return this.#chat.sendMessage();
     const [next] = this.#chat.experimental_queuedMessages ?? [];
     if (next) this.#chat.experimental_sendQueuedMessageNow(next.id);
   }
@@ -302,9 +342,10 @@ export class Synchronizer {
     if (count === 0 && request.lastId) return this.#dropRequest(request);
     const messages = chat.messages.slice(0, count);
     const fields = { lastResponseId: this.#conversation.responseId, answerId: request.delivery.answerId };
+    const changesOnlyLast = this.#conversation.changesOnlyLast(messages);
     let response;
     try {
-      response = await this.#routes.send({ ...request.options, messages }, fields);
+      response = await this.#routes.send({ ...request.options, messages }, fields, changesOnlyLast);
     } catch (error) {
       if (this.#request === request) this.#handleSendError(request, /** @type {Error} */ (error));
       return;
@@ -324,7 +365,8 @@ export class Synchronizer {
   #handleSendError(request, error) {
     const statusCode = statusCodeOf(error);
     request.failureCount++;
-    if (statusCode !== 409) this.#failRequest(request, error, { isRefused: statusCode >= 400 && statusCode < 500 });
+    const isRefused = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
+    if (statusCode !== 409) this.#failRequest(request, error, { isRefused });
     else if (request.failureCount < MAX_REQUEST_FAILURES) request.conflict = error;
     else this.#failRequest(request, new Error(CONFLICT_TEXT));
   }
@@ -342,7 +384,8 @@ export class Synchronizer {
    */
   #failRequest({ delivery, lastId }, error, { isRefused = false } = {}) {
     this.#request = undefined;
-    this.#failure = { error, refusedId: isRefused ? lastId : undefined };
+    const newAnswerId = delivery.answerId === lastId ? undefined : delivery.answerId;
+    this.#failure = { error, newAnswerId, refusedId: isRefused ? lastId : undefined };
     if (delivery.state === "open") delivery.cancel(error);
     else this.#callbacks.showError(error);
   }

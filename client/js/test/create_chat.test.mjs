@@ -6,6 +6,10 @@ import { createChat } from "durable-streams-cluster/ai-sdk";
 
 const EMPTY_HISTORY = { keep: 0, messages: [], removedIds: [], responseId: "", cursor: ".0" };
 const textsOf = (messages) => messages.map(({ parts }) => parts.map((part) => part.text).join(""));
+const CALL_CHUNK = { type: "tool-input-available", toolCallId: "call", toolName: "pay", input: 1 };
+const toEvent = (chunk) => `data: ${JSON.stringify(chunk)}\n\n`;
+const question = (text) => ({ id: text, role: "user", parts: [{ type: "text", text }] });
+const finish = (answer) => ({ ...answer, metadata: { ...answer.metadata, responseStatus: "finished" } });
 
 beforeEach(() => mock.timers.enable({ apis: ["setTimeout"] }));
 afterEach(() => mock.timers.reset());
@@ -53,6 +57,11 @@ class Page {
     return this;
   }
 
+  /** Answer the load that follows the first one with a whole conversation. */
+  async reload(messages, responseId = "r1") {
+    await this.respond("/api/chat/c?after=.0", Response.json({ ...EMPTY_HISTORY, messages, responseId }));
+  }
+
   /** Begin the response to a send request. Return that request, and the writer of the response's body. */
   async beginAnswer(responseId = "r1") {
     await advance();
@@ -61,7 +70,7 @@ class Page {
     const writer = writable.getWriter();
     const messageMetadata = { responseId, responseStatus: "streaming" };
     const start = { type: "start", messageId: JSON.parse(body).answerId, messageMetadata };
-    writer.write(`data: ${JSON.stringify(start)}\n\n`);
+    writer.write(toEvent(start));
     await this.respond("/api/chat", new Response(readable));
     return { body: JSON.parse(body), writer };
   }
@@ -75,7 +84,7 @@ test("rejects a missing ID and a transport", () => {
 test("sends an early message after the history, with the history's proof", async () => {
   const page = new Page();
   page.chat.sendMessage({ text: "new" });
-  const messages = [{ id: "q", role: "user", parts: [{ type: "text", text: "old" }] }];
+  const messages = [question("old")];
   await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages, responseId: "r0", cursor: "r0.1" }));
   const { body } = await page.beginAnswer();
   assert.deepEqual([textsOf(body.messages), body.lastResponseId], [["old", "new"], "r0"]);
@@ -153,6 +162,56 @@ test("delivers a stop after a failure, even if the page has disconnected", async
   await page.respond("/api/chat/c/stop?response_id=r1", new Response("", { status: 502 }));
   await advance(1000);
   await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
+});
+
+test("keeps a greeting when an empty chat loads", async () => {
+  const { chat } = await new Page({ messages: [{ ...question("Hello"), role: "assistant" }] }).load();
+  assert.deepEqual(textsOf(chat.messages), ["Hello"]);
+});
+
+test("sends a rate-limited message again, even if the application sends only the last message", async () => {
+  const prepareSendMessagesRequest = ({ id, messages }) => ({ body: { id, message: messages.at(-1) } });
+  const page = await new Page({ prepareSendMessagesRequest }).load();
+  page.chat.sendMessage({ text: "one" });
+  await page.respond("/api/chat", new Response("", { status: 429 }));
+  page.chat.sendMessage({ text: "two" });
+  const { body } = await page.beginAnswer();
+  assert.deepEqual(textsOf(body.messages), ["one", "two"]);
+});
+
+test("reports that a change from elsewhere has discarded a failed edit", async () => {
+  const page = new Page();
+  await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages: [question("one")] }));
+  page.chat.sendMessage({ text: "edited", messageId: "one" });
+  await page.respond("/api/chat", new Response("", { status: 503 }));
+  await page.reload([question("one"), question("two")]);
+  assert.match(page.chat.error.message, /another tab/);
+});
+
+test("does not replay a tool that has thrown, even after clearError", async () => {
+  const page = await new Page({ onToolCall: () => assert.fail("broken tool") }).load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.write(toEvent(CALL_CHUNK));
+  await advance();
+  page.chat.clearError();
+  await page.reload([page.chat.messages[0], finish(page.chat.lastMessage)]);
+  await page.respond("/api/chat/c/changes?after=r1", Response.json({ responseId: "r1" }));
+});
+
+test("sends an approval automatically once an interrupted answer has been recovered", async () => {
+  const page = await new Page({ sendAutomaticallyWhen: () => true }).load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.write(toEvent(CALL_CHUNK) + toEvent({ type: "tool-approval-request", toolCallId: "call", approvalId: "a" }));
+  await advance();
+  const stored = [page.chat.messages[0], finish(page.chat.lastMessage)];
+  await page.chat.addToolApprovalResponse({ id: "a", approved: true });
+  writer.close();
+  await advance(1000);
+  await page.reload(stored);
+  const { body } = await page.beginAnswer("r2");
+  assert.equal(body.messages[1].parts[0].approval.approved, true);
 });
 
 test("makes no request after it has been disconnected", async () => {

@@ -5,11 +5,12 @@ import { useEffect, useMemo, useState } from "react"
 /** Like `useChat`, for a stored chat. `connection` becomes `denied` after a logout, or when a share link is revoked. */
 export function useStoredChat(id: string) {
   const chat = useMemo(() => createChat(Chat, { id }), [id])
-  const [connection, setConnection] = useState<ConnectionState>("loading")
+  const [report, setReport] = useState<{ chat: typeof chat; state: ConnectionState }>()
+  const connection = report?.chat === chat ? report.state : "loading"
   const isDenied = connection === "denied"
   useEffect(() => {
     // A revoked link never works again, so the page stops retrying.
-    if (!isDenied) return chat.connect(setConnection)
+    if (!isDenied) return chat.connect((state) => setReport({ chat, state }))
   }, [chat, isDenied])
   return { ...useChat({ chat }), connection }
 }

@@ -51,6 +51,13 @@ export declare class Conversation {
      * @param {UIMessage[]} page
      */
     findUnsentQuestions(page: UIMessage[]): UIMessage<any, import("ai").UIDataTypes, import("ai").UITools>[];
+    /** @param {string} id */
+    hasStored(id: string): boolean;
+    /**
+     * Return whether the backend can derive a request's messages from the last one alone.
+     * @param {UIMessage[]} request
+     */
+    changesOnlyLast(request: UIMessage[]): boolean;
 }
 /**
  * Return the fields that the backend adds to the metadata of an answer.

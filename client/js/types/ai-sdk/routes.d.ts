@@ -51,11 +51,12 @@ export declare class ChatRoutes {
      * Send the page's messages. The request cannot be aborted, because the page must learn whether they were stored.
      * @param {SendOptions} request
      * @param {{lastResponseId: string, answerId: string}} fields
+     * @param {boolean} changesOnlyLast Whether the application may omit the earlier messages.
      */
     send(request: SendOptions, fields: {
         lastResponseId: string;
         answerId: string;
-    }): Promise<OpenResponse>;
+    }, changesOnlyLast: boolean): Promise<OpenResponse>;
     /**
      * Open a replay of the newest answer, if there is one.
      * @param {AbortSignal} signal It has no effect once the response has been returned.

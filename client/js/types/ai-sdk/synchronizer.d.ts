@@ -16,6 +16,25 @@ export type PendingRequest = {
      */
     conflict?: Error;
 };
+export type Failure = {
+    error: Error;
+    /**
+     * The ID of the message that the failed request would have added.
+     */
+    newAnswerId?: string;
+    /**
+     * The ID of the request's last message, if the backend has refused it.
+     */
+    refusedId?: string;
+};
+export type Callbacks = {
+    showError: (error: Error) => void;
+    onRetry: (error: Error) => void;
+    /**
+     * Evaluates `sendAutomaticallyWhen`.
+     */
+    shouldContinue: () => Promise<boolean>;
+};
 /**
  * - `idle`: The chat is not connected, and has nothing to send.
  * - `delayed`: The next load waits for a moment, usually after a failure.
@@ -36,6 +55,19 @@ export type PendingRequest = {
  * @property {number} failureCount
  * @property {Error} [conflict] The backend's refusal with status 409, until the page has loaded the change.
  */
+/**
+ * An error that a reconnection does not resolve.
+ * @typedef {object} Failure
+ * @property {Error} error
+ * @property {string} [newAnswerId] The ID of the message that the failed request would have added.
+ * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it.
+ */
+/**
+ * @typedef {object} Callbacks
+ * @property {(error: Error) => void} showError
+ * @property {(error: Error) => void} onRetry
+ * @property {() => Promise<boolean>} shouldContinue Evaluates `sendAutomaticallyWhen`.
+ */
 /** @param {ChatStatus} status */
 export declare function isBusy(status: ChatStatus): status is "streaming" | "submitted";
 /** The transport of one `Chat`, which also loads the changes from elsewhere. */
@@ -44,12 +76,9 @@ export declare class Synchronizer {
     /**
      * @param {AbstractChat<UIMessage>} chat
      * @param {ChatRoutes} routes
-     * @param {{showError: (error: Error) => void, onRetry: (error: Error) => void}} callbacks
+     * @param {Callbacks} callbacks
      */
-    constructor(chat: AbstractChat<UIMessage>, routes: ChatRoutes, callbacks: {
-        showError: (error: Error) => void;
-        onRetry: (error: Error) => void;
-    });
+    constructor(chat: AbstractChat<UIMessage>, routes: ChatRoutes, callbacks: Callbacks);
     /** Whether the `Chat` is waiting for a chunk of its newest response. */
     get isReceiving(): boolean;
     /** Whether the last answer has ended, so that the page may send its tool answers. */
