@@ -93,9 +93,11 @@ function createSubclassInstance(Chat, options) {
       const { sendMessage, stop } = /** @type {AbstractChat<UIMessage>} */ (this);
       /** @type {AbstractChat<UIMessage>["sendMessage"]} */
       this.sendMessage = (message, request) => {
-        // The base class would continue an earlier answer that has an approval, instead of answering this question.
-        if (!message && this.lastMessage?.role === "user") return this.regenerate(request);
-        return sendMessage(message, request);
+        if (message) return sendMessage(message, request);
+        // The base class would continue an earlier answer whose approval has failed, instead of the last message.
+        if (this.lastMessage?.role === "user") return this.regenerate(request);
+        const continuation = { ...request, messageId: this.lastMessage?.id };
+        return sendMessage(undefined, continuation);
       };
       /** @type {AbstractChat<UIMessage>["stop"]} */
       this.stop = () => {

@@ -28,8 +28,9 @@ class Gate {
   reached = new Promise((resolve) => {
     this.#reach = resolve;
   });
-  #released = new Promise((resolve) => {
+  #released = new Promise((resolve, reject) => {
     this.release = resolve;
+    this.fail = () => reject(new TypeError(NETWORK_ERROR));
   });
 
   /** @param {AbortSignal} [signal] */
@@ -38,7 +39,7 @@ class Gate {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
       signal?.addEventListener("abort", () => reject(signal.reason));
-      this.#released.then(resolve);
+      this.#released.then(resolve, reject);
     });
   }
 }

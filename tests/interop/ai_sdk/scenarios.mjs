@@ -498,10 +498,10 @@ scenario("the answer to a request whose response was lost replaces the error", S
 
 scenario("a refused message can be retried, and a new message discards it", VERSIONS, async (tabs) => {
   const page = tabs.synced();
-  page.network.interceptOnce("send", respondWith(429));
+  page.network.interceptOnce("send", respondWith(422));
   await page.send(question(0));
   await page.waitUntilWatching();
-  assert.equal(page.chat.error.statusCode, 429);
+  assert.equal(page.chat.error.statusCode, 422);
   await page.chat.regenerate();
   page.network.interceptOnce("send", respondWith(413));
   await page.send(question(1));
@@ -511,6 +511,46 @@ scenario("a refused message can be retried, and a new message discards it", VERS
   await page.chat.sendMessage({ text: question(3), messageId: page.chat.messages[0].id });
   await page.send(question(4));
   await page.waitForTexts(turns(0, 2, 4));
+});
+
+for (const status of [401, 408, 429, 503]) {
+  scenario(`a new message keeps one that has failed with status ${status}`, LATEST, async (tabs) => {
+    const page = tabs.synced();
+    page.network.interceptOnce("send", respondWith(status));
+    await page.send(question(0));
+    await page.send(question(1));
+    await page.waitForTexts([question(0), ...turns(1)]);
+  });
+}
+
+scenario("a failed edit becomes a conflict when the chat changes", LATEST, async (tabs) => {
+  await importTexts(tabs.id, turns(0));
+  const page = await tabs.synced().waitUntilWatching();
+  page.network.loseNext("request");
+  await page.chat.sendMessage({ text: question(1), messageId: page.chat.messages[0].id });
+  await tabs.sendElsewhere(question(2));
+  await eventually(() => assert.deepEqual(page.texts, turns(0, 2)));
+  assert.match(page.chat.error.message, /try again/);
+});
+
+scenario("a recovered answer sends its tool result, even after a failed approval", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  await page.send("approved_tool ends 0");
+  page.network.loseNext("request");
+  await page.approve();
+  await eventually(() => assert.ok(page.chat.error));
+  const end = page.network.holdChunks("finish-step");
+  page.send("client_tool ends 1");
+  await eventually(() => assert.ok(page.chat.lastMessage.parts.some(({ output }) => output === TOOL_OUTPUT)));
+  await tabs.waitForStatus("finished");
+  const shownTypes = new Set();
+  page.onRender = (messages) => {
+    for (const { type } of messages.at(-1).parts) shownTypes.add(type);
+  };
+  await end.reached;
+  end.fail();
+  await page.waitForTexts(["approved_tool ends 0", "", ...turn("client_tool ends 1")]);
+  assert.ok(!shownTypes.has("tool-approved_tool"), "the page has shown the parts of another answer");
 });
 
 scenario("a recovered answer clears the network error", VERSIONS, async (tabs) => {

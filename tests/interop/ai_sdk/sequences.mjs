@@ -455,7 +455,8 @@ class Sequence {
       return;
     }
     if (CONFLICT.test(error)) {
-      assert.ok(page.hasConflicted, "the page reports a conflict that the backend has not");
+      const hasFailed = page.errors.some((text) => [NETWORK_ERROR, REFUSAL].includes(text));
+      assert.ok(page.hasConflicted || hasFailed, "the page reports a conflict, but all its requests have succeeded");
       return;
     }
     assert.equal(error, freshError);

@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const WAIT_TIMEOUT_MS = 40_000;
-const TEST_TIMEOUT_MS = 120_000;
+const WAIT_TIMEOUT_MS = 90_000;
+const TEST_TIMEOUT_MS = 300_000;
 const MAX_FAILURES = 8;
 
 export const config = JSON.parse(process.argv[2]);

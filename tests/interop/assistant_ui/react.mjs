@@ -52,6 +52,8 @@ function ChatPage({ id, suggestion, view }) {
   const chat = useStoredChat(id);
   useEffect(() => {
     view.chat = chat;
+    // Every chat of these tests has stored messages.
+    view.hasLookedEmpty ||= chat.connection === "connected" && chat.messages.length === 0;
   });
   return suggestion ? createElement(Suggestion, { text: suggestion, sendMessage: chat.sendMessage }) : null;
 }
@@ -59,6 +61,7 @@ function ChatPage({ id, suggestion, view }) {
 /** A React root. `chat` is the hook's result in the last committed render. */
 class View {
   root = create(null);
+  hasLookedEmpty = false;
 
   constructor(mode) {
     this.mode = mode;
@@ -122,6 +125,7 @@ const scenarios = {
     await view.chat.stop();
     await eventually(async () => assert.equal(statusOf(await storedMessages(first)), "stopped"));
     await view.waitFor(unfinished);
+    assert.ok(!view.hasLookedEmpty, "a chat was connected before its history had arrived");
   },
 };
 
