@@ -187,7 +187,7 @@ class ChatBackend(ResponseWriter, ABC):
 
     @route
     async def delete_response(self, chat_id: str, *, tenant: str) -> Response:
-        """Delete a chat with all of its streams, which also cancels its response in flight.
+        """Serve a page's request to delete a chat, with ``delete_chat``.
 
         Args:
             chat_id: The chat ID.
@@ -199,12 +199,25 @@ class ChatBackend(ResponseWriter, ABC):
         Raises:
             DurableStreamError: A stream could not be deleted. Repeat the call to delete the rest.
         """
+        await self.delete_chat(chat_id, tenant=tenant)
+        return Response(None, 204, NO_STORE)
+
+    async def delete_chat(self, chat_id: str, *, tenant: str) -> None:
+        """Delete a chat with all of its streams, which also cancels its response in flight.
+
+        Args:
+            chat_id: The chat ID. The chat need not exist.
+            tenant: The owner of the chat.
+
+        Raises:
+            ValueError: The chat ID is invalid.
+            DurableStreamError: A stream could not be deleted. Repeat the call to delete the rest.
+        """
         path = self.stream_path(chat_id, tenant=tenant)
         # The chat's own stream goes first, so that a concurrent request cannot add a response after the listing.
         with contextlib.suppress(StreamNotFoundError):
             await self._client.stream(path).delete()
         await self._client.delete_prefix(f"{path}/-/")
-        return Response(None, 204, NO_STORE)
 
     async def list_chats(self, *, tenant: str) -> list[ChatSummary]:
         """List a tenant's chats without reading them.

@@ -1,4 +1,4 @@
-// A backend's connection to the cluster: its URL, its credentials, and requests with retries.
+// A backend's connection to the cluster: its URLs, its credentials, and requests with retries and failover.
 import { connect } from "../connection/connect.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
@@ -7,6 +7,8 @@ const REQUEST_TIMEOUT_MS = 30_000;
 const ATTEMPT_TIMEOUT_MS = 10_000;
 /** The server may wait 11.5 seconds for the clocks of the issuers before it stores a logout. */
 const LOGOUT_ATTEMPT_TIMEOUT_MS = 20_000;
+/** The statuses after which another node may succeed. 0 means that there was no response. */
+const FAILOVER_STATUSES = [0, 502, 503, 504];
 const MIN_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 /** The backend replaces its own token at this age, which is half of the token's lifetime. */
@@ -14,7 +16,8 @@ const TOKEN_RENEWAL_MS = 1_800_000;
 
 /**
  * @typedef {object} ClusterOptions
- * @property {string | URL} url The stream root, such as `https://streams.example.com/v1/stream/`.
+ * @property {string | URL | (string | URL)[]} url The stream root, such as `https://streams.example.com/v1/stream/`,
+ *   or those of several nodes or gateways. Requests move to the next one when the current one is unavailable.
  * @property {string} [signingKey] The first entry of `signing.keys` in the cluster's auth file. Unless `token` is
  *   given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
  * @property {string | (() => string | Promise<string>)} [token] The backend's token, or a function that is called
@@ -60,31 +63,30 @@ export class ClusterError extends Error {
 /** A backend's connection to a cluster. It holds no resources, so it needs no closing. */
 export class Cluster {
   #options;
+  #roots;
+  /** The stream root that new requests try first. */
   #root;
   /** @type {{value: Promise<string>, renewAtMs: number} | undefined} */
   #ownToken;
 
   /**
    * @param {ClusterOptions} options
-   * @throws {TypeError} The URL is not an absolute HTTP URL.
+   * @throws {TypeError} There is no URL, or one is not an absolute HTTP URL.
    */
   constructor(options) {
-    if (!/^https?:\/\/[^?#]+$/.test(String(options.url))) {
-      throw new TypeError(`invalid url "${options.url}": expected a stream root, such as https://HOST/v1/stream/`);
-    }
     this.#options = options;
-    this.#root = new URL(options.url);
-    if (this.#root.pathname === "/") this.#root.pathname = "/v1/stream/";
-    if (!this.#root.pathname.endsWith("/")) this.#root.pathname += "/";
+    this.#roots = [...new Set([options.url].flat().map(parseRoot))];
+    if (this.#roots.length === 0) throw new TypeError('the option "url" must have at least one stream root');
+    this.#root = this.#roots[0];
   }
 
   /**
-   * Return the URL of a stream.
+   * Return the URL of a stream, on the node that is currently in use.
    * @param {string} path The stream's path, without percent-encoding. The empty path selects the stream root.
    * @throws {TypeError} The path is invalid.
    */
   urlOf(path) {
-    return path === "" ? this.#root.href : this.#root.href + encodePath(path);
+    return path === "" ? this.#root : this.#root + encodePath(path);
   }
 
   /**
@@ -110,12 +112,18 @@ export class Cluster {
     const url = new URL(target instanceof URL ? target : this.urlOf(target));
     for (const [name, value] of Object.entries(query)) url.searchParams.set(name, value);
     const deadlineMs = Date.now() + timeoutMs;
+    let root = this.#root;
     for (let backoffMs = MIN_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
       try {
-        return await this.#attempt(method, url, options);
+        return await this.#attempt(method, this.#moveTo(root, url), options);
       } catch (error) {
         if (!(error instanceof ClusterError)) throw error;
         if (error.status === 401) this.#ownToken = undefined;
+        if (FAILOVER_STATUSES.includes(error.status)) {
+          root = this.#roots[(this.#roots.indexOf(root) + 1) % this.#roots.length];
+          // A long poll also times out on a healthy node, so it does not redirect other requests.
+          if (!query.live) this.#root = root;
+        }
         const retryAfterMs = 1000 * Number(error.headers.get("retry-after")) || 0;
         const delayMs = Math.max(retryAfterMs, backoffMs * (0.5 + Math.random() / 2));
         if (!error.isTemporary || Date.now() + delayMs > deadlineMs) throw error;
@@ -159,7 +167,23 @@ export class Cluster {
    */
   connect() {
     const token = this.headers.Authorization && (async () => String(await this.#getToken()));
-    return connect({ url: this.#root, fetch: this.#options.fetch, token });
+    return connect({ url: [...new Set([this.#root, ...this.#roots])], fetch: this.#options.fetch, token });
+  }
+
+  /**
+   * Return the equivalent of a URL on the node with this stream root. A URL of another server stays as it is.
+   * @param {string} root
+   * @param {URL} url
+   */
+  #moveTo(root, url) {
+    if (url.href.startsWith(root)) return url;
+    // The admin API is beside the stream root.
+    for (const directory of ["./", "../"]) {
+      const bases = this.#roots.map((other) => new URL(directory, other).href);
+      const base = bases.find((prefix) => url.href.startsWith(prefix));
+      if (base) return new URL(new URL(directory, root).href + url.href.slice(base.length));
+    }
+    return url;
   }
 
   async #getToken() {
@@ -208,6 +232,17 @@ export class Cluster {
     const code = details?.code ?? "http_error";
     throw new ClusterError(message, { status: response.status, code, headers: response.headers, details });
   }
+}
+
+/** @param {string | URL} url */
+function parseRoot(url) {
+  if (!/^https?:\/\/[^?#]+$/.test(String(url))) {
+    throw new TypeError(`invalid url "${url}": expected a stream root, such as https://HOST/v1/stream/`);
+  }
+  const root = new URL(url);
+  if (root.pathname === "/") root.pathname = "/v1/stream/";
+  if (!root.pathname.endsWith("/")) root.pathname += "/";
+  return root.href;
 }
 
 /**

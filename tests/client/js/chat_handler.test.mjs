@@ -100,6 +100,40 @@ function faultyCluster(intercept) {
 }
 
 describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
+  it("keeps the application's title after later messages, and deletes a chat with all its streams", async (context) => {
+    const app = new Application();
+    const owner = { user: app.user };
+    const shows = app.followList(context);
+    await assert.rejects(app.handler.setTitle("c", "Early", owner), /does not exist/);
+    await app.send("c", "😀".repeat(101));
+    await app.call("POST", "/c/share");
+    await app.handler.setTitle("c", "🙂".repeat(101), owner);
+    await app.handler.updateMessages("c", () => [question("Other")], owner);
+    await shows(["🙂".repeat(100), false]);
+    await app.handler.deleteChat("c", { user: "someone else" });
+    await app.handler.setTitle("c", "", owner);
+    await shows(["Other", false]);
+    await app.handler.deleteChat("c", owner);
+    assert.deepEqual(await app.listPaths(), []);
+  });
+
+  it("continues an answer through the next URL when a node becomes unreachable", async () => {
+    const first = "http://first.invalid/v1/stream/";
+    let isReachable = true;
+    const send = (target, init) => {
+      if (!isReachable && target.href.startsWith(first)) throw new TypeError("fetch failed");
+      return fetch(target.href.replace(first, url), init);
+    };
+    const gate = createGate();
+    const nodes = new Cluster({ url: [first, url], signingKey, fetch: send });
+    const app = new Application({ cluster: nodes, generate: answerWith("one ", gate.opened, "two") });
+    const response = await app.start("c");
+    isReachable = false;
+    gate.open();
+    await response.text();
+    assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", "one two"]);
+  });
+
   it("lists titles and answers in flight, newest first, until the user logs out", async (context) => {
     const gate = createGate();
     const app = new Application({ generate: answerWith(gate.opened) });

@@ -199,6 +199,18 @@ export class ChatStore {
   }
 
   /**
+   * Store the application's title for a chat, which takes precedence unless it is empty.
+   * @param {Chat} chat
+   * @param {string} title
+   */
+  async setCustomTitle(chat, title) {
+    if (typeof title !== "string") throw new TypeError(`the title must be a string, got ${typeof title}`);
+    const customTitle = shorten(title);
+    const metadata = await this.#updateMetadata(chat, (old) => ({ ...old, customTitle })).catch(ignoreMissing);
+    if (!metadata) throw new RequestError(`cannot set the title of chat "${chat.id}": it does not exist`, 404);
+  }
+
+  /**
    * Return a chat's share ID, and create it if necessary.
    * @param {Chat} chat
    */
@@ -249,7 +261,7 @@ export class ChatStore {
       const id = unescapeSegment(segment);
       chats.push({
         id,
-        title: String(metadata.title ?? ""),
+        title: String(metadata.customTitle || metadata.title || ""),
         isGenerating: startedAtMs.has(path),
         updatedAtMs: Math.max(Date.parse(lastAppendAt), startedAtMs.get(path) ?? 0),
         ...(typeof metadata.shareSecret === "string" && { shareId: toShareId(user, id, metadata.shareSecret) }),
