@@ -107,6 +107,15 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
     return [*messages, {**answer, "metadata": metadata}]
 
 
+def find_new_messages(transcript: Transcript, conversation: list[Message]) -> list[Message]:
+    """Return copies of the user messages in a conversation that the chat has never stored.
+
+    A transcript forgets no version, so a commit that is retried after a concurrent change has no further such messages.
+    """
+    questions = (message for message in conversation if message["role"] == "user")
+    return copy_messages([message for message in questions if not transcript.has_stored(message)])
+
+
 def _has_only_last_message(body: Chunk) -> bool:
     """Return whether a request omits the earlier messages, as Vercel's guides do with ``prepareSendMessagesRequest``.
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from functools import partial
 from http import HTTPStatus
@@ -44,11 +44,12 @@ from durable_streams_client.ai.ui_requests import (
     apply_request,
     apply_update,
     copy_messages,
+    find_new_messages,
     model_messages,
     parse_request,
 )
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
-from durable_streams_client.ai.writer import NO_STORE, OpenSource
+from durable_streams_client.ai.writer import NO_STORE, OpenSource, resolve
 from durable_streams_client.errors import DurableStreamError, ModelError, StreamNotFoundError
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.streams.producer import Producer
@@ -78,6 +79,9 @@ MAX_CHUNK_DEPTH = MAX_DEPTH - 10
 """The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request."""
 RESERVED_METADATA = ("responseId", "responseStatus")
 _DONE_EVENT = b"data: [DONE]\n\n"
+
+OnFinish = Callable[[dict[str, Any], str, str], object]
+"""A function that takes the stored message, the response ID and the status. It may be asynchronous."""
 
 
 class UIMessageStreams(ChatBackend):
@@ -112,6 +116,8 @@ class UIMessageStreams(ChatBackend):
         tenant: str,
         client_tools: Collection[str] = (),
         read_url: str | None = None,
+        before_send: Callable[[list[dict[str, Any]]], Awaitable[Response | None] | Response | None] | None = None,
+        on_finish: OnFinish | None = None,
     ) -> Response:
         """Store the conversation that the page shows, and write the response in the background.
 
@@ -128,6 +134,10 @@ class UIMessageStreams(ChatBackend):
             client_tools: The names of the tools whose results a page may supply.
             read_url: Only for ``@durable-streams/aisdk-transport``: the base URL at which pages read streams, such as
                 ``https://example.com/v1/stream`` or the mount point of a ``ReadProxy``.
+            before_send: A function that checks a valid request before anything is stored or stopped. It takes the new
+                and changed user messages, and may be asynchronous. To refuse the request, it returns the response.
+            on_finish: A function that takes the stored message, the response ID and the status when the response has
+                ended. It may be asynchronous. It is not called if this process crashes or the chat is deleted first.
 
         Returns:
             The UI message stream, or with ``read_url`` its URL in the ``Location`` header. The status is 409 if the
@@ -142,7 +152,14 @@ class UIMessageStreams(ChatBackend):
         def change(transcript: Transcript, response_id: str) -> list[Message]:
             return apply_request(transcript, request, response_id, client_tools)
 
-        response, message, _ = await self._start_response(chat_id, change, generate, tenant)
+        chat = await self._read_chat(chat_id, tenant)
+        if before_send is not None:
+            conversation = await asyncio.to_thread(change, chat.transcript, uuid4().hex)
+            new_messages = await asyncio.to_thread(find_new_messages, chat.transcript, conversation)
+            refusal = await resolve(before_send(new_messages))
+            if refusal is not None:
+                return refusal
+        response, message, _ = await self._start_response(chat, change, generate, on_finish)
         if read_url is not None:
             return _location_response(read_url, response)
         return _EventStreamResponse(self._follow(response, message))
@@ -174,10 +191,9 @@ class UIMessageStreams(ChatBackend):
             request = {"messages": append_question(transcript, question), "lastResponseId": transcript.newest_id}
             return apply_request(transcript, request, response_id, ())
 
-        response, message, writing = await self._start_response(chat_id, change, generate, tenant)
-        builder = UIMessageBuilder(message)
-        async with response.consume() as consumer:
-            builder.feed([chunk async for chunk in consumer.iter_json()], is_last=True)
+        chat = await self._read_chat(chat_id, tenant)
+        response, message, writing = await self._start_response(chat, change, generate)
+        builder = await _read_to_end(response, message)
         terminal = builder.terminal or ABORT_CHUNK
         if terminal["type"] == "error":
             raise ModelError(f"the response failed: {terminal.get('errorText')}")
@@ -379,13 +395,16 @@ class UIMessageStreams(ChatBackend):
         self._notify_stopped(chat.response(response_id).path, response_id)
 
     async def _start_response(
-        self, chat_id: str, change: Callable[[Transcript, str], list[Message]], generate: Generate, tenant: str
+        self,
+        chat: UIChatLog,
+        change: Callable[[Transcript, str], list[Message]],
+        generate: Generate,
+        on_finish: OnFinish | None = None,
     ) -> tuple[Stream, Message, "asyncio.Task[Offset]"]:
         """Store a request. Return the response's stream, the message that it extends, and the task that writes it.
 
         ``change`` takes the stored chat and the ID of the response, and returns the new conversation.
         """
-        chat = await self._read_chat(chat_id, tenant)
 
         def plan(response_id: str) -> tuple[Message, list[Message], bytes]:
             messages = change(chat.transcript, response_id)
@@ -411,11 +430,23 @@ class UIMessageStreams(ChatBackend):
         else:
             raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
         sink = _UIMessageSink(producer, partial(self._report_failure, response.path))
-        writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink)
+        finalize = partial(self._finalize, response, message, on_finish)
+        writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink, finalize)
         if ttl_s:
             _renew_while_writing(chat, ttl_s, writing)
         await self._finish_commit(chat, old_messages)
         return response, message, writing
+
+    async def _finalize(self, response: Stream, message: Message, on_finish: OnFinish | None) -> None:
+        """Pass the result of a response to the application. Only the store knows which chunks have preceded a stop."""
+        if on_finish is None:
+            return
+        try:
+            builder = await _read_to_end(response, message)
+        except StreamNotFoundError:
+            return
+        stored = repair_surrogates(builder.message)
+        await resolve(on_finish(stored, stored["metadata"]["responseId"], stored["metadata"]["responseStatus"]))
 
     async def _prepare_commit(self, chat: UIChatLog) -> bool:
         """Create the log, or stop the response in flight. Return True if neither was needed."""
@@ -565,6 +596,16 @@ class _UIMessageSink:
 
     async def _close(self, chunks: Sequence[Chunk]) -> Offset:
         return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
+
+
+async def _read_to_end(response: Stream, message: Message) -> UIMessageBuilder:
+    """Read a response that extends ``message`` until it has ended."""
+    builder = UIMessageBuilder(message)
+    async with response.consume() as consumer:
+        async for page in consumer:
+            builder.feed(await asyncio.to_thread(page.json), is_last=False)
+    builder.feed([], is_last=True)
+    return builder
 
 
 def _renew_while_writing(chat: UIChatLog, ttl_s: int, writing: "asyncio.Task[Offset]") -> None:

@@ -6,12 +6,13 @@ producer, which the producer notices with its next append or heartbeat.
 """
 
 import asyncio
+import inspect
 import logging
 import math
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Protocol, Self, cast
+from typing import Any, Protocol, Self, TypeVar, cast
 
 from durable_streams_client.ai.chunks import Chunk, iter_chunks
 from durable_streams_client.ai.remote_calls import REMOTE_CALLS, RemoteCall
@@ -40,6 +41,7 @@ DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
 NO_STORE = {"Cache-Control": "no-store"}
 
+T = TypeVar("T")
 OpenSource = Callable[[], AsyncIterable[Any]]
 """A function that returns the chunks of a response. If it raises an exception, the response fails."""
 
@@ -47,6 +49,13 @@ OpenSource = Callable[[], AsyncIterable[Any]]
 def format_default_error(error: Exception) -> str:
     """Return the error text for readers. It is generic unless the user has to change a message."""
     return str(error) if isinstance(error, UnsupportedPartError) else DEFAULT_ERROR_TEXT
+
+
+async def resolve(result: T | Awaitable[T]) -> T:
+    """Return the result of a callback that may be asynchronous."""
+    if inspect.isawaitable(result):
+        return cast("T", await result)
+    return result
 
 
 class ResponseSink(Protocol):
@@ -116,12 +125,37 @@ class ResponseWriter:
         return self._format_error(LeaseExpiredError("the backend stopped writing the response"))
 
     def _start_writing(
-        self, path: str, response_id: str, open_source: OpenSource, sink: ResponseSink
+        self,
+        path: str,
+        response_id: str,
+        open_source: OpenSource,
+        sink: ResponseSink,
+        finalize: Callable[[], Awaitable[None]] | None = None,
     ) -> "asyncio.Task[Offset]":
         """Start a task that writes a response to the stream at ``path``.
 
         The task's result is the offset just after the response, or an empty string if another client ended it.
+        The task awaits ``finalize`` after the writer has ended, and logs its exception. If the writer has failed, the
+        response may still be open then, until its lease expires.
         """
+
+        async def run() -> Offset:
+            try:
+                offset = await self._run(path, open_source, sink, stopped)
+            except Exception:
+                await run_finalize()
+                raise
+            await run_finalize()
+            return offset
+
+        async def run_finalize() -> None:
+            if finalize is None:
+                return
+            sink.producer.abort()  # Its heartbeats would keep the response open.
+            try:
+                await finalize()
+            except Exception:
+                log.exception("failed to finalize model response", extra={"fields": {"stream": path}})
 
         def on_done(task: "asyncio.Task[Offset]") -> None:
             self._tasks.discard(task)
@@ -131,7 +165,7 @@ class ResponseWriter:
                 log.error("failed to store model response", exc_info=error, extra={"fields": {"stream": path}})
 
         stopped = self._stop_events[path, response_id] = asyncio.Event()
-        task = asyncio.create_task(self._run(path, open_source, sink, stopped), name=f"response {path}")
+        task = asyncio.create_task(run(), name=f"response {path}")
         self._tasks.add(task)
         task.add_done_callback(on_done)
         return task

@@ -2,12 +2,12 @@
 // SPDX-License-Identifier: Apache-2.0
 import { ChatLog } from "./ai-sdk/log.js";
 import { ERROR_CHUNK, isUnfinishedTool, MessageBuilder, replayChunks } from "./ai-sdk/messages.js";
-import { applyRequest, applyUpdate, parseRequest, toPrompt } from "./ai-sdk/requests.js";
-import { followResponse, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
+import { applyRequest, applyUpdate, findNewMessages, parseRequest, toPrompt } from "./ai-sdk/requests.js";
+import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
 import { ChatBackend } from "./chats/backend.js";
 import { ignoreMissing, RequestError } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
-import { childPath } from "./chats/store.js";
+import { childPath, createId } from "./chats/store.js";
 import { sleep } from "./cluster.js";
 import { keepAlive } from "./keep-alive.js";
 import { encodePath } from "./paths.js";
@@ -36,6 +36,26 @@ const MISSING_CHAT_POLL_MS = 1000;
  * @property {Request} request The request, whose body has been read.
  */
 
+/**
+ * What `beforeSend` receives.
+ * @typedef {object} BeforeSendContext
+ * @property {UIMessage[]} newMessages The user messages that are new or changed. A regeneration has none.
+ * @property {string} user The result of `authenticate`.
+ * @property {string} chatId
+ * @property {Record<string, unknown>} body The request's JSON. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+
+/**
+ * What `onFinish` receives.
+ * @typedef {object} FinishContext
+ * @property {UIMessage} message The stored assistant message. After a continuation, it includes the earlier parts.
+ * @property {string} responseId
+ * @property {"finished" | "stopped" | "failed"} status
+ * @property {string} user
+ * @property {string} chatId
+ */
+
 /** @typedef {AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>} UIMessageChunks */
 
 /**
@@ -43,6 +63,10 @@ const MISSING_CHAT_POLL_MS = 1000;
  * @typedef {object} AiSdkOptions
  * @property {(context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>} generate Calls the model, and
  *   returns a stream such as `streamText(...).toUIMessageStream()`.
+ * @property {(context: BeforeSendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks each valid
+ *   request before anything is stored or stopped. To refuse the request, return the response for the page.
+ * @property {(context: FinishContext) => unknown} [onFinish] Receives the stored message when an answer has ended. It
+ *   is not called if this process crashes or the chat is deleted first. `onError` receives its exception.
  * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
  */
 
@@ -70,7 +94,7 @@ const MISSING_CHAT_POLL_MS = 1000;
 export function createChatHandler(options) {
   const backend = new ChatBackend(options, "chats");
   const { store, clientTools, leaseSeconds } = backend;
-  const { cluster, generate, readUrl } = options;
+  const { cluster, generate, beforeSend, onFinish, readUrl } = options;
 
   /** @param {UserContext} context */
   async function send({ request, user }) {
@@ -79,6 +103,12 @@ export function createChatHandler(options) {
     const chat = store.open(user, body.id);
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);
+    if (beforeSend) {
+      const conversation = applyRequest(log.transcript, parsed, createId(), clientTools);
+      const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
+      const refusal = await beforeSend({ newMessages, user, chatId: chat.id, body, request });
+      if (refusal) return refusal;
+    }
     const { messages: stored, lease } = await log.commit(
       (id) => applyRequest(log.transcript, parsed, id, clientTools),
       { leaseSeconds },
@@ -89,12 +119,28 @@ export function createChatHandler(options) {
     const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), (signal) =>
       generate({ ...context, signal }),
     );
-    backend.runInBackground(writing, () => stopResponse(cluster, path));
+    const finishing = writing.catch(backend.onError).then(() => finish(chat, answer));
+    backend.runInBackground(finishing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
     // Until the response ends, neither its writer nor a page uses the log.
     const retained = log.transcript.retainedIds.map((id) => childPath(chat, id));
     backend.runInBackground(keepAlive(cluster, chat.path, writing, retained));
     return follow(chat, answer, []);
+  }
+
+  /**
+   * Pass the result of a response to the application. Only the store knows which chunks have preceded a stop.
+   * @param {Chat} chat
+   * @param {Message} answer The message that the response extends.
+   */
+  async function finish(chat, answer) {
+    if (!onFinish) return;
+    const builder = await readToEnd(store, chat, answer).catch(ignoreMissing);
+    if (!builder) return;
+    const stored = await builder.build();
+    const { responseId, responseStatus: status } = stored.metadata;
+    const [message] = toUIMessages([stored]);
+    await onFinish({ message, responseId, status, user: chat.user, chatId: chat.id });
   }
 
   /**

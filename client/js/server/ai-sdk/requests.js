@@ -98,6 +98,16 @@ export function applyRequest(transcript, request, responseId, clientTools) {
 }
 
 /**
+ * Return copies of the user messages in a conversation that the chat has never stored. A transcript forgets no version,
+ * so a commit that is retried after a concurrent change has no further such messages.
+ * @param {Transcript} transcript
+ * @param {Message[]} conversation
+ */
+export function findNewMessages(transcript, conversation) {
+  return copyJson(conversation.filter((message) => message.role === "user" && !transcript.hasStored(message)));
+}
+
+/**
  * Return whether a request omits the earlier messages, as Vercel's guides do with `prepareSendMessagesRequest`. A page
  * that has cleared its chat also sends one message, but the default request always has a `trigger`.
  * @param {ChatRequest} request

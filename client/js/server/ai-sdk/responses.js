@@ -2,14 +2,23 @@
 import { AnswerWriter, hasEnded } from "../answer-writer.js";
 import { isMissing } from "../chats/errors.js";
 import { exceedsDepth, isObject, MAX_DEPTH } from "../chats/json.js";
+import { childPath } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
-import { ABORT_CHUNK, ERROR_CHUNK, endChunks, isPlainDelta, isValidChunk, TERMINAL_STATUSES } from "./messages.js";
+import {
+  ABORT_CHUNK,
+  ERROR_CHUNK,
+  endChunks,
+  isPlainDelta,
+  isValidChunk,
+  MessageBuilder,
+  TERMINAL_STATUSES,
+} from "./messages.js";
 
-/** @import { ChatStore } from "../chats/store.js" */
+/** @import { Chat, ChatStore } from "../chats/store.js" */
 /** @import { Cluster } from "../cluster.js" */
 /** @import { LeaseKeeper } from "../lease-keeper.js" */
-/** @import { Chunk, MessageBuilder } from "./messages.js" */
+/** @import { Chunk, Message } from "./messages.js" */
 
 const SSE_HEADERS = {
   "Content-Type": "text/event-stream",
@@ -25,6 +34,8 @@ const KEEP_ALIVE_INTERVAL_MS = 5000;
 const MAX_RESPONSE_BYTES = 32 * 2 ** 20;
 /** The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request. */
 const MAX_CHUNK_DEPTH = MAX_DEPTH - 10;
+/** How long a writer retries each read of its own response. It outlasts a long poll. */
+const READ_TIMEOUT_MS = 120_000;
 const CLOSE_HEADERS = { "Stream-Closed": "true" };
 /** The type of the item that carries a response's terminal chunk to the writer, which stores it with the close. */
 const END = "end";
@@ -131,6 +142,24 @@ async function endResponse(cluster, path, terminal) {
   await cluster.request("POST", path, { headers: CLOSE_HEADERS, body }).catch((error) => {
     if (!hasEnded(error)) throw error;
   });
+}
+
+/**
+ * Read a response until it has ended. If its writer could not end it, the expiry of the lease does.
+ * @param {ChatStore} store
+ * @param {Chat} chat
+ * @param {Message} message The message that the response extends.
+ */
+export async function readToEnd(store, chat, message) {
+  const path = childPath(chat, message.metadata.responseId);
+  const builder = new MessageBuilder(message);
+  let offset = "-1";
+  while (!builder.terminal) {
+    const page = await store.read(path, { offset, live: "long-poll" }, AbortSignal.timeout(READ_TIMEOUT_MS));
+    await builder.feed(page.items, page.isClosed);
+    offset = page.nextOffset;
+  }
+  return builder;
 }
 
 /**
