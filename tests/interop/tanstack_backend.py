@@ -88,8 +88,8 @@ def make_app(sessions: ChatSessions, key: str) -> FastAPI:
     agent = Agent(FunctionModel(stream_function=call_agent_model), tools=tools, output_type=[str, DeferredToolRequests])
 
     @app.get("/chats/{chat_id}")
-    async def history(chat_id: str, request: Request, since: str = "") -> Response:
-        return await sessions.history_response(chat_id, tenant=request.cookies["user"], since=since)
+    async def history(chat_id: str, request: Request, after: str = "") -> Response:
+        return await sessions.history_response(chat_id, tenant=request.cookies["user"], after=after)
 
     @app.post("/chats/{chat_id}")
     async def send(chat_id: str, body: dict[str, Any], request: Request) -> Response:

@@ -197,8 +197,8 @@ def make_backend(helper: ChatSessions) -> FastAPI:
         return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT, client_tools=["weather"])
 
     @app.get("/chats/{chat_id}")
-    async def history(chat_id: str, since: str = "") -> Response:
-        return await helper.history_response(chat_id, tenant=TENANT, since=since)
+    async def history(chat_id: str, after: str = "") -> Response:
+        return await helper.history_response(chat_id, tenant=TENANT, after=after)
 
     @app.get("/messages/{chat_id}")
     async def stored_messages(chat_id: str) -> list[Any]:

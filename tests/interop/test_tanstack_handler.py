@@ -11,7 +11,7 @@ from tests.support.server_process import Server, running_server
 pytestmark = pytest.mark.integration
 
 PROJECT = Path(__file__).parent / "ai_frontends"
-HELPERS = [PROJECT / "application.mjs", PROJECT / "model.mjs"]
+HELPERS = [PROJECT / "application.mjs", PROJECT / "model.mjs", PROJECT / "providers.mjs"]
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +20,9 @@ def server() -> Iterator[Server]:
         yield node
 
 
-@pytest.mark.parametrize("script", ["handler.test.mjs", "connection.test.mjs"])
+@pytest.mark.parametrize(
+    "script", ["handler.test.mjs", "connection.test.mjs", "answers.test.mjs", "interruptions.test.mjs"]
+)
 def test_scenarios_with_real_client(server: Server, script: str) -> None:
     print(npm.run_script(PROJECT / script, [server.url], 180, PROJECT, imports=HELPERS))
 

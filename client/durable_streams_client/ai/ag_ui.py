@@ -18,6 +18,8 @@ MESSAGES_REPLACED = "durable-streams.messages-replaced"
 An item of that list is a message, or an ID that stands for the latest stored version of a message. ``byBackend`` is
 true if the change comes from ``update_messages``.
 """
+COMPACTED = "durable-streams.compacted"
+"""The event whose value is a copy of all retained events before it. The stream is later trimmed up to this event."""
 AGENT_THREAD_ID = "agentThreadId"
 """The metadata field of an answer that names the thread in which its agent waits for the replies to interrupts."""
 MAX_EVENT_DEPTH = MAX_DEPTH - 10
@@ -55,10 +57,15 @@ def is_replacement(event: Chunk) -> bool:
     return event.get("name") == MESSAGES_REPLACED and event.get("type") == "CUSTOM"
 
 
+def is_compaction(event: Chunk) -> bool:
+    """Return whether an event is a ``COMPACTED`` event."""
+    return event.get("name") == COMPACTED and event.get("type") == "CUSTOM"
+
+
 def validate_event(event: Chunk) -> None:
     """Raise ``ValueError`` if an application's event would disturb the readers of the chat."""
     name = event.get("name")
-    if event.get("type") == "CUSTOM" and name in (RESPONSE_STARTED, RESPONSE_ENDED, MESSAGES_REPLACED):
+    if event.get("type") == "CUSTOM" and name in (RESPONSE_STARTED, RESPONSE_ENDED, MESSAGES_REPLACED, COMPACTED):
         raise ValueError(f"the event name {name!r} is reserved for ChatSessions; choose another name")
     if exceeds_depth(event, MAX_EVENT_DEPTH):
         raise ValueError(f"an event must not be nested more than {MAX_EVENT_DEPTH} levels deep")
@@ -226,8 +233,9 @@ class OpenItems:
 
     def stop_events(self) -> list[Chunk]:
         """Return the events that end everything as cancelled. Pages do not execute the tool calls of such a run."""
+        metadata = {"tanstack": {"stopReason": "aborted"}}  # This marks the messages for ``to_prompt``.
         return self._end_with_message(
-            {"type": "RUN_FINISHED", "finishReason": "stop", "outcome": {"type": "cancelled"}}
+            {"type": "RUN_FINISHED", "finishReason": "stop", "outcome": {"type": "cancelled"}, "metadata": metadata}
         )
 
     @property

@@ -9,6 +9,7 @@ Work that grows with the size of a chat runs in a thread, because the event loop
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from copy import deepcopy
 from functools import partial
 from http import HTTPStatus
 from typing import Any
@@ -23,10 +24,12 @@ from durable_streams_client.ai.ag_ui import (
     OpenItems,
     WhitespaceBuffer,
     confine_snapshot,
+    is_compaction,
     marker,
     sanitize_event,
     validate_event,
 )
+from durable_streams_client.ai.ag_ui_compaction import is_discardable
 from durable_streams_client.ai.chats import (
     WRITE_TIMEOUT_S,
     ChatBackend,
@@ -38,8 +41,10 @@ from durable_streams_client.ai.chats import (
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.providers.fields import get_text
-from durable_streams_client.ai.tanstack_log import ChatLog, parse_request
-from durable_streams_client.ai.writer import NO_STORE, was_ended_by_other_client
+from durable_streams_client.ai.tanstack_log import ChatLog, Status, parse_request
+from durable_streams_client.ai.tanstack_messages import Message
+from durable_streams_client.ai.tanstack_prompt import to_prompt
+from durable_streams_client.ai.writer import NO_STORE, resolve, was_ended_by_other_client
 from durable_streams_client.errors import (
     DurableStreamError,
     LeaseExpiredError,
@@ -48,11 +53,12 @@ from durable_streams_client.errors import (
     OutcomeUnknownError,
     OverloadedError,
     ProducerFencedError,
+    RetentionGoneError,
     StreamNotFoundError,
 )
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import MAX_READ_COUNT, Stream
-from durable_streams_client.types import Offset, WriterLease
+from durable_streams_client.types import START, Offset, WriterLease
 
 STOP_EPOCH = 1
 """The producer epoch of a stop request. It fences the writer of a response, whose epoch is 0."""
@@ -60,6 +66,11 @@ MAX_ATTEMPTS = 20
 """The maximum number of attempts to store a request while other requests change the chat."""
 RECENT_REQUEST_COUNT = 10
 """The number of requests that a history lists, so that a page can recognize one whose reply it has lost."""
+TRIM_DELAY_S = 10.0
+"""How long open pages can still read the events that a compaction has discarded."""
+
+BeforeSend = Callable[[list[dict[str, Any]]], Awaitable[Response | None] | Response | None]
+OnFinish = Callable[[list[dict[str, Any]], str, Status], object]
 
 
 class ChatSessions(ChatBackend):
@@ -81,7 +92,15 @@ class ChatSessions(ChatBackend):
 
     @route
     async def send_response(
-        self, chat_id: str, body: Any, generate: Generate, *, tenant: str, client_tools: Collection[str] = ()
+        self,
+        chat_id: str,
+        body: Any,
+        generate: Generate,
+        *,
+        tenant: str,
+        client_tools: Collection[str] = (),
+        before_send: BeforeSend | None = None,
+        on_finish: OnFinish | None = None,
     ) -> Response:
         """Store what a page's request changes, and write the model's response in the background.
 
@@ -94,6 +113,10 @@ class ChatSessions(ChatBackend):
                 pydantic models or SSE text. See ``ag_ui_events`` and ``ag_ui_run_input``.
             tenant: The owner of the chat.
             client_tools: The names of the tools whose results a page may supply.
+            before_send: A function that checks a valid request before anything is stored or stopped. It takes the new
+                and changed user messages, and may be asynchronous. To refuse the request, it returns the response.
+            on_finish: A function that takes the response's stored messages, its ID and its status when it has ended.
+                It may be asynchronous. It is not called if this process crashes or the chat is deleted first.
 
         Returns:
             Status 202 once the request is committed, with the body of ``history_response`` and the
@@ -107,7 +130,14 @@ class ChatSessions(ChatBackend):
         validate_client_tools(client_tools)
         request = await asyncio.to_thread(parse_request, body)
         stream = self._chat_stream(chat_id, tenant)
-        log = await self._open_log(stream, chat_id)
+        log = await _read_log(stream, chat_id)
+        check = _SendCheck(before_send)
+        if before_send is not None:
+            try:
+                await check.run(log, await asyncio.to_thread(log.plan_request, request, client_tools))
+            except _RefusalError as refusal:
+                return refusal.response
+        await self._create_if_missing(stream, log)
         old_title = log.title
         report_failure = partial(self._report_failure, stream.path)
         sink = _AgUiSink(
@@ -121,36 +151,46 @@ class ChatSessions(ChatBackend):
 
         async def plan() -> list[Chunk]:
             events = await asyncio.to_thread(log.plan_request, request, client_tools)
+            await check.run(log, events)
             # Only chatConnection sends `runId`.
             return [*events, {**marker(RESPONSE_STARTED, sink.producer.id), "requestId": get_text(request, "runId")}]
 
         try:
             await sink.acquire_lease()
             previous_id = await self._commit(stream, log, plan, sink.producer.id)
-            messages = await asyncio.to_thread(log.build_messages)
+            messages = await asyncio.to_thread(lambda: to_prompt(log.build_messages()))
+            has_discarded_events = await asyncio.to_thread(log.has_discarded_events)
             sink.set_context(log.messages_before_answer, follows_question=request["messages"][-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
+        except _RefusalError as refusal:
+            await sink.producer.aclose()
+            return refusal.response
         except RequestError:
             await sink.producer.aclose()
             raise
         except BaseException:
             sink.producer.abort()
             raise
-        self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink)
+
+        async def finalize() -> None:
+            if on_finish is not None or has_discarded_events or sink.has_discardable_events:
+                await _finalize(stream, chat_id, sink.producer.id, on_finish)
+
+        self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink, finalize)
         if log.title != old_title:
             await self._set_title(stream, log.title)
-        since = get_text(request, "since")
-        return await _encode_history(stream, log, since, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
+        after = get_text(request, "after")
+        return await _encode_history(stream, log, after, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
 
     @route
-    async def history_response(self, chat_id: str, *, tenant: str, since: str = "") -> Response:
+    async def history_response(self, chat_id: str, *, tenant: str, after: str = "") -> Response:
         """Return the initial state of a page. Creates a missing chat, so that the page can follow its stream.
 
         Args:
             chat_id: The chat ID.
             tenant: The owner of the chat.
-            since: The request's query parameter of that name. With it, the response omits the first ``keep`` messages,
+            after: The request's query parameter of that name. With it, the response omits the first ``keep`` messages,
                 which the page already has.
 
         Returns:
@@ -163,7 +203,7 @@ class ChatSessions(ChatBackend):
             DurableStreamError: The chat could not be read or created.
         """
         stream = self._chat_stream(chat_id, tenant)
-        return await _encode_history(stream, await self._open_log(stream, chat_id), since, HTTPStatus.OK)
+        return await _encode_history(stream, await self._open_log(stream, chat_id), after, HTTPStatus.OK)
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat's messages, including the stored part of a response in flight.
@@ -258,13 +298,14 @@ class ChatSessions(ChatBackend):
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
     async def _open_log(self, stream: Stream, chat_id: str) -> ChatLog:
-        log = ChatLog(chat_id)
-        try:
-            await _catch_up(stream, log)
-        except StreamNotFoundError:
-            await self._create_chat(stream)
-            await _catch_up(stream, log := ChatLog(chat_id))
+        log = await _read_log(stream, chat_id)
+        await self._create_if_missing(stream, log)
         return log
+
+    async def _create_if_missing(self, stream: Stream, log: ChatLog) -> None:
+        if log.tail == START:
+            await self._create_chat(stream)
+            await _catch_up(stream, log)
 
     async def _commit(
         self, stream: Stream, log: ChatLog, plan: Callable[[], Awaitable[list[Chunk]]], response_id: str
@@ -311,27 +352,106 @@ class ChatSessions(ChatBackend):
         self._notify_stopped(stream.path, response_id)
 
 
+class _RefusalError(Exception):
+    """The refusal of a request by ``before_send``."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__("before_send has refused the request")
+        self.response = response
+
+
+class _SendCheck:
+    """The caller of ``before_send``. After a concurrent change, it calls it again only for unchecked messages."""
+
+    def __init__(self, before_send: BeforeSend | None) -> None:
+        self._before_send = before_send
+        self._has_run = False
+        self._checked: dict[str, Message] = {}
+
+    async def run(self, log: ChatLog, events: list[Chunk]) -> None:
+        if self._before_send is None:
+            return
+        messages = await asyncio.to_thread(log.find_new_messages, events)
+        unchecked = [message for message in messages if message != self._checked.get(message["id"])]
+        if self._has_run and not unchecked:
+            return
+        response = await resolve(self._before_send(await asyncio.to_thread(deepcopy, unchecked)))
+        if response is not None:
+            raise _RefusalError(response)
+        self._has_run = True
+        self._checked |= {message["id"]: message for message in unchecked}
+
+
+async def _finalize(stream: Stream, chat_id: str, response_id: str, on_finish: OnFinish | None) -> None:
+    """Wait until a response has ended in the store, pass it to the application, and compact the chat."""
+    log = await _read_log(stream, chat_id)
+    while log.open_items.response_id == response_id:
+        # A stop request may still hold the lease. Otherwise, its expiry appends the error.
+        with contextlib.suppress(StreamNotFoundError, RetentionGoneError):
+            async with stream.consume(log.tail) as consumer:
+                await anext(aiter(consumer), None)
+        log = await _read_log(stream, chat_id)
+    if response_id not in log.starts:  # The chat was deleted.
+        return
+    compaction = asyncio.create_task(_compact(stream, log))
+    try:
+        if on_finish is not None:
+            messages, status = await asyncio.to_thread(log.build_answer, response_id)
+            await resolve(on_finish(messages, response_id, status))
+    finally:
+        await compaction
+
+
+async def _compact(stream: Stream, log: ChatLog) -> None:
+    """Append a copy of the retained events, and trim the originals. If the chat has changed, its next response does."""
+    data = await asyncio.to_thread(log.plan_compaction)
+    if data is None:
+        return
+    with contextlib.suppress(OffsetMismatchError, StreamNotFoundError):
+        await stream.append(data, if_match=log.tail, timeout_s=WRITE_TIMEOUT_S)
+        try:
+            await asyncio.sleep(TRIM_DELAY_S)
+        finally:  # A shutdown cancels only the delay.
+            await stream.trim(before=log.tail, timeout_s=WRITE_TIMEOUT_S)
+
+
 async def _read_log(stream: Stream, chat_id: str) -> ChatLog:
     """Read a chat without creating it."""
-    log = ChatLog(chat_id)
-    with contextlib.suppress(StreamNotFoundError):
-        await _catch_up(stream, log)
-    return log
+    while True:
+        log = ChatLog(chat_id)
+        try:
+            await _catch_up(stream, log)
+        except StreamNotFoundError:
+            return ChatLog(chat_id)
+        except RetentionGoneError:  # A compaction has trimmed the stream during the read.
+            continue
+        return log
 
 
 async def _catch_up(stream: Stream, log: ChatLog) -> None:
     while True:
         page = await stream.read(log.tail, limit=MAX_READ_COUNT)
         events = await asyncio.to_thread(page.json)
+        if log.tail == START and not page.up_to_date:
+            # Skip the events that wait for their trim.
+            last_page = await stream.read(tail=1)
+            last_events = await asyncio.to_thread(last_page.json)
+            if last_events and is_compaction(last_events[0]):
+                page = last_page
+                events = last_events
         await asyncio.to_thread(log.extend, events, page.next_offset)
+        log.size_bytes += sum(map(len, page.bodies))
         if page.up_to_date:
             return
 
 
-async def _encode_history(stream: Stream, log: ChatLog, since: str, status: int, **fields: str) -> Response:
+async def _encode_history(stream: Stream, log: ChatLog, after: str, status: int, **fields: str) -> Response:
     checkpoint = log.find_checkpoint()
     offset = checkpoint.offset
-    if checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
+    replay = await asyncio.to_thread(log.find_replay, checkpoint)
+    if replay:
+        offset = log.tail
+    elif checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
         offset = (await stream.read(offset, limit=checkpoint.skip_count)).next_offset
     history = {
         "path": stream.path,
@@ -347,10 +467,11 @@ async def _encode_history(stream: Stream, log: ChatLog, since: str, status: int,
 
     def encode() -> bytes:
         messages = log.build_messages(checkpoint)
-        keep = log.count_unchanged(messages, since)
+        keep = log.count_unchanged(messages, after)
         # The encoder holds the GIL, so it gets one message at a time.
         changed = encode_chunks(messages[keep:])
-        return b'{"keep":%d,"messages":%b,%b' % (keep, changed, encode_chunk(history).removeprefix(b"{"))
+        events = b'"events":%b,' % encode_chunks(replay) if replay else b""
+        return b'{"keep":%d,"messages":%b,%b%b' % (keep, changed, events, encode_chunk(history).removeprefix(b"{"))
 
     return Response(await asyncio.to_thread(encode), status, NO_STORE, JSON_TYPE)
 
@@ -371,6 +492,7 @@ class _AgUiSink:
         response_id = uuid4().hex
         self._open_items = OpenItems(chat_id)
         self._open_items.observe(marker(RESPONSE_STARTED, response_id))
+        self.has_discardable_events = False
         self._whitespace = WhitespaceBuffer()
         self._earlier_messages: Sequence[Chunk] = ()
         self._expiry_text = expiry_text
@@ -405,6 +527,7 @@ class _AgUiSink:
             return
         chunk = sanitize_event(chunk)
         validate_event(chunk)
+        self.has_discardable_events |= is_discardable(chunk)
         if chunk.get("type") == "MESSAGES_SNAPSHOT":
             chunk = confine_snapshot(chunk, self._earlier_messages)
         elif chunk.get("type") in ("RUN_ERROR", "SUBAGENT_ERROR"):  # Agent frameworks put an exception's text here.

@@ -4,24 +4,30 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from itertools import chain, pairwise, takewhile
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from durable_streams_client.ai.ag_ui import (
+    COMPACTED,
     MESSAGES_REPLACED,
     RESPONSE_ENDED,
     RESPONSE_STARTED,
     TERMINAL_TYPES,
     OpenItems,
+    is_compaction,
     is_marker,
     is_replacement,
 )
+from durable_streams_client.ai.ag_ui_compaction import select_retained
 from durable_streams_client.ai.chats import RequestError, validate_messages
-from durable_streams_client.ai.chunks import Chunk, repair_surrogates
+from durable_streams_client.ai.chunks import Chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
 from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, needs_library
+from durable_streams_client.ai.tanstack_prompt import UNANSWERED_CALL_ERROR, is_hosted_call
 from durable_streams_client.types import START, Offset
 
-UNANSWERED_CALL_ERROR = "The tool call was interrupted."
+Status = Literal["finished", "stopped", "failed"]
+_MIN_DISCARDED_BYTES = 64 * 1024
+"""A compaction copies the retained events, so it must free more than their size, and more than this."""
 _CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again"
 _UNPROVEN_TEXT = (
     "the request lacks or changes stored messages; reload the page, or use chatConnection to remove messages"
@@ -64,6 +70,10 @@ class ChatLog:
         self.tail = START
         self.open_items = OpenItems(chat_id)
         self._events: list[Chunk] = []
+        self.size_bytes = 0
+        """The number of bytes that have been read from the stream."""
+        self._compacted_count = 0
+        """The number of events before the latest compaction. Pages cannot rely on their offsets."""
         self._builder = MessageBuilder()
         self._overrides: dict[str, _Override] = {}
         self.request_ids: list[str] = []
@@ -72,6 +82,8 @@ class ChatLog:
         """The start of each response by its ID. An update by the backend counts as an empty response."""
         self._terminal: Chunk = {}
         """The event that ended the latest response."""
+        self._endings: dict[str, tuple[int, Chunk]] = {}
+        """The last terminal event of each response, after the number of events up to and including it."""
         self._latest_start = Checkpoint(0, START, 0, "")
         self._library_start: Checkpoint | None = None
         """The start of the first response that only TanStack AI can build."""
@@ -103,24 +115,93 @@ class ChatLog:
     def extend(self, events: Iterable[Chunk], next_offset: Offset) -> None:
         """Apply the events between ``tail`` and ``next_offset``."""
         for count, event in enumerate(events, 1):
-            self._events.append(event)
-            if is_replacement(event):
-                self._apply_replacement(event)
-            else:
-                self._builder.apply(event)
-            self.open_items.observe(event)
-            if is_marker(event, RESPONSE_STARTED):
-                self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
-                self._terminal = {}
-                self.request_ids.append(get_text(event, "requestId"))
-                self.starts[event["value"]] = self._latest_start
-            elif event.get("type") in TERMINAL_TYPES:
-                self._terminal = event
-            elif is_marker(event, RESPONSE_ENDED) and event["value"] == self.latest_response_id and "error" in event:
-                self._terminal = {"type": "RUN_ERROR", "message": event["error"]}
-            elif needs_library(event):
-                self._library_start = self._library_start or self._latest_start
+            if not is_compaction(event):
+                self._apply(event, count)
+                continue
+            if not self._events:  # Otherwise, the stream has not been trimmed yet, and the originals have been read.
+                for retained in event["value"]:
+                    self._apply(retained, count)
+            self._compacted_count = len(self._events)
         self.tail = next_offset
+
+    def _apply(self, event: Chunk, count: int) -> None:
+        """Apply an event that ends ``count`` events after ``tail``."""
+        self._events.append(event)
+        if is_replacement(event):
+            self._apply_replacement(event)
+        else:
+            self._builder.apply(event)
+        self.open_items.observe(event)
+        if is_marker(event, RESPONSE_STARTED):
+            self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
+            self._terminal = {}
+            self.request_ids.append(get_text(event, "requestId"))
+            self.starts[event["value"]] = self._latest_start
+        elif event.get("type") in TERMINAL_TYPES:
+            self._end_run(event)
+        elif is_marker(event, RESPONSE_ENDED) and event["value"] == self.latest_response_id and "error" in event:
+            self._end_run({"type": "RUN_ERROR", "message": event["error"]})
+        elif needs_library(event):
+            self._library_start = self._library_start or self._latest_start
+
+    def _end_run(self, terminal: Chunk) -> None:
+        self._terminal = terminal
+        self._endings[self.latest_response_id] = len(self._events), terminal
+
+    def build_answer(self, response_id: str) -> tuple[list[Message], Status]:
+        """Return the messages that an ended response has added or changed, and its status."""
+        event_count, terminal = self._endings[response_id]
+        before = _index(self._build_messages_before(response_id))
+        after = self.build_messages(self.starts[response_id]._replace(event_count=event_count))
+        messages = [message for message in after if message != before.get(message["id"])]
+        if terminal["type"] == "RUN_ERROR":
+            return messages, "failed"
+        is_cancelled = get_object(terminal, "outcome").get("type") == "cancelled"
+        return messages, "stopped" if is_cancelled else "finished"
+
+    def has_discarded_events(self) -> bool:
+        """Return whether a compaction would remove any event."""
+        return len(select_retained(self._events)) < len(self._events)
+
+    def plan_compaction(self) -> bytes | None:
+        """Return a serialized ``COMPACTED`` event, if a compaction is possible and worthwhile."""
+        # The official transport cannot load the history again after a trim.
+        if self.open_items.response_id or not any(self.request_ids):
+            return None
+        retained = select_retained(self._events)
+        data = encode_chunks(retained)
+        if self.size_bytes - len(data) <= max(_MIN_DISCARDED_BYTES, len(data)):
+            return None
+        builder = MessageBuilder()
+        for event in retained:
+            builder.apply(event)
+        if builder.messages != self._builder.messages:  # A snapshot can inherit fields from the one that it replaces.
+            return None
+        return b'{"type":"CUSTOM","name":"%b","value":%b}' % (COMPACTED.encode(), data)
+
+    def find_replay(self, checkpoint: Checkpoint) -> list[Chunk]:
+        """Return the events that a page must replay after a checkpoint, unless it can read them from the stream."""
+        if not any(self.request_ids):
+            return []
+        ended_count = self._latest_start.event_count if self.open_items.response_id else len(self._events)
+        ended = self._events[checkpoint.event_count : ended_count]
+        retained = select_retained(ended)
+        if len(retained) == len(ended) and checkpoint.event_count > self._compacted_count:
+            return []
+        return [*retained, *self._events[ended_count:]]
+
+    def find_new_messages(self, events: Sequence[Chunk]) -> list[Message]:
+        """Return the new or changed user messages that the result of ``plan_request`` stores."""
+        builder = MessageBuilder()
+        added: list[Message] = []
+        for event in events:
+            if is_replacement(event):
+                added += [item for item in event["value"]["add"] if isinstance(item, dict)]
+            else:
+                builder.apply(event)
+        versions = self._builder.index_versions()
+        questions = _index_questions([*added, *builder.messages])
+        return [message for key, message in questions.items() if message != versions.get(key)]
 
     def _apply_replacement(self, event: Chunk) -> None:
         old_count = len(self._builder.removed)
@@ -175,9 +256,9 @@ class ChatLog:
             return ""
         return get_text(self._terminal, "message")
 
-    def count_unchanged(self, messages: Sequence[Message], since: str) -> int:
-        """Return how many leading messages a page already has, if its history is from the response ``since``."""
-        known = self._build_messages_before(since)
+    def count_unchanged(self, messages: Sequence[Message], after: str) -> int:
+        """Return how many leading messages a page already has, if its history is from the response ``after``."""
+        known = self._build_messages_before(after)
         while known and known[-1]["role"] != "user":  # That response may have changed the messages after its question.
             known.pop()
         return _count_common_prefix(known, messages)
@@ -478,11 +559,7 @@ def _index_questions(messages: Iterable[Message]) -> dict[str, Message]:
 def _find_unanswered_calls(messages: Iterable[Message]) -> dict[str, Chunk]:
     """Return the calls without a result by their IDs. If a model reuses an ID, a result belongs to the last call."""
     calls = {call["id"]: call for call in _iter_parts(messages, "tool-call")}
-    return {
-        call_id: call
-        for call_id, call in calls.items()
-        if "output" not in call and not get_object(call, "metadata").get("providerExecuted")
-    }
+    return {call_id: call for call_id, call in calls.items() if "output" not in call and not is_hosted_call(call)}
 
 
 def _add_missed_answers(

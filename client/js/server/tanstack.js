@@ -1,13 +1,14 @@
 // A chat backend for TanStack AI. docs/reference/tanstack-ai.md specifies its routes. SPDX-License-Identifier: Apache-2.0
 import { ChatBackend } from "./chats/backend.js";
-import { NO_STORE, RequestError } from "./chats/errors.js";
+import { ignoreMissing, NO_STORE, RequestError } from "./chats/errors.js";
 import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
 import { createId } from "./chats/store.js";
 import { ClusterError } from "./cluster.js";
-import { customEvent, customName, MESSAGES_REPLACED, STOPPED } from "./tanstack/events.js";
-import { ChatLog } from "./tanstack/log.js";
-import { parseRequest, planRequest, planUpdate, toPrompt } from "./tanstack/requests.js";
-import { endResponse, ResponseWriter } from "./tanstack/responses.js";
+import { COMPACTED, customEvent, customName, MESSAGES_REPLACED, STOPPED } from "./tanstack/events.js";
+import { ChatLog, isTrimmed } from "./tanstack/log.js";
+import { toPrompt } from "./tanstack/prompt.js";
+import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
+import { endResponse, ResponseWriter, readAfterEnd, startCompaction } from "./tanstack/responses.js";
 
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
 /** @import { ChatContext } from "./chats/backend.js" */
@@ -40,10 +41,34 @@ import { endResponse, ResponseWriter } from "./tanstack/responses.js";
  */
 
 /**
+ * What `beforeSend` receives.
+ * @typedef {object} SendContext
+ * @property {UIMessage[]} newMessages The new or changed user messages. A regeneration or a continuation has none.
+ * @property {string} user
+ * @property {string} chatId
+ * @property {GenerateContext["body"]} body The request's JSON. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+
+/**
+ * What `onFinish` receives.
+ * @typedef {object} FinishContext
+ * @property {UIMessage[]} messages The stored messages that the response has added or changed.
+ * @property {string} responseId
+ * @property {"finished" | "stopped" | "failed"} status
+ * @property {string} user
+ * @property {string} chatId
+ */
+
+/**
  * The options that only the handler for TanStack AI has.
  * @typedef {object} TanStackOptions
  * @property {(context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>} generate
  *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
+ * @property {(context: SendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks a page's request
+ *   before anything is created, stopped or stored. A returned response refuses the request, and goes to the page.
+ * @property {(context: FinishContext) => unknown} [onFinish] Is called once, after an answer has ended in the store. It
+ *   is not called if the process crashes or the chat is deleted. `onError` receives its exception.
  */
 
 /**
@@ -71,20 +96,58 @@ export function createChatHandler(options) {
   const backend = new ChatBackend(options, "sessions");
   const { store, clientTools } = backend;
 
+  /**
+   * Return a function that calls `beforeSend`. After a concurrent change, it calls it again only for unchecked messages.
+   * @param {Omit<SendContext, "newMessages">} context
+   * @returns {(messages: Message[]) => Promise<void>}
+   */
+  function createCheck(context) {
+    /** @type {Map<string, Message> | undefined} */
+    let checked;
+    return async (messages) => {
+      const unchecked = messages.filter((message) => !isSame(message, checked?.get(message.id)));
+      if (checked && unchecked.length === 0) return;
+      const response = await options.beforeSend?.({ ...context, newMessages: toUIMessages(copyJson(unchecked)) });
+      if (response) throw new Refusal(response);
+      checked ??= new Map();
+      for (const message of unchecked) checked.set(message.id, message);
+    };
+  }
+
+  /**
+   * @param {ChatContext["chat"]} chat
+   * @param {string} responseId
+   */
+  async function finalize(chat, responseId) {
+    const log = await readAfterEnd(backend, chat, responseId).catch(ignoreMissing);
+    const answer = log?.transcript.findAnswer(responseId);
+    if (!log || !answer) return;
+    if (log.needsCompaction) startCompaction(backend, chat, log);
+    const messages = toUIMessages(copyJson(answer.messages));
+    await options.onFinish?.({ messages, responseId, status: answer.status, user: chat.user, chatId: chat.id });
+  }
+
   /** @param {ChatContext} context */
   async function send({ request, user, chat }) {
     backend.requireOpen();
     const body = await readJsonObject(request);
     const parsed = parseRequest(body);
-    const log = await ChatLog.open(backend, chat);
+    const log = await ChatLog.read(backend, chat);
+    const check = createCheck({ user, chatId: chat.id, body, request });
+    async function plan() {
+      const events = planRequest(log.transcript, parsed, clientTools);
+      await check(findNewMessages(events));
+      return events;
+    }
+    if (options.beforeSend) await plan();
+    await log.createIfMissing();
     const runId = createId();
     const writer = new ResponseWriter(backend, chat, runId);
-    const plan = () => planRequest(log.transcript, parsed, clientTools);
     const { history, previousResponseId } = await writer.lease.renewDuring(async () => {
       const previousResponseId = await log.startResponse(runId, parsed.requestId, plan).catch(retryIfExpired);
       backend.runInBackground(log.updateTitle());
       const [history] = await Promise.all([
-        log.historyBefore(runId, parsed.since),
+        log.historyBefore(runId, parsed.after),
         writer.prepare().catch(retryIfExpired),
       ]);
       return { history, previousResponseId };
@@ -99,14 +162,17 @@ export function createChatHandler(options) {
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
       return options.generate({ params, user, chatId: chat.id, body, request });
     });
-    backend.runInBackground(writing, () => endResponse(backend, chat, runId, STOPPED));
+    const finalizing = writing.catch(backend.onError).then(async () => {
+      if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) await finalize(chat, runId);
+    });
+    backend.runInBackground(finalizing, () => endResponse(backend, chat, runId, STOPPED));
     return Response.json({ ...history, previousResponseId }, { status: 202, headers: NO_STORE });
   }
 
   /** @param {ChatContext} context */
   async function loadHistory({ chat, query }) {
     const log = await ChatLog.open(backend, chat);
-    return respond(await log.history(query.get("since") ?? ""));
+    return respond(await log.history(query.get("after") ?? ""));
   }
 
   /** @param {ChatContext} context */
@@ -129,6 +195,7 @@ export function createChatHandler(options) {
       for await (page of store.readPages(chat.path, page.nextOffset)) events = events.concat(page.items);
     }
     const isReplaced = events.some((event) => customName(event) === MESSAGES_REPLACED);
+    events = events.filter((event) => customName(event) !== COMPACTED);
     const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
     response.headers.set("Stream-Next-Offset", page.nextOffset);
     response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
@@ -161,11 +228,32 @@ export function createChatHandler(options) {
   };
   const handler = backend.createHandler({
     "GET /:id": loadHistory,
-    "POST /:id": send,
-    "GET /:id/events": serveEvents,
+    "POST /:id": (context) => send(context).catch(returnRefusal),
+    "GET /:id/events": (context) => serveEvents(context).catch(reloadIfTrimmed),
     "POST /:id/stop/:responseId": stop,
   });
   return Object.assign(handler, methods);
+}
+
+/** The refusal of a request by `beforeSend`. */
+class Refusal extends Error {
+  /** @param {Response} response */
+  constructor(response) {
+    super("beforeSend has refused the request");
+    this.response = response;
+  }
+}
+
+/** @param {unknown} error */
+function returnRefusal(error) {
+  if (!(error instanceof Refusal)) throw error;
+  return error.response;
+}
+
+/** @param {unknown} error */
+function reloadIfTrimmed(error) {
+  if (!isTrimmed(error)) throw error;
+  return respond([customEvent(MESSAGES_REPLACED, {})]);
 }
 
 /** @param {Message[]} messages */

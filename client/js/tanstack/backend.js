@@ -1,6 +1,7 @@
 // The HTTP requests of a TanStack AI page.
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 import { connect, ReadError } from "../durable-streams.js";
+import { COMPACTED, customName, isTrimmedRead, MESSAGES_REPLACED } from "./events.js";
 
 /** @import { Options } from "../durable-streams.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
@@ -9,9 +10,10 @@ import { connect, ReadError } from "../durable-streams.js";
  * The state from which a page follows a chat.
  * @typedef {object} History
  * @property {Message[]} messages
+ * @property {ChatEvent[]} [events] The events between the messages and `offset`, which the page replays.
  * @property {string} path
  * @property {string} offset
- * @property {string} lastResponseId The latest response that starts before `offset`.
+ * @property {string} lastResponseId The latest response that starts before `events` and `offset`.
  * @property {string} responseId The chat's latest response.
  * @property {boolean} isPending Whether that response is in flight or waits for a page.
  * @property {string[]} requestIds The requests of the most recent responses, oldest first.
@@ -44,8 +46,8 @@ export class Backend {
 
   /** @param {AbortSignal} [signal] */
   loadHistory(signal) {
-    return this.#fetchHistory((since) => {
-      const query = since ? `?${new URLSearchParams({ since })}` : "";
+    return this.#fetchHistory((after) => {
+      const query = after ? `?${new URLSearchParams({ after })}` : "";
       return this.#call(this.#api + query, { signal });
     });
   }
@@ -57,8 +59,8 @@ export class Backend {
    */
   send(fields, extraHeaders) {
     const headers = { ...extraHeaders, "content-type": "application/json" };
-    return this.#fetchHistory((since) => {
-      const body = JSON.stringify({ ...fields, since });
+    return this.#fetchHistory((after) => {
+      const body = JSON.stringify({ ...fields, after });
       return this.#call(this.#api, { method: "POST", headers, body });
     });
   }
@@ -76,8 +78,7 @@ export class Backend {
    */
   async readEvents(path, offset, signal) {
     const page = await this.#poll(path, new URLSearchParams({ offset, live: "long-poll" }), signal);
-    /** @type {ChatEvent[]} */
-    const events = page.status === 204 ? [] : await page.json();
+    const events = await parseEvents(page);
     const nextOffset = page.headers.get("stream-next-offset") ?? offset;
     return { events, nextOffset, isClosed: page.headers.has("stream-closed") };
   }
@@ -110,7 +111,7 @@ export class Backend {
   }
 
   /**
-   * @param {(since: string | undefined) => Promise<Response>} request
+   * @param {(after: string | undefined) => Promise<Response>} request
    * @returns {Promise<History>}
    */
   async #fetchHistory(request) {
@@ -133,7 +134,7 @@ export class Backend {
     if (!this.#streams) return this.#call(`${this.#api}/events?${query}`, { signal });
     const root = String([this.#options.url].flat()[0]).replace(/\/?$/, "/");
     const url = root + path.split("/").map(encodeURIComponent).join("/");
-    return this.#streams.fetch(`${url}?${query}`, { signal }).then(checkStatus);
+    return this.#streams.fetch(`${url}?${query}`, { signal });
   }
 
   /**
@@ -154,6 +155,22 @@ export class Backend {
 /** @param {unknown} error */
 export function isTemporary(error) {
   return !(error instanceof ReadError) || error.status >= 500 || error.status === 429;
+}
+
+/**
+ * @param {Response} page
+ * @returns {Promise<ChatEvent[]>}
+ */
+async function parseEvents(page) {
+  if (isTrimmedRead(page)) {
+    // This event makes the page load the history.
+    await page.body?.cancel();
+    return [{ type: "CUSTOM", name: MESSAGES_REPLACED }];
+  }
+  await checkStatus(page);
+  /** @type {ChatEvent[]} */
+  const events = page.status === 204 ? [] : await page.json();
+  return events.filter((event) => customName(event) !== COMPACTED);
 }
 
 /** @param {Response} response */

@@ -22,6 +22,7 @@
 export const RESPONSE_STARTED = "durable-streams.response-started";
 export const RESPONSE_ENDED = "durable-streams.response-ended";
 export const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+export const COMPACTED = "durable-streams.compacted";
 export const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
 export const MESSAGE_START_TYPES = ["TEXT_MESSAGE_START", "TEXT_MESSAGE_CHUNK", "TOOL_CALL_START", "TOOL_CALL_CHUNK"];
 /** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
@@ -32,6 +33,15 @@ export const CANCELLED = { type: "RUN_FINISHED", finishReason: "stop", outcome: 
 /** @param {ChatEvent} event */
 export function customName(event) {
   return event.type === "CUSTOM" ? event.name : undefined;
+}
+
+/**
+ * Return whether a read has failed because a compaction has removed its offset. A chat that was deleted and created
+ * again gives the same status, but starts at position 0.
+ * @param {{status: number, headers: Headers}} response
+ */
+export function isTrimmedRead({ status, headers }) {
+  return status === 410 && /_0*[1-9]/.test(headers.get("stream-first-offset") ?? "");
 }
 
 /**

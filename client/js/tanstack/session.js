@@ -258,7 +258,8 @@ export class Session {
    * @param {History} history
    * @param {AbortSignal} signal
    */
-  async *#readBatches({ path, offset }, signal) {
+  async *#readBatches({ path, offset, events }, signal) {
+    if (events) yield events;
     for (;;) {
       this.#position.offset = offset;
       let attemptCount = 0;

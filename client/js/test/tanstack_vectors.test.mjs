@@ -1,11 +1,16 @@
-// The request rules for TanStack AI. tests/client/ai/test_tanstack_vectors.py runs the same vectors.
+// The rules for TanStack AI. tests/client/ai/test_tanstack_vectors.py runs the same vectors.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { RetainedEvents } from "../server/tanstack/compaction.js";
+import { toPrompt } from "../server/tanstack/prompt.js";
 import { parseRequest, planRequest } from "../server/tanstack/requests.js";
 import { findParts, Transcript } from "../server/tanstack/transcript.js";
 
 const suite = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/tanstack.json", import.meta.url)));
+const answers = JSON.parse(
+  readFileSync(new URL("../../../tests/client/ai/vectors/tanstack_answers.json", import.meta.url)),
+);
 
 function applyRequest({ chat, request, clientTools = [] }) {
   const transcript = new Transcript();
@@ -28,5 +33,25 @@ for (const { name, result, ...vector } of suite.vectors) {
     } else {
       assert.deepEqual(applyRequest(vector), { outputs: {}, approvals: {}, ...result });
     }
+  });
+}
+
+function buildChat(names, tanstack) {
+  const parts = names.map((name) => answers.parts[name]);
+  return [{ id: "a", role: "assistant", parts, metadata: { tanstack } }, suite.messages.q1];
+}
+
+for (const { name, stored, tanstack, prompt } of answers.prompts) {
+  test(name, () => assert.deepEqual(toPrompt(buildChat(stored, tanstack)), buildChat(prompt, {})));
+}
+
+for (const vector of answers.compactions) {
+  test(vector.name, () => {
+    const retained = new RetainedEvents();
+    for (const [timestamp, name] of vector.events.entries()) retained.add({ ...answers.events[name], timestamp });
+    assert.deepEqual(
+      retained.toArray().map(({ timestamp }) => timestamp),
+      vector.retained,
+    );
   });
 }

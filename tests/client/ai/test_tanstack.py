@@ -321,12 +321,12 @@ async def test_page_without_chat_connection_edits_but_does_not_replace_turn(serv
 async def test_reply_and_history_omit_messages_that_page_has(server: Server) -> None:
     async with new_chat(server) as chat:
         await chat.update(lambda _: [question(str(index), "x" * 1000) for index in range(400)])
-        since = (await chat.history())["lastResponseId"]
-        reply = await chat.start([*await chat.messages(), USER_MESSAGE], since=since, **await chat.page_fields())
+        after = (await chat.history())["lastResponseId"]
+        reply = await chat.start([*await chat.messages(), USER_MESSAGE], after=after, **await chat.page_fields())
         assert (reply["keep"], reply["messages"]) == (400, [USER_MESSAGE])
         assert (reply["requestIds"][-1], reply["isPending"]) == ("r", True)
         await chat.update(lambda messages: [*messages[:398], question("398", "edited")])
-        history = json.loads(bytes((await chat.sessions.history_response(chat.id, tenant=chat.id, since=since)).body))
+        history = json.loads(bytes((await chat.sessions.history_response(chat.id, tenant=chat.id, after=after)).body))
         assert (history["keep"], history["messages"]) == (398, [question("398", "edited")])
 
 

@@ -1,4 +1,4 @@
-"""The request rules for TanStack AI. ``client/js/test/tanstack_vectors.test.mjs`` runs the same vectors."""
+"""The rules for TanStack AI. ``client/js/test/tanstack_vectors.test.mjs`` runs the same vectors."""
 
 import json
 from copy import deepcopy
@@ -8,11 +8,14 @@ from typing import Any
 import pytest
 
 from durable_streams_client.ai import ag_ui_run_input
+from durable_streams_client.ai.ag_ui_compaction import select_retained
 from durable_streams_client.ai.chats import RequestError
 from durable_streams_client.ai.tanstack_log import ChatLog, parse_request
+from durable_streams_client.ai.tanstack_prompt import to_prompt
 from durable_streams_client.types import START
 
 SUITE = json.loads((Path(__file__).parent / "vectors" / "tanstack.json").read_text())
+ANSWERS = json.loads((Path(__file__).parent / "vectors" / "tanstack_answers.json").read_text())
 
 
 def apply_request(vector: dict[str, Any]) -> dict[str, Any]:
@@ -41,3 +44,19 @@ def test_request_has_expected_result(vector: dict[str, Any]) -> None:
         assert raised.value.status == result["status"]
     else:
         assert apply_request(vector) == {"outputs": {}, "approvals": {}, **result}
+
+
+@pytest.mark.parametrize("vector", ANSWERS["prompts"], ids=lambda vector: vector["name"])
+def test_prompt_has_expected_parts(vector: dict[str, Any]) -> None:
+    def build_chat(names: list[str], tanstack: object) -> list[Any]:
+        parts = [ANSWERS["parts"][name] for name in names]
+        answer = {"id": "a", "role": "assistant", "parts": parts, "metadata": {"tanstack": tanstack}}
+        return [answer, SUITE["messages"]["q1"]]
+
+    assert to_prompt(build_chat(vector["stored"], vector["tanstack"])) == build_chat(vector["prompt"], {})
+
+
+@pytest.mark.parametrize("vector", ANSWERS["compactions"], ids=lambda vector: vector["name"])
+def test_compaction_retains_expected_events(vector: dict[str, Any]) -> None:
+    events = [{**ANSWERS["events"][name], "timestamp": index} for index, name in enumerate(vector["events"])]
+    assert [event["timestamp"] for event in select_retained(events)] == vector["retained"]

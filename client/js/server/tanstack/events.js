@@ -13,12 +13,19 @@ export const RESPONSE_ENDED = "durable-streams.response-ended";
  * a message, or the ID of a stored one. `approvals` has the user's decisions, and `byBackend` marks an update.
  */
 export const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+/** The event whose value is a copy of all retained events before it. The stream is later trimmed up to this event. */
+export const COMPACTED = "durable-streams.compacted";
 
 const ERROR_TEXT = "The answer was interrupted.";
 /** The end of a failed run. Its message keeps the metadata across reloads. */
 export const FAILED = { type: "RUN_ERROR", message: ERROR_TEXT, metadata: { error: ERROR_TEXT } };
-/** The end of a stopped run. Pages do not execute its tool calls. */
-export const STOPPED = { type: "RUN_FINISHED", finishReason: "stop", outcome: { type: "cancelled" } };
+/** The end of a stopped run. Pages do not execute its tool calls, and `toPrompt` recognizes its messages. */
+export const STOPPED = {
+  type: "RUN_FINISHED",
+  finishReason: "stop",
+  outcome: { type: "cancelled" },
+  metadata: { tanstack: { stopReason: "aborted" } },
+};
 
 /** The maximum nesting of an event. It leaves room for the message and the request around it. */
 const MAX_EVENT_DEPTH = MAX_DEPTH - 10;

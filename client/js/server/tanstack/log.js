@@ -1,15 +1,26 @@
 // The stream of a TanStack AI chat. A request is stored with the start of its response in one conditional append, so
 // requests are serialized across processes. Each response has a producer, whose ID is the response ID.
+import { isTrimmedRead } from "../../tanstack/events.js";
 import { hasEnded } from "../answer-writer.js";
 import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { ClusterError } from "../cluster.js";
 import { LeaseKeeper } from "../lease-keeper.js";
-import { customEvent, FAILED, interruptionEvents, RESPONSE_ENDED, RESPONSE_STARTED, STOPPED } from "./events.js";
+import { RetainedEvents } from "./compaction.js";
+import {
+  COMPACTED,
+  customEvent,
+  customName,
+  FAILED,
+  interruptionEvents,
+  RESPONSE_ENDED,
+  RESPONSE_STARTED,
+  STOPPED,
+} from "./events.js";
 import { Transcript } from "./transcript.js";
 
 /** @import { ChatBackend } from "../chats/backend.js" */
-/** @import { Chat } from "../chats/store.js" */
+/** @import { Chat, Page } from "../chats/store.js" */
 /** @import { Event } from "./events.js" */
 /** @import { Message } from "./transcript.js" */
 
@@ -19,6 +30,16 @@ const MAX_ATTEMPTS = 20;
 const STOP_EPOCH = 1;
 /** The number of requests that a history lists, so that a page can recognize one whose reply it has lost. */
 const RECENT_REQUEST_COUNT = 10;
+/** A compaction copies the retained events, so it must free more than their size, and more than this. */
+const MIN_DISCARDED_BYTES = 64 * 1024;
+
+/**
+ * Return whether a read has failed because a compaction has removed its offset.
+ * @param {unknown} error
+ */
+export function isTrimmed(error) {
+  return error instanceof ClusterError && isTrimmedRead(error);
+}
 
 /**
  * @param {string} responseId
@@ -33,6 +54,9 @@ export class ChatLog {
   transcript = new Transcript();
   tail = "-1";
   #sizeBytes = 0;
+  #retained = new RetainedEvents();
+  /** The latest response before the latest compaction. */
+  #compactedId = "";
   #backend;
   #chat;
 
@@ -49,10 +73,17 @@ export class ChatLog {
    * Read a chat. A missing one is empty.
    * @param {ChatBackend} backend
    * @param {Chat} chat
+   * @returns {Promise<ChatLog>}
    */
   static async read(backend, chat) {
     const log = new ChatLog(backend, chat);
-    await log.#catchUp().catch(ignoreMissing);
+    try {
+      await log.#catchUp();
+    } catch (error) {
+      if (isTrimmed(error)) return ChatLog.read(backend, chat);
+      if (!isMissing(error) || chat.isShared) throw error;
+      return new ChatLog(backend, chat);
+    }
     return log;
   }
 
@@ -62,37 +93,67 @@ export class ChatLog {
    * @param {Chat} chat
    */
   static async open(backend, chat) {
-    const log = new ChatLog(backend, chat);
-    try {
-      await log.#catchUp();
-    } catch (error) {
-      if (!isMissing(error) || chat.isShared) throw error;
-      await backend.store.create(chat, "");
-      await log.#catchUp();
-    }
+    const log = await ChatLog.read(backend, chat);
+    await log.createIfMissing();
     return log;
+  }
+
+  async createIfMissing() {
+    if (this.tail !== "-1") return;
+    await this.#backend.store.create(this.#chat, "");
+    await this.#catchUp();
+  }
+
+  get #retainedBytes() {
+    return this.#sizeBytes - this.#retained.discardedBytes;
+  }
+
+  get needsCompaction() {
+    return this.#retained.discardedBytes > Math.max(MIN_DISCARDED_BYTES, this.#retainedBytes);
+  }
+
+  /**
+   * Append a copy of the retained events if that is worthwhile, and if the chat is idle and unchanged.
+   * @returns {Promise<string | undefined>} The offset of the copy, before which the stream can be trimmed.
+   */
+  async compact() {
+    if (!this.needsCompaction || this.transcript.activeId) return undefined;
+    const body = JSON.stringify(customEvent(COMPACTED, this.#retained.toArray()));
+    try {
+      await this.#request("POST", { "Stream-Expected-Offset": this.tail }, body);
+      return this.tail;
+    } catch (error) {
+      if (error instanceof ClusterError && error.code === "offset_mismatch") return undefined;
+      throw error;
+    }
   }
 
   /**
    * Return the initial state of a page. The page must replay a response that is in flight or waits for it, in order to
    * execute its tools or to ask for approval.
-   * @param {string} since The `lastResponseId` of the history that the page already has.
+   * @param {string} after The `lastResponseId` of the history that the page already has.
    */
-  async history(since) {
+  async history(after) {
     const { messages, activeId, latestId, interrupts, pendingCalls, error } = this.transcript;
-    if (activeId || interrupts.size > 0 || pendingCalls.size > 0) return this.historyBefore(latestId, since);
-    return { ...this.#describe(messages, latestId, since), offset: this.tail, isPending: false, error };
+    if (activeId || interrupts.size > 0 || pendingCalls.size > 0) return this.historyBefore(latestId, after);
+    return { ...this.#describe(messages, latestId, after), offset: this.tail, isPending: false, error };
   }
 
   /**
    * Return the state from which a page replays a response.
    * @param {string} responseId
-   * @param {string} since
+   * @param {string} after
    */
-  async historyBefore(responseId, since) {
+  async historyBefore(responseId, after) {
     const { messages, appendOffset } = this.findStart(responseId);
+    if (responseId === this.#compactedId) {
+      const retained = this.#retained.toArray();
+      const index = retained.findIndex((event) => customName(event) === RESPONSE_STARTED && event.value === responseId);
+      const events = retained.slice(index + 1);
+      return { ...this.#describe(messages, responseId, after), events, offset: this.tail, isPending: true };
+    }
     const { nextOffset } = await this.#backend.store.read(this.#chat.path, { offset: appendOffset, limit: "1" });
-    return { ...this.#describe(messages, responseId, since), offset: nextOffset, isPending: true };
+    return { ...this.#describe(messages, responseId, after), offset: nextOffset, isPending: true };
   }
 
   /** @param {string} responseId */
@@ -105,10 +166,10 @@ export class ChatLog {
   /**
    * @param {Message[]} messages
    * @param {string} responseId
-   * @param {string} since
+   * @param {string} after
    */
-  #describe(messages, responseId, since) {
-    const keep = this.transcript.countUnchanged(messages, since);
+  #describe(messages, responseId, after) {
+    const keep = this.transcript.countUnchanged(messages, after);
     const recentStarts = [...this.transcript.starts.values()].slice(-RECENT_REQUEST_COUNT);
     return {
       keep,
@@ -124,16 +185,16 @@ export class ChatLog {
    * Store a page's request and start a response, whose producer then holds a lease and has used sequence number 0.
    * @param {string} responseId
    * @param {string} requestId
-   * @param {() => Event[]} plan
+   * @param {() => Promise<Event[]>} plan
    * @returns {Promise<string>} The ID of the previous response.
    */
   async startResponse(responseId, requestId, plan) {
-    if (this.#sizeBytes > MAX_CHAT_BYTES) throw new RequestError("The chat is too large. Start a new one.", 413);
+    if (this.#retainedBytes > MAX_CHAT_BYTES) throw new RequestError("The chat is too large. Start a new one.", 413);
     const producer = producerHeaders(responseId);
     let hasLease = false;
     try {
       return await this.#commit(responseId, async () => {
-        const events = plan();
+        const events = await plan();
         // Until the response has started, the final message must not disturb another response.
         await this.#acquireLease(producer, [{ ...customEvent(RESPONSE_ENDED, responseId), error: FAILED.message }]);
         hasLease = true;
@@ -255,11 +316,32 @@ export class ChatLog {
     return this.#backend.store.cluster.request(method, this.#chat.path, { headers, body });
   }
 
+  /** @param {Page} page */
+  #extend({ items, nextOffset, sizeBytes }) {
+    const events = items.flatMap((event, index) => {
+      if (customName(event) !== COMPACTED) return event;
+      /** @type {Event[]} */
+      const copy = event.value;
+      this.#compactedId = copy.filter((item) => customName(item) === RESPONSE_STARTED).at(-1)?.value;
+      if (this.tail === "-1" && index === 0) return copy;
+      // The stream has not been trimmed yet, so the originals have been read.
+      this.#retained.discard(event);
+      return [];
+    });
+    for (const event of events) this.#retained.add(event);
+    this.transcript.extend(events);
+    this.tail = nextOffset;
+    this.#sizeBytes += sizeBytes;
+  }
+
   async #catchUp() {
     for await (const page of this.#backend.store.readPages(this.#chat.path, this.tail)) {
-      this.transcript.extend(page.items);
-      this.tail = page.nextOffset;
-      this.#sizeBytes += page.sizeBytes;
+      if (this.tail === "-1" && !page.isUpToDate) {
+        // Skip the events that wait for their trim.
+        const last = await this.#backend.store.read(this.#chat.path, { tail: "1" });
+        if (last.items.length > 0 && customName(last.items[0]) === COMPACTED) return this.#extend(last);
+      }
+      this.#extend(page);
     }
   }
 }

@@ -1,7 +1,8 @@
 // The events with which a page or the backend changes a chat. docs/reference/tanstack-ai.md has the rules.
 import { RequestError } from "../chats/errors.js";
-import { copyJson, isObject, isSame, replaceLoneSurrogates, validateMessages } from "../chats/json.js";
-import { customEvent, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
+import { copyJson, isObject, isSame, validateMessages } from "../chats/json.js";
+import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
+import { UNANSWERED_CALL_ERROR } from "./prompt.js";
 import { findParts, findUnansweredCalls, indexById } from "./transcript.js";
 
 /** @import { Event } from "./events.js" */
@@ -17,14 +18,13 @@ import { findParts, findUnansweredCalls, indexById } from "./transcript.js";
  * @property {string | undefined} lastResponseId The latest response that the page has seen, if it names one.
  * @property {Resolution[]} resume
  * @property {string} requestId
- * @property {string} since The `lastResponseId` of the history that the page already has.
+ * @property {string} after The `lastResponseId` of the history that the page already has.
  */
 
 const CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again";
 const UNPROVEN_TEXT =
   "the request lacks or changes stored messages; reload the page, or use chatConnection to remove messages";
 const MAX_REQUEST_ID_LENGTH = 128;
-const UNANSWERED_CALL_ERROR = "The tool call was interrupted.";
 const ASSISTANT_PART_TYPES = ["tool-call", "tool-result", "thinking", "subagent"];
 /** TanStack AI copies its list for each text event, so every read would take quadratic time in this number. */
 const MAX_APPENDED_MESSAGES = 10;
@@ -34,7 +34,7 @@ const MAX_APPENDED_MESSAGES = 10;
  * @returns {PageRequest}
  * @throws {RequestError} The request is invalid.
  */
-export function parseRequest({ messages, data, lastResponseId, removedIds, resume = [], runId = "", since }) {
+export function parseRequest({ messages, data, lastResponseId, removedIds, resume = [], runId = "", after }) {
   // The content of other messages is not stored, so it cannot make a request invalid.
   validateMessages(messages, (message) => isMessage(message) && (message.role !== "user" || hasValidParts(message)));
   if (removedIds !== undefined && !(Array.isArray(removedIds) && removedIds.every(isText))) {
@@ -55,7 +55,7 @@ export function parseRequest({ messages, data, lastResponseId, removedIds, resum
     lastResponseId: [lastResponseId, data?.lastResponseId].find(isText) ?? defaultResponseId,
     resume,
     requestId: runId,
-    since: isText(since) ? since : "",
+    after: isText(after) ? after : "",
   };
 }
 
@@ -102,15 +102,17 @@ export function planUpdate(transcript, updated) {
 }
 
 /**
- * Return a copy of the messages for the model. Providers reject the incomplete arguments of an interrupted call.
- * @param {Message[]} messages
+ * Return the new or changed user messages that the result of `planRequest` stores.
+ * @param {Event[]} events
+ * @returns {Message[]}
  */
-export function toPrompt(messages) {
-  const prompt = replaceLoneSurrogates(messages);
-  for (const call of findParts(prompt, "tool-call")) {
-    if (call.state === "error" && call.input === undefined) call.arguments = "{}";
-  }
-  return prompt;
+export function findNewMessages(events) {
+  return events.flatMap((event, index) => {
+    if (customName(event) === MESSAGES_REPLACED) return event.value.add.filter(isObject);
+    if (event.type !== "TEXT_MESSAGE_START") return [];
+    const { type, messageId, ...fields } = event;
+    return { id: messageId, ...fields, parts: [{ type: "text", content: events[index + 1].delta }] };
+  });
 }
 
 /**

@@ -2,8 +2,9 @@
 import { AnswerWriter, hasEnded } from "../answer-writer.js";
 import { ignoreMissing } from "../chats/errors.js";
 import { childPath } from "../chats/store.js";
-import { ClusterError } from "../cluster.js";
+import { ClusterError, sleep } from "../cluster.js";
 import { LeaseKeeper } from "../lease-keeper.js";
+import { isDiscardable } from "./compaction.js";
 import { FAILED, ResponseEncoder } from "./events.js";
 import { ChatLog, producerHeaders } from "./log.js";
 
@@ -11,6 +12,47 @@ import { ChatLog, producerHeaders } from "./log.js";
 /** @import { ChatBackend } from "../chats/backend.js" */
 /** @import { Chat } from "../chats/store.js" */
 /** @import { Event } from "./events.js" */
+
+/** How long open pages can still read the events that a compaction has discarded. */
+const TRIM_DELAY_MS = 10_000;
+/** How long the end of a response may take after its lease should have expired. */
+const END_TIMEOUT_MS = 60_000;
+
+/**
+ * Compact a chat in the background, if that is worthwhile.
+ * @param {ChatBackend} backend
+ * @param {Chat} chat
+ * @param {ChatLog} log
+ */
+export function startCompaction(backend, chat, log) {
+  const delay = new AbortController();
+  async function compact() {
+    const offset = await log.compact();
+    if (!offset) return;
+    await sleep(TRIM_DELAY_MS, delay.signal).catch(() => {});
+    await backend.store.cluster.request("PATCH", chat.path, { headers: { "Stream-Trim-Before": offset } });
+  }
+  backend.runInBackground(compact().catch(ignoreMissing), async () => delay.abort());
+}
+
+/**
+ * Wait until a response whose writer has returned has also ended in the store, and read its chat.
+ * @param {ChatBackend} backend
+ * @param {Chat} chat
+ * @param {string} responseId
+ */
+export async function readAfterEnd(backend, chat, responseId) {
+  for (;;) {
+    const log = await ChatLog.read(backend, chat);
+    if (log.transcript.activeId !== responseId) return log;
+    // A stop request may still hold the lease. Otherwise, its expiry appends the error.
+    await backend.store.read(
+      chat.path,
+      { offset: log.tail, live: "long-poll" },
+      AbortSignal.timeout(backend.leaseSeconds * 1000 + END_TIMEOUT_MS),
+    );
+  }
+}
 
 /**
  * End a response if it is in flight.
@@ -26,6 +68,7 @@ export async function endResponse(backend, chat, responseId, terminal) {
 
 /** The writer of a response that `ChatLog.startResponse` has started. */
 export class ResponseWriter {
+  hasDiscardableEvents = false;
   #backend;
   #chat;
   #responseId;
@@ -98,6 +141,7 @@ export class ResponseWriter {
       for await (const event of await generate(signal)) {
         // After a stop, the writer discards what it receives, and waits for the source's callbacks.
         const events = signal.aborted ? [event] : encoder.encode(event);
+        this.hasDiscardableEvents ||= events.some(isDiscardable);
         if (events.length > 0) yield { events };
       }
       yield { type: "end", events: encoder.finish() };

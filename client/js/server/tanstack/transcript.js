@@ -16,6 +16,8 @@ import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from 
  * @property {string} requestId The page's ID for its request, or an empty string.
  */
 
+/** @typedef {{messages: Message[], status: "finished" | "stopped" | "failed"}} Ending */
+
 /**
  * The backend's decision on a message that it has replaced or removed.
  * @typedef {object} Override
@@ -33,6 +35,8 @@ export class Transcript {
   overrides = new Map();
   /** @type {Map<string, Start>} */
   starts = new Map();
+  /** @type {Map<string, Ending>} The conversation at the end of each response. */
+  #endings = new Map();
   /** The ID of the latest response, or an empty string. */
   latestId = "";
   /** The ID of the response in flight, or an empty string. */
@@ -79,17 +83,35 @@ export class Transcript {
   }
 
   /**
-   * Return the number of leading messages that a page already has, if its history is from the response `since`.
+   * Return the number of leading messages that a page already has, if its history is from the response `after`.
    * @param {Message[]} messages
-   * @param {string} since
+   * @param {string} after
    */
-  countUnchanged(messages, since) {
-    const known = this.starts.get(since)?.messages ?? [];
+  countUnchanged(messages, after) {
+    const known = this.starts.get(after)?.messages ?? [];
     // That response may have changed the messages after its question.
     const limit = known.map(({ role }) => role).lastIndexOf("user") + 1;
     let count = 0;
     while (count < limit && isSame(known[count], messages[count])) count++;
     return count;
+  }
+
+  /**
+   * Return the status of a response, and the messages that it has added or changed, if it has ended.
+   * @param {string} responseId
+   * @returns {Ending | undefined}
+   */
+  findAnswer(responseId) {
+    const ending = this.#endings.get(responseId);
+    if (!ending) return undefined;
+    const before = indexById(this.starts.get(responseId)?.messages ?? []);
+    return { ...ending, messages: ending.messages.filter((message) => !isSame(message, before.get(message.id))) };
+  }
+
+  /** @returns {Ending["status"]} */
+  get #status() {
+    if (this.#terminal?.type === "RUN_ERROR") return "failed";
+    return this.#terminal?.outcome?.type === "cancelled" ? "stopped" : "finished";
   }
 
   /** @param {Event} event */
@@ -108,14 +130,16 @@ export class Transcript {
       if (event.value !== this.activeId) return;
       this.activeId = "";
       if (event.error) this.#terminal = { type: "RUN_ERROR", message: event.error };
-      this.#load(this.#collect());
+      const messages = this.#collect();
+      this.#endings.set(event.value, { messages, status: this.#status });
+      this.#load(messages);
     } else if (name === MESSAGES_REPLACED) {
       this.#replace(event.value);
     } else {
       if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") this.#terminal = event;
       if (event.type === "RUN_FINISHED") this.turn++;
       try {
-        this.#processor.processChunk(restoreInboundChunk(/** @type {any} */ (event)));
+        this.#processor.processChunk(restoreInboundChunk(/** @type {any} */ ({ ...event })));
       } catch {
         // A malformed event must not make the chat unreadable.
       }
