@@ -8,7 +8,7 @@ import { COMPACTED, customEvent, customName, MESSAGES_REPLACED, STOPPED } from "
 import { ChatLog, isTrimmed } from "./tanstack/log.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
-import { endResponse, ResponseWriter, readAfterEnd, startCompaction } from "./tanstack/responses.js";
+import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tanstack/responses.js";
 
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
 /** @import { ChatContext } from "./chats/backend.js" */
@@ -117,14 +117,19 @@ export function createChatHandler(options) {
   /**
    * @param {ChatContext["chat"]} chat
    * @param {string} responseId
+   * @param {AbortSignal} shutdownSignal
    */
-  async function finalize(chat, responseId) {
+  async function finalize(chat, responseId, shutdownSignal) {
     const log = await readAfterEnd(backend, chat, responseId).catch(ignoreMissing);
     const answer = log?.transcript.findAnswer(responseId);
     if (!log || !answer) return;
-    if (log.needsCompaction) startCompaction(backend, chat, log);
+    const compacting = compactChat(backend, chat, log, shutdownSignal).catch(ignoreMissing).catch(backend.onError);
     const messages = toUIMessages(copyJson(answer.messages));
-    await options.onFinish?.({ messages, responseId, status: answer.status, user: chat.user, chatId: chat.id });
+    try {
+      await options.onFinish?.({ messages, responseId, status: answer.status, user: chat.user, chatId: chat.id });
+    } finally {
+      await compacting;
+    }
   }
 
   /** @param {ChatContext} context */
@@ -162,10 +167,16 @@ export function createChatHandler(options) {
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
       return options.generate({ params, user, chatId: chat.id, body, request });
     });
+    const shutdown = new AbortController();
     const finalizing = writing.catch(backend.onError).then(async () => {
-      if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) await finalize(chat, runId);
+      if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) {
+        await finalize(chat, runId, shutdown.signal);
+      }
     });
-    backend.runInBackground(finalizing, () => endResponse(backend, chat, runId, STOPPED));
+    backend.runInBackground(finalizing, () => {
+      shutdown.abort();
+      return endResponse(backend, chat, runId, STOPPED);
+    });
     return Response.json({ ...history, previousResponseId }, { status: 202, headers: NO_STORE });
   }
 

@@ -40,7 +40,13 @@ const FORMATS = {
     delta: { type: "TEXT_MESSAGE_CONTENT", messageId: "a", delta: "Hello" },
     finish: { type: "RUN_FINISHED", runId: "r" },
     error: { type: "RUN_ERROR", message: "The answer was interrupted." },
-    stopped: { type: "RUN_FINISHED", runId: "r", finishReason: "stop", outcome: { type: "cancelled" } },
+    stopped: {
+      type: "RUN_FINISHED",
+      runId: "r",
+      finishReason: "stop",
+      outcome: { type: "cancelled" },
+      metadata: { tanstack: { stopReason: "aborted" } },
+    },
     echoCount: 3,
     stop: stopChatRun,
     async answer(backend, path, generate, { leaseSeconds = 60, waitUntil } = {}) {
@@ -248,7 +254,9 @@ describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () 
   const result = { type: "tool-output-available", toolCallId: "done", output: 1 };
   const interrupted = { type: "tool-output-error", toolCallId: "open", errorText: "The tool call was interrupted." };
   const approval = { type: "tool-approval-request", toolCallId: "asked", approvalId: "a" };
-  const chunks = [call("done"), call("open"), call("asked"), approval, result];
+  const marker = { type: "data-interrupted", data: {} };
+  const reasoning = { type: "reasoning-start", id: "r" };
+  const chunks = [reasoning, call("done"), call("open"), call("asked"), approval, result];
 
   /** Store the chunks and one more append, which follows the last update of the final message. */
   async function* callTools(path) {
@@ -265,7 +273,7 @@ describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () 
       yield* callTools(path);
       await stopAnswer(cluster, path);
     });
-    assert.deepEqual(await readEnding(path), [interrupted, stopped]);
+    assert.deepEqual(await readEnding(path), [marker, interrupted, stopped]);
   });
 
   it("end with an error after an exception", async () => {
@@ -275,7 +283,7 @@ describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () 
       throw new Error("secret");
     }
     await assert.rejects(answer(cluster, path, generate), /secret/);
-    assert.deepEqual(await readEnding(path), [interrupted, error]);
+    assert.deepEqual(await readEnding(path), [marker, interrupted, error]);
   });
 
   for (const last of [error, stopped]) {
@@ -285,7 +293,7 @@ describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () 
         yield* callTools(path);
         yield last;
       });
-      assert.deepEqual(await readEnding(path), [interrupted, last]);
+      assert.deepEqual(await readEnding(path), [marker, interrupted, last]);
     });
   }
 
@@ -300,7 +308,7 @@ describe("unfinished tool calls of an AI SDK answer", { concurrency: true }, () 
       isCutOff = false;
     }
     await assert.rejects(answer(backend, path, generate, SHORT_LEASE), { code: "lease_expired" });
-    assert.deepEqual(await readEnding(path), [interrupted, error]);
+    assert.deepEqual(await readEnding(path), [marker, interrupted, error]);
   });
 
   it("include a call that is stored while the stop is in flight", async () => {
@@ -435,4 +443,18 @@ describe("Cluster", () => {
   it("rejects a path that would leave its tenant", () => {
     assert.throws(() => cluster.urlOf("tenants/ann/../bob/chat"), /invalid stream path/);
   });
+});
+
+it("protectChatRun gives the model a prompt without the reasoning of a stopped answer", async () => {
+  const text = { type: "text", content: "An" };
+  const parts = [{ type: "thinking", content: "Hm", signature: "s" }, text];
+  const stopped = { id: "a", role: "assistant", parts, metadata: FORMATS["TanStack AI"].stopped.metadata };
+  let received;
+  async function* generate(_signal, prompt) {
+    received = prompt;
+    yield FORMATS["TanStack AI"].finish;
+  }
+  const safe = await protectChatRun(cluster, newPath(), generate, { messages: [stopped, QUESTION], leaseSeconds: 60 });
+  await toDurableChatSessionResponse({ ...safe, mode: "await" });
+  assert.deepEqual(received, [{ ...stopped, parts: [text], metadata: { tanstack: {} } }, QUESTION]);
 });

@@ -15,8 +15,9 @@ const pathOf = (app) => `${tenantPrefix(app.user)}sessions/chat`;
 const readStream = async (app, query) => (await cluster.request("GET", pathOf(app), { query })).text();
 
 /** Return another process of the same application, whose answers start with drafts. */
-function createDrafter(t, app, draftCount) {
+function createDrafter(t, app, draftCount, onFinish) {
   const drafter = new Application(t, {
+    onFinish,
     async *generate(context) {
       for (let count = 0; count < draftCount; count++) yield { type: "CUSTOM", name: "draft", value: DRAFT };
       yield* generate(context);
@@ -31,9 +32,11 @@ const waitForCopy = (app) =>
 
 test("drafts of more than 64 MiB are neither counted nor kept", async (t) => {
   const app = new Application(t);
-  const drafter = createDrafter(t, app, 3500);
+  const answers = new EventEmitter();
+  const ended = once(answers, "end");
+  const drafter = createDrafter(t, app, 3500, ({ status }) => answers.emit("end", status));
   await drafter.post([question("q", "text")]);
-  await eventually(async () => assert.equal((await app.list())[0].isGenerating, false));
+  assert.deepEqual(await ended, ["finished"]);
   await waitForCopy(app);
   const page = await app.open();
   await page.sendMessage("text");
@@ -55,7 +58,7 @@ test("a live page gets all drafts, and pages that miss the compaction can approv
       if (String(target).includes("long-poll")) await online;
       return String(target).startsWith(API) ? app.chats(new Request(target, init)) : fetch(target, init);
     }
-    const connection = chatConnection({ api: `${API}/chat`, url: readUrl, fetch: fetchLate });
+    const connection = chatConnection({ api: `${API}/chat`, url: readUrl, fetch: fetchLate, onRetry() {} });
     const page = new ChatClient({ threadId: "chat", connection });
     page.attach();
     t.after(() => page.unsubscribe());
@@ -78,6 +81,22 @@ test("a live page gets all drafts, and pages that miss the compaction can approv
     names.filter((name) => !name.includes("response-")),
     Array(10).fill("draft"),
   );
+});
+
+test("the prompt omits the reasoning of a stopped step, which pages still show", async (t) => {
+  let prompt;
+  const app = new Application(t, {
+    generate(context) {
+      prompt = context.params.messages;
+      return generate(context);
+    },
+  });
+  await app.post([question("q1", "reasoning-hangs")]);
+  await eventually(async () => assert.equal((await app.messages())[1].parts[0].type, "thinking"));
+  await app.request("POST", "/chat", { messages: [question("q2", "text")] });
+  await app.chats.close();
+  assert.deepEqual([prompt[1].parts, app.errors], [[], []]);
+  assert.equal((await app.messages())[1].parts[0].type, "thinking");
 });
 
 test("beforeSend sees each new or changed question once, and its refusal changes nothing", async (t) => {

@@ -1,19 +1,22 @@
 // Interrupts an answer after every event, and checks the next request that the provider's real package sends.
-// Usage: node interruptions.test.mjs CLUSTER_URL
+// It uses the handler's rules without its I/O.
 import assert from "node:assert/strict";
-import { EventEmitter, once } from "node:events";
 import { test } from "node:test";
 import { chat, toolDefinition } from "@tanstack/ai";
-import { Application, question, textOf } from "./application.mjs";
+import { question, textOf } from "./application.mjs";
 import { PROVIDERS } from "./providers.mjs";
 
-const CONCURRENCY = 6;
+const load = (name) => import(`./node_modules/durable-streams-cluster/server/tanstack/${name}.js`);
+const { customEvent, FAILED, RESPONSE_STARTED, ResponseEncoder, STOPPED } = await load("events");
+const { toPrompt } = await load("prompt");
+const { parseRequest, planRequest } = await load("requests");
+const { Transcript } = await load("transcript");
 
 /**
  * Store an answer, and ask another question. A stop follows `limit` events of `chat()`, and a failure follows `limit`
  * events of the provider.
  */
-async function converse(t, provider, cause, limit) {
+async function converse(provider, cause, limit) {
   const counts = { stop: 0, failure: 0 };
   let stepCount = 0;
   let nextRequest;
@@ -37,27 +40,31 @@ async function converse(t, provider, cause, limit) {
     inputSchema: { type: "object", properties: { city: { type: "string" } } },
   };
   const tools = [toolDefinition({ ...definition, needsApproval: cause === "approval" }).server(() => "Visited")];
-  const answers = new EventEmitter();
-  const app = new Application(t, {
-    async *generate({ params }) {
-      for await (const event of chat({ ...params, adapter, tools, debug: false })) {
-        if (params.messages.length === 1) {
-          if (cause === "stop" && counts.stop === limit) return;
-          counts.stop++;
-        }
-        yield event;
-      }
-    },
-    onFinish: (answer) => answers.emit("answer", answer),
-  });
-  async function ask(id, text) {
-    const ended = once(answers, "answer");
-    assert.equal((await app.request("POST", "/chat", { messages: [question(id, text)] })).status, 202);
-    return (await ended)[0];
+  const transcript = new Transcript();
+  const store = (events) => transcript.extend(JSON.parse(JSON.stringify(events)));
+  function ask(runId, text) {
+    store(planRequest(transcript, parseRequest({ messages: [question(text, text)] }), []));
+    store([customEvent(RESPONSE_STARTED, runId)]);
+    return chat({ messages: toPrompt(transcript.messages), threadId: "chat", runId, adapter, tools, debug: false });
   }
-  const answer = await ask("q1", "First question");
-  await ask("q2", "Next question");
-  assert.ok(nextRequest, `the next request was not sent: ${app.errors}`);
+  /** Store the events, and return those that end the response. */
+  async function write(events) {
+    const encoder = new ResponseEncoder({ threadId: "chat", runId: "first" }, []);
+    store(encoder.start());
+    for await (const event of events) {
+      if (cause === "stop" && counts.stop === limit) return encoder.interrupt(STOPPED);
+      // The expiry of the lease appends the same events after a crash.
+      if (event.type === "RUN_ERROR") return encoder.interrupt(FAILED);
+      counts.stop++;
+      store(encoder.encode(event));
+    }
+    return encoder.finish();
+  }
+  store(await write(ask("first", "First question")));
+  const answer = transcript.findAnswer("first");
+  let lastEvent;
+  for await (const event of ask("next", "Next question")) lastEvent = event;
+  assert.ok(nextRequest, `the next request was not sent: ${lastEvent?.message}`);
   return { ...answer, nextRequest, counts };
 }
 
@@ -75,7 +82,7 @@ function assertAcceptable(provider, { messages, status, nextRequest }, label) {
     status === "finished" && stored.includes("Step1"),
   ];
   for (const step of [0, 1]) {
-    if (isFinished[step]) assert.ok(nextRequest.includes(`signed_state${step}`), `missing signature, ${context}`);
+    if (isFinished[step]) assert.ok(nextRequest.includes(provider.keptState + step), `missing state, ${context}`);
     else assert.ok(!nextRequest.includes(`state${step}`), `unfinished state, ${context}`);
   }
 }
@@ -83,21 +90,18 @@ function assertAcceptable(provider, { messages, status, nextRequest }, label) {
 for (const [name, provider] of Object.entries(PROVIDERS)) {
   for (const cause of ["stop", "failure"]) {
     test(`${name} accepts the request after a ${cause} at any point`, async (t) => {
-      const complete = await converse(t, provider, cause, Infinity);
+      const complete = await converse(provider, cause, Infinity);
       assert.deepEqual([complete.status, ...textOf(complete.messages)], ["finished", "Step0 text", "Step1 text"]);
       assertAcceptable(provider, complete, "complete");
-      const limits = Array(complete.counts[cause]).keys();
-      async function work() {
-        for (const limit of limits)
-          assertAcceptable(provider, await converse(t, provider, cause, limit), `event ${limit}`);
+      for (let limit = 0; limit < complete.counts[cause]; limit++) {
+        assertAcceptable(provider, await converse(provider, cause, limit), `event ${limit}`);
       }
-      await Promise.all(Array.from({ length: CONCURRENCY }, work));
       t.diagnostic(`${complete.counts[cause]} interruptions`);
     });
   }
 
-  test(`${name} accepts the request after an ignored approval`, async (t) => {
-    const result = await converse(t, provider, "approval");
+  test(`${name} accepts the request after an ignored approval`, async () => {
+    const result = await converse(provider, "approval");
     assert.match(result.nextRequest, /The tool call was interrupted/);
     assertAcceptable(provider, result, "approval");
   });

@@ -60,6 +60,7 @@ function* scriptAnthropic(step) {
 export const PROVIDERS = {
   openai: {
     script: scriptOpenai,
+    keptState: "signed_state",
     createAdapter: (fetch) => createOpenaiChat("gpt-5-mini", "none", { fetch, maxRetries: 0 }),
     findCalls: ({ input }) => ({
       calls: input
@@ -70,6 +71,8 @@ export const PROVIDERS = {
   },
   anthropic: {
     script: scriptAnthropic,
+    // This version of the adapter puts signatures in `STEP_FINISHED`, where TanStack AI 1.x ignores them.
+    keptState: "srvtoolu_state",
     createAdapter: (fetch) => createAnthropicChat("claude-sonnet-4-5", "none", { fetch, maxRetries: 0 }),
     findCalls({ messages }) {
       const blocks = messages.flatMap(({ content }) => content);

@@ -92,6 +92,20 @@ function isMerged(message, prompt) {
   return message.parts.every(({ content }) => storedParts.some((part) => part.content === content));
 }
 
+/** Restore the reasoning that a prompt omits from an interrupted step, because the checks identify answers by it. */
+async function withStoredReasoning(prompt, shown, chat) {
+  const isThinking = ({ type }) => type === "thinking";
+  const isInPrompt = (part) => JSON.stringify(prompt).includes(JSON.stringify(part.content));
+  const shownReasoning = shown.flatMap(({ parts }) => parts.filter(isThinking));
+  if (shownReasoning.every(isInPrompt) && prompt.every(({ parts }) => parts.length > 0)) return prompt;
+  const stored = [...(await chat.get(`${chat.path}/messages`)), ...(await chat.get(`${chat.path}/removed`))];
+  return prompt.map((message) => {
+    if (message.parts.some(isThinking)) return message;
+    const reasoning = stored.find(({ id }) => id === message.id)?.parts.filter(isThinking) ?? [];
+    return { ...message, parts: [...reasoning, ...message.parts] };
+  });
+}
+
 /** Check a prompt against the messages that its page showed. Only a stale page may lack a question. */
 function assertPrompt(prompt, shown, isCurrent, isSettled) {
   assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content");
@@ -327,7 +341,8 @@ class Tab {
     if (isCurrent && question && !response.ok) chat.errors.push(`a current page could not send "${question}"`);
     if (response.ok) {
       const { responseId, previousResponseId } = await response.clone().json();
-      const prompt = await (await fetch(new URL(`/prompts/${requestId}`, url))).json();
+      const received = await (await fetch(new URL(`/prompts/${requestId}`, url))).json();
+      const prompt = await withStoredReasoning(received, messages, chat);
       const displayed = this.#displayedByRunId.get(runId);
       chat.requests.set(responseId, { previousResponseId, prompt, displayed, isPlain: this.isPlain });
       const hasSeenAll = isCurrent || (!this.isPlain && previousResponseId === lastResponseId);

@@ -19,20 +19,17 @@ const TRIM_DELAY_MS = 10_000;
 const END_TIMEOUT_MS = 60_000;
 
 /**
- * Compact a chat in the background, if that is worthwhile.
+ * Compact a chat, if that is worthwhile.
  * @param {ChatBackend} backend
  * @param {Chat} chat
  * @param {ChatLog} log
+ * @param {AbortSignal} shutdownSignal Ends the delay before the trim.
  */
-export function startCompaction(backend, chat, log) {
-  const delay = new AbortController();
-  async function compact() {
-    const offset = await log.compact();
-    if (!offset) return;
-    await sleep(TRIM_DELAY_MS, delay.signal).catch(() => {});
-    await backend.store.cluster.request("PATCH", chat.path, { headers: { "Stream-Trim-Before": offset } });
-  }
-  backend.runInBackground(compact().catch(ignoreMissing), async () => delay.abort());
+export async function compactChat(backend, chat, log, shutdownSignal) {
+  const offset = await log.compact();
+  if (!offset) return;
+  await sleep(TRIM_DELAY_MS, shutdownSignal).catch(() => {});
+  await backend.store.cluster.request("PATCH", chat.path, { headers: { "Stream-Trim-Before": offset } });
 }
 
 /**
