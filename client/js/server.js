@@ -1,4 +1,5 @@
 // The entry point for backends. It uses only Web APIs. SPDX-License-Identifier: Apache-2.0
+export { repairUIMessages } from "./server/ai-sdk/interruptions.js";
 export { protectAnswer, protectChatRun, stopAnswer, stopChatRun } from "./server/answers.js";
 export { Cluster, ClusterError } from "./server/cluster.js";
 export { tenantPrefix } from "./server/paths.js";

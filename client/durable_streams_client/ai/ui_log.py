@@ -18,8 +18,9 @@ from http import HTTPStatus
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, RequestError
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunks
-from durable_streams_client.ai.ui_messages import ABORT_CHUNK, Message, UIMessageBuilder, end_chunks
-from durable_streams_client.ai.ui_transcript import Transcript
+from durable_streams_client.ai.ui_interruptions import Message
+from durable_streams_client.ai.ui_messages import ABORT_CHUNK, UIMessageBuilder, end_chunks
+from durable_streams_client.ai.ui_transcript import Transcript, encode_compaction
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -40,22 +41,61 @@ from durable_streams_client.types import START, Page
 MAX_CHAT_BYTES = 64 * 1024 * 1024
 """The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory."""
 MAX_COPIED_BYTES = 256 * 1024
-"""The size of the largest response that is copied to the log. A larger one might not fit into an append."""
+"""The size of the largest result that is copied to the log. A larger one might not fit into an append."""
 READ_GRACE_MS = 60_000
 """The minimum retention of a response after its end, because pages may still be reading it."""
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
 
 
+class Compactor:
+    """A compactor of responses with progress updates. It moves their messages to the log, and deletes their streams."""
+
+    def __init__(self) -> None:
+        self._deletions: set[asyncio.Task[None]] = set()
+
+    async def compact(self, log: Stream, response: Stream, builder: UIMessageBuilder) -> None:
+        """Try to compact a response that ``builder`` has read from its start.
+
+        Every reader that reaches the end calls this, because the writer may have crashed. The append is conditional, so
+        the first reader wins. If the cluster rejects it, the response's stream remains in use.
+        """
+        if builder.terminal is None or not builder.has_progress:
+            return
+        with contextlib.suppress(DurableStreamError):
+            page = await log.read(tail=1, timeout_s=WRITE_TIMEOUT_S)
+            records = await asyncio.to_thread(page.json)
+            last = records[-1] if records else {}
+            if last.get("responseId") != builder.initial["metadata"]["responseId"] or "terminal" in last:
+                return
+            record = await asyncio.to_thread(
+                encode_compaction, last, builder.initial, builder.message, builder.terminal
+            )
+            await log.append(record, if_match=page.next_offset, timeout_s=WRITE_TIMEOUT_S)
+            deletion = asyncio.create_task(self._delete_later(response))
+            self._deletions.add(deletion)
+            deletion.add_done_callback(self._deletions.discard)
+
+    async def close(self) -> None:
+        """Cancel the pending deletions. A later request to each chat makes up for them."""
+        for deletion in self._deletions:
+            deletion.cancel()
+        await asyncio.gather(*self._deletions, return_exceptions=True)
+
+    async def _delete_later(self, response: Stream) -> None:
+        await asyncio.sleep(READ_GRACE_MS / 1000)
+        with contextlib.suppress(DurableStreamError):
+            await response.delete(timeout_s=WRITE_TIMEOUT_S)
+
+
 class UIChatLog:
     """One request's view of a stored chat. It is empty until ``refresh`` is called."""
 
-    def __init__(self, client: Client, stream: Stream) -> None:
+    def __init__(self, client: Client, stream: Stream, compactor: Compactor) -> None:
         self._client = client
+        self._compactor = compactor
         self._tail = START
         self._logged_bytes = 0
-        """The size of the log and of the retained responses."""
-        self._response_bytes = 0
-        """The size of the newest response."""
+        """The size of the log and of the retained results."""
         self.stream = stream
         self.was_created = False
         """Whether this request has created the log."""
@@ -82,8 +122,18 @@ class UIChatLog:
     async def refresh(self) -> None:
         """Read the new records and the newest response. A missing chat has no messages."""
         await self._read_records()
-        while not await self._read_response():
-            if not await self._read_records():  # Otherwise, a later request has deleted the response.
+        while True:
+            newest_id = self.transcript.newest_id
+            self.terminal = self.transcript.compacted.get(newest_id)
+            if self.transcript.extended_message is None or self.terminal is not None:
+                return
+            builder = await self._read_response()
+            if builder is not None:
+                if builder.terminal is None or not builder.has_progress:
+                    return
+                await self._compactor.compact(self.stream, self.response(newest_id), builder)
+            # A new record has the result of a response that was compacted or deleted.
+            if not await self._read_records():
                 return
 
     def encode(self, messages: list[Message], response_id: str, *, is_update: bool) -> bytes:
@@ -92,9 +142,10 @@ class UIChatLog:
         Raises:
             RequestError: The chat is full. An update is exempt, so that the backend can moderate any chat.
         """
-        retains_result = self._response_bytes > MAX_COPIED_BYTES
+        result_bytes = self.transcript.measure_result()
+        retains_result = result_bytes > MAX_COPIED_BYTES and self.transcript.newest_id not in self.transcript.compacted
         record = self.transcript.encode(messages, response_id, is_update=is_update, retains_result=retains_result)
-        size_bytes = self._logged_bytes + len(record) + (self._response_bytes if retains_result else 0)
+        size_bytes = self._logged_bytes + len(record) + (result_bytes if retains_result else 0)
         if size_bytes > MAX_CHAT_BYTES and not is_update:
             raise RequestError(
                 f"The chat would exceed {MAX_CHAT_BYTES // 2**20} MiB. Send a smaller message, or start a new chat.",
@@ -148,7 +199,9 @@ class UIChatLog:
 
     async def delete_old_responses(self) -> None:
         """Try to delete the streams of responses whose messages are in the log. The next request repeats this."""
-        if not (old_ids := set(self.transcript.response_ids[:-2]).difference(self.transcript.retained_ids)):
+        old_ids = set(self.transcript.response_ids[:-2]).difference(self.transcript.retained_ids)
+        old_ids.update(self.transcript.compacted)
+        if not old_ids:
             return
         prefix = f"{self.stream.path}/-/"
         with contextlib.suppress(DurableStreamError):
@@ -166,25 +219,22 @@ class UIChatLog:
 
     async def _read_records(self) -> bool:
         """Apply the new records, and return whether there were any."""
-        count = len(self.transcript.response_ids)
+        previous_tail = self._tail
         with contextlib.suppress(StreamNotFoundError):
             async for page in read_pages(self.stream, self._tail):
                 for record in await asyncio.to_thread(page.json):
                     if self.transcript.retains_result(record):
                         await self._read_response()
-                        self._logged_bytes += self._response_bytes
+                        self._logged_bytes += await asyncio.to_thread(self.transcript.measure_result)
                     self.transcript.apply(record)
                 self._logged_bytes += sum(map(len, page.bodies))
                 self._tail = page.next_offset
-        return len(self.transcript.response_ids) > count
+        return self._tail != previous_tail
 
-    async def _read_response(self) -> bool:
-        """Read the response to the last applied record. Return False if its stream is missing."""
-        self._response_bytes = 0
-        self.terminal = None
-        if (message := self.transcript.extended_message) is None:
-            return True
-        builder = UIMessageBuilder(message)
+    async def _read_response(self) -> UIMessageBuilder | None:
+        """Read the response to the last applied record. Return its builder, unless its stream is missing."""
+        assert self.transcript.extended_message is not None
+        builder = UIMessageBuilder(self.transcript.extended_message)
 
         def feed(page: Page) -> None:
             builder.feed(page.json(), is_last=page.closed)
@@ -193,13 +243,12 @@ class UIChatLog:
         try:
             async for page in read_pages(self.response(self.transcript.response_ids[-1]), START):
                 await asyncio.to_thread(feed, page)
-                self._response_bytes += sum(map(len, page.bodies))
         except StreamNotFoundError:
             builder.feed([], is_last=True)
             exists = False
         self.transcript.result = builder.message
         self.terminal = builder.terminal
-        return exists
+        return builder if exists else None
 
 
 async def _retry(write: Callable[[], Awaitable[None]]) -> None:

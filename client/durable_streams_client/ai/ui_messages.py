@@ -6,14 +6,18 @@ from copy import deepcopy
 from typing import Any
 
 from durable_streams_client.ai.chunks import Chunk
-
-Message = dict[str, Any]
-Part = dict[str, Any]
+from durable_streams_client.ai.ui_interruptions import (
+    INTERRUPTED_TOOL_TEXT,
+    Message,
+    Part,
+    StepTracker,
+    is_tool,
+    is_unfinished_tool,
+)
+from durable_streams_client.ai.ui_progress import progress_key
 
 TERMINAL_STATUSES = {"finish": "finished", "abort": "stopped", "error": "failed"}
 """The ``responseStatus`` of a message, for each type of chunk that ends a response."""
-UNFINISHED_TOOL_STATES = ("input-streaming", "input-available", "approval-requested", "approval-responded")
-INTERRUPTED_TOOL_TEXT = "The tool call was interrupted."
 ABORT_CHUNK = {"type": "abort"}
 MAX_REPLAY_DELTA_CHARACTERS = 32_768
 """The longest text in one chunk of a replay. Each chunk must fit into an append."""
@@ -45,19 +49,9 @@ def pick(source: Chunk, *names: str) -> dict[str, Any]:
     return {name: source[name] for name in names if name in source}
 
 
-def is_tool(part: Part) -> bool:
-    """Return whether a part is a tool call. Only the type tells, because an application's parts can have any fields."""
-    return bool(part["type"] == "dynamic-tool" or part["type"].startswith("tool-"))
-
-
 def tool_name(part: Part) -> str:
     """Return the name of the tool that a part calls."""
     return str(part["toolName"] if part["type"] == "dynamic-tool" else part["type"].removeprefix("tool-"))
-
-
-def is_unfinished_tool(part: Part) -> bool:
-    """Return whether a part is a tool call without a result."""
-    return is_tool(part) and part.get("state") in UNFINISHED_TOOL_STATES
 
 
 def start_chunk(message: Message) -> Chunk:
@@ -87,10 +81,13 @@ class UIMessageBuilder:
     """
 
     def __init__(self, message: Message) -> None:
+        self.initial = message
         self.message = deepcopy(message)
+        self.has_progress = False
         self.terminal: Chunk | None = None
         """The chunk that has ended the response."""
         self._parts: list[Part] = self.message["parts"]
+        self._step = StepTracker()
         self._open_texts: dict[tuple[str, str], Part] = {}
         """The text and reasoning parts that have not ended, by type and ID."""
 
@@ -108,6 +105,9 @@ class UIMessageBuilder:
             )
             for chunk in (*self._end_open_parts(), stored) if is_interruption else (stored,):
                 applied.append(chunk)
+                self._step.observe(chunk)
+                if progress_key(chunk) is not None:
+                    self.has_progress = True
                 try:
                     self._apply(chunk)
                 except (LookupError, TypeError):
@@ -119,6 +119,7 @@ class UIMessageBuilder:
     def _end_open_parts(self) -> Iterator[Chunk]:
         for kind, part_id in self._open_texts:
             yield {"type": f"{kind}-end", "id": part_id}
+        yield from self._step.markers()
         for part in filter(is_tool, self._parts[self._step_start() :]):
             if part["state"] == "input-streaming":  # Discard the partial input that the page has parsed.
                 yield {"type": "tool-input-start", **_call_fields(part)}

@@ -15,16 +15,8 @@ from uuid import uuid4
 
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
-from durable_streams_client.ai.ui_messages import (
-    INTERRUPTED_TOOL_TEXT,
-    TERMINAL_STATUSES,
-    Message,
-    Part,
-    is_tool,
-    is_unfinished_tool,
-    pick,
-    tool_name,
-)
+from durable_streams_client.ai.ui_interruptions import Message, Part, is_pending_tool, is_tool, repair_messages
+from durable_streams_client.ai.ui_messages import TERMINAL_STATUSES, pick, tool_name
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
@@ -205,7 +197,7 @@ def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]
         raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
     if stored is None or _response_id(sent) != _response_id(stored):
         return stored
-    message = {**stored, "parts": [deepcopy(part) if is_unfinished_tool(part) else part for part in stored["parts"]]}
+    message = {**stored, "parts": [deepcopy(part) if is_pending_tool(part) else part for part in stored["parts"]]}
     for part, answer in _pending_calls(message, sent):
         _merge_answer(part, answer, client_tools)
     return message
@@ -287,7 +279,7 @@ def _choose_answer_id(transcript: Transcript, body: Chunk) -> str:
 def _pending_calls(stored: Message, sent: Message) -> list[tuple[Part, Part]]:
     """Return each unfinished tool call of a stored message with the page's copy of it."""
     answers = {str(part.get("toolCallId")): part for part in filter(is_tool, sent["parts"])}
-    return [(part, answers.get(str(part["toolCallId"]), {})) for part in filter(is_unfinished_tool, stored["parts"])]
+    return [(part, answers.get(str(part["toolCallId"]), {})) for part in filter(is_pending_tool, stored["parts"])]
 
 
 def _merge_answer(part: Part, answer: Part, client_tools: Container[str]) -> None:
@@ -314,23 +306,8 @@ def copy_messages(messages: list[Message]) -> list[Message]:
 
 
 def model_messages(messages: list[Message]) -> list[Message]:
-    """Return the messages for the model. Providers reject empty messages, and earlier tool calls without a result."""
-    messages = copy_messages(messages)
-    for message in messages[:-1]:
-        for part in filter(is_unfinished_tool, message["parts"]):
-            part.update(state="output-error", errorText=INTERRUPTED_TOOL_TEXT)
-    for message in messages:
-        for part in filter(is_tool, message["parts"]):
-            if part["state"] == "output-error":
-                part.setdefault("input", {})
-                part.pop("approval", None)  # It may be unanswered, which is invalid in this state.
-    return [message for message in messages if any(map(_has_content, message["parts"]))]
-
-
-def _has_content(part: Part) -> bool:
-    if part["type"] in ("text", "reasoning"):
-        return bool(part["text"])
-    return bool(part["type"] != "step-start")
+    """Return the messages for the model."""
+    return repair_messages(copy_messages(messages))
 
 
 def _response_id(message: Message) -> Any:

@@ -9,6 +9,9 @@ Each request of a page and each update by the backend is one record, with these 
 - ``messages``: The new and changed messages.
 - ``keep`` and ``ids``: The conversation keeps its first ``keep`` messages, and continues with those in ``ids``.
 
+A compaction record has the ``result`` and the ``terminal`` chunk of the newest response, and replaces that response's
+stream. It repeats the ``responseId`` and ``retained`` of the previous record, because polls read only the last one.
+
 In ``result`` and ``messages``, a part is null if the message's previous version has the same part at that position.
 """
 
@@ -16,7 +19,7 @@ import re
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
-from durable_streams_client.ai.ui_messages import Message
+from durable_streams_client.ai.ui_interruptions import Message
 
 _CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
 
@@ -46,6 +49,8 @@ class Transcript:
         """The last message, with what the newest response has written so far. It is None after an update."""
         self.response_ids: list[str] = []
         self.retained_ids: list[str] = []
+        self.compacted: dict[str, Chunk] = {}
+        """The terminal chunk of each compacted response, by ID."""
         self.extended_message: Message | None = None
         """The message that the newest response extends, as it was at the start. It is None after an update."""
 
@@ -66,6 +71,12 @@ class Transcript:
     def newest_id(self) -> str:
         """The ID of the newest response or update, or an empty string."""
         return self.response_ids[-1] if self.response_ids else ""
+
+    def measure_result(self) -> int:
+        """Return the number of bytes that ``result`` would add to the log."""
+        if self.result is None:
+            return 0
+        return len(encode_chunk(_compress(self.result, self._logged[self.result["id"]])))
 
     def changes_after(self, after: str) -> dict[str, Any]:
         """Return what has changed since a page's previous load. An unknown cursor gets the whole conversation.
@@ -129,7 +140,7 @@ class Transcript:
         if retains_result:
             record["retained"] = [*self.retained_ids, self.response_ids[-1]]
         elif self.result is not None:
-            record["result"] = _compress(self.result, self.extended_message)
+            record["result"] = _compress(self.result, self._logged[self.result["id"]])
         return encode_chunk(record)
 
     def retains_result(self, record: Chunk) -> bool:
@@ -138,6 +149,11 @@ class Transcript:
 
     def apply(self, record: Chunk) -> None:
         """Apply the next record of the log."""
+        if "terminal" in record:
+            self._store(record["result"])
+            self.result = self._logged[record["result"]["id"]]
+            self.compacted[record["responseId"]] = record["terminal"]
+            return
         if result := self.result if self.retains_result(record) else record["result"]:
             self._store(result)
         self.result = None
@@ -174,6 +190,12 @@ class Transcript:
                 self._revoked_ids.add(message_id)
             if is_update:
                 self._revoked_versions[message_id] = versions.copy()
+
+
+def encode_compaction(request: Chunk, initial: Message, result: Message, terminal: Chunk) -> bytes:
+    """Return the compaction record of the response that has extended ``initial`` after the record ``request``."""
+    repeated = {"responseId": request["responseId"], "retained": request["retained"]}
+    return encode_chunk({**repeated, "result": _compress(result, initial), "terminal": terminal})
 
 
 def is_same(first: Any, second: Any) -> bool:

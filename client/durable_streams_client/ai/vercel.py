@@ -4,8 +4,9 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, aclosing, suppress
-from functools import partial
+from functools import cached_property, partial
 from http import HTTPStatus
+from types import TracebackType
 from typing import Any, Literal
 from urllib.parse import quote
 from uuid import UUID, uuid4, uuid5
@@ -25,19 +26,19 @@ from durable_streams_client.ai.chats import (
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.ui_log import MAX_COPIED_BYTES, UIChatLog
+from durable_streams_client.ai.ui_interruptions import Message, is_pending_tool
+from durable_streams_client.ai.ui_log import MAX_COPIED_BYTES, Compactor, UIChatLog
 from durable_streams_client.ai.ui_messages import (
     ABORT_CHUNK,
     TERMINAL_STATUSES,
-    Message,
     UIMessageBuilder,
     end_chunks,
     error_chunk,
-    is_unfinished_tool,
     pick,
     replay_chunks,
     start_chunk,
 )
+from durable_streams_client.ai.ui_progress import ResponseMeter
 from durable_streams_client.ai.ui_requests import (
     STALE_TEXT,
     append_question,
@@ -73,8 +74,6 @@ RESPONSE_TTL_MARGIN_S = 60
 """The time by which a response outlives its chat's log. A long poll renews only the log while it waits."""
 MAX_TTL_S = 10 * 365 * 24 * 3600
 """The longest TTL that the cluster accepts."""
-MAX_RESPONSE_BYTES = 32 * 1024 * 1024
-"""The approximate size at which a response fails, so that it leaves room in its chat."""
 MAX_CHUNK_DEPTH = MAX_DEPTH - 10
 """The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request."""
 RESERVED_METADATA = ("responseId", "responseStatus")
@@ -105,6 +104,16 @@ class UIMessageStreams(ChatBackend):
     """
 
     _default_prefix = "chats"
+
+    @cached_property
+    def _compactor(self) -> Compactor:
+        return Compactor()
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await super().__aexit__(exc_type, exc, traceback)
+        await self._compactor.close()
 
     @route
     async def send_response(
@@ -162,7 +171,7 @@ class UIMessageStreams(ChatBackend):
         response, message, _ = await self._start_response(chat, change, generate, on_finish)
         if read_url is not None:
             return _location_response(read_url, response)
-        return _EventStreamResponse(self._follow(response, message))
+        return _EventStreamResponse(self._follow(chat.stream, response, message))
 
     async def send(
         self, chat_id: str, text: str, generate: Generate, *, tenant: str, message_id: str | None = None
@@ -321,11 +330,11 @@ class UIMessageStreams(ChatBackend):
         response = chat.response(response_id)
         replay = list(replay_chunks(message, sdk_version))
         if read_url is None:
-            return _EventStreamResponse(self._follow(response, message, replay))
+            return _EventStreamResponse(self._follow(chat.stream, response, message, replay))
         if not message["parts"]:
             return _location_response(read_url, response)
         # The official transport reads only one stream, and that of a continuation lacks the message's earlier parts.
-        copy = await self._start_copy(chat, message, lambda: self._follow(response, message, replay))
+        copy = await self._start_copy(chat, message, lambda: self._follow(chat.stream, response, message, replay))
         return _location_response(read_url, copy)
 
     @route
@@ -383,7 +392,7 @@ class UIMessageStreams(ChatBackend):
         return JSONResponse({"responseId": newest}, headers=NO_STORE)
 
     def _open_chat(self, chat_id: str, tenant: str) -> UIChatLog:
-        return UIChatLog(self._client, self._chat_stream(chat_id, tenant))
+        return UIChatLog(self._client, self._chat_stream(chat_id, tenant), self._compactor)
 
     async def _read_chat(self, chat_id: str, tenant: str) -> UIChatLog:
         chat = self._open_chat(chat_id, tenant)
@@ -430,20 +439,25 @@ class UIMessageStreams(ChatBackend):
         else:
             raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
         sink = _UIMessageSink(producer, partial(self._report_failure, response.path))
-        finalize = partial(self._finalize, response, message, on_finish)
+        finalize = partial(self._finalize, chat.stream, response, message, sink.meter, on_finish)
         writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink, finalize)
         if ttl_s:
             _renew_while_writing(chat, ttl_s, writing)
         await self._finish_commit(chat, old_messages)
         return response, message, writing
 
-    async def _finalize(self, response: Stream, message: Message, on_finish: OnFinish | None) -> None:
-        """Pass the result of a response to the application. Only the store knows which chunks have preceded a stop."""
-        if on_finish is None:
+    async def _finalize(
+        self, chat_log: Stream, response: Stream, message: Message, meter: ResponseMeter, on_finish: OnFinish | None
+    ) -> None:
+        """Compact a response, and pass it to the application. Only the store knows which chunks preceded a stop."""
+        if on_finish is None and not meter.has_progress:
             return
         try:
             builder = await _read_to_end(response, message)
         except StreamNotFoundError:
+            return
+        await self._compactor.compact(chat_log, response, builder)
+        if on_finish is None:
             return
         stored = repair_surrogates(builder.message)
         await resolve(on_finish(stored, stored["metadata"]["responseId"], stored["metadata"]["responseStatus"]))
@@ -506,7 +520,7 @@ class UIMessageStreams(ChatBackend):
         return stream
 
     async def _follow(
-        self, response: Stream, message: Message, replay: Sequence[Chunk] = ()
+        self, chat_log: Stream, response: Stream, message: Message, replay: Sequence[Chunk] = ()
     ) -> AsyncGenerator[bytes, None]:
         """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
         builder = UIMessageBuilder(message)
@@ -520,7 +534,11 @@ class UIMessageStreams(ChatBackend):
                     while not (await asyncio.wait([reading], timeout=KEEP_ALIVE_INTERVAL_S))[0]:
                         yield b": keep-alive\n\n"
                     page = reading.result()
-                    yield _encode_events(builder.feed(page.json() if page else [], is_last=page is None))
+                    chunks = builder.feed(page.json() if page else [], is_last=page is None)
+                    if builder.terminal is not None:
+                        # This precedes the last chunk, so that the page's next load reads no progress updates.
+                        await asyncio.shield(self._compactor.compact(chat_log, response, builder))
+                    yield _encode_events(chunks)
         except DurableStreamError as error:
             yield _encode_events([error_chunk(self._format_error(error))])
         yield _DONE_EVENT
@@ -549,7 +567,7 @@ class _UIMessageSink:
         self._report_failure = report_failure
         self._is_copy = is_copy
         """Whether the source is a stored response, which already has the chunks that precede its terminal chunk."""
-        self._size_bytes = 0
+        self.meter = ResponseMeter()
         self._terminal: Chunk = {"type": "finish"}
         """The source's last chunk. It is written with the close, so that the lease's error cannot follow it."""
 
@@ -586,13 +604,11 @@ class _UIMessageSink:
 
     def _check_limits(self, chunk: Chunk) -> None:
         if chunk.keys() == {"type", "id", "delta"} and isinstance(delta := chunk["delta"], str):
-            self._size_bytes += len(delta)  # Serializing each token would be too slow.
+            self.meter.add(chunk, len(delta))  # Serializing each token would be too slow.
         elif exceeds_depth(dict(chunk), MAX_CHUNK_DEPTH):
             raise ValueError(f"a {chunk.get('type')!r} chunk is nested more than {MAX_CHUNK_DEPTH} levels deep")
         else:
-            self._size_bytes += len(encode_chunk(chunk))
-        if self._size_bytes > MAX_RESPONSE_BYTES:
-            raise ValueError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes; refer to large files by URL")
+            self.meter.add(chunk, len(encode_chunk(chunk)))
 
     async def _close(self, chunks: Sequence[Chunk]) -> Offset:
         return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
@@ -646,7 +662,7 @@ def _encode_history(chat: UIChatLog, after: str) -> bytes:
     changes = chat.transcript.changes_after(after)
     messages = copy_messages(changes.pop("messages"))
     if messages and chat.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
-        messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_unfinished_tool(part)]
+        messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_pending_tool(part)]
     fields = encode_chunk(changes | pick(chat.terminal or {}, "errorText"))
     return b'{"messages":%b,%b' % (encode_chunks(messages), fields.removeprefix(b"{"))
 

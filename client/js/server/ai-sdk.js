@@ -1,7 +1,10 @@
 // A chat backend for Vercel's AI SDK, as specified in docs/reference/ai-sdk.md.
 // SPDX-License-Identifier: Apache-2.0
+import { compactResponse } from "./ai-sdk/compaction.js";
+import { isPendingTool } from "./ai-sdk/interruptions.js";
 import { ChatLog } from "./ai-sdk/log.js";
-import { ERROR_CHUNK, isUnfinishedTool, MessageBuilder, replayChunks } from "./ai-sdk/messages.js";
+import { ERROR_CHUNK, replayChunks } from "./ai-sdk/messages.js";
+import { ResponseMeter } from "./ai-sdk/progress.js";
 import { applyRequest, applyUpdate, findNewMessages, parseRequest, toPrompt } from "./ai-sdk/requests.js";
 import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
 import { ChatBackend } from "./chats/backend.js";
@@ -116,10 +119,11 @@ export function createChatHandler(options) {
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
     const context = { messages: toUIMessages(toPrompt(stored)), user, chatId: chat.id, body, request };
-    const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), (signal) =>
+    const meter = new ResponseMeter();
+    const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), meter, (signal) =>
       generate({ ...context, signal }),
     );
-    const finishing = writing.catch(backend.onError).then(() => finish(chat, answer));
+    const finishing = writing.catch(backend.onError).then(() => finish(chat, answer, meter));
     backend.runInBackground(finishing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
     // Until the response ends, neither its writer nor a page uses the log.
@@ -129,18 +133,20 @@ export function createChatHandler(options) {
   }
 
   /**
-   * Pass the result of a response to the application. Only the store knows which chunks have preceded a stop.
+   * Compact a response, and pass it to the application. Only the store knows which chunks have preceded a stop.
    * @param {Chat} chat
    * @param {Message} answer The message that the response extends.
+   * @param {ResponseMeter} meter
    */
-  async function finish(chat, answer) {
-    if (!onFinish) return;
+  async function finish(chat, answer, meter) {
+    if (!onFinish && !meter.hasProgress) return;
     const builder = await readToEnd(store, chat, answer).catch(ignoreMissing);
     if (!builder) return;
+    await compactResponse(store, chat, builder).catch(backend.onError);
     const stored = await builder.build();
     const { responseId, responseStatus: status } = stored.metadata;
     const [message] = toUIMessages([stored]);
-    await onFinish({ message, responseId, status, user: chat.user, chatId: chat.id });
+    await onFinish?.({ message, responseId, status, user: chat.user, chatId: chat.id });
   }
 
   /**
@@ -169,7 +175,7 @@ export function createChatHandler(options) {
     if (readUrl && replay.length === 0 && !chat.isShared) {
       return respond({ streamUrl: `${String(readUrl).replace(/\/$/, "")}/${encodePath(path)}` });
     }
-    return followResponse(backend, path, new MessageBuilder(message), replay);
+    return followResponse(backend, chat, message, replay);
   }
 
   /** @param {ChatContext} context */
@@ -179,7 +185,7 @@ export function createChatHandler(options) {
     const messages = changes.messages.map((message) => {
       if (!isStreaming || message !== transcript.result) return message;
       // With an unfinished tool call, the page would add the replay to the message.
-      return { ...message, parts: message.parts.filter((part) => !isUnfinishedTool(part)) };
+      return { ...message, parts: message.parts.filter((part) => !isPendingTool(part)) };
     });
     const removedIds = chat.isShared ? [] : changes.removedIds;
     return respond({ ...changes, messages, removedIds, errorText: terminal?.errorText });

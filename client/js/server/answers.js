@@ -3,6 +3,8 @@ import { AnswerWriter, hasEnded } from "./answer-writer.js";
 import { ClusterError, createJsonStream, sleep } from "./cluster.js";
 import { LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
+import { STOPPED } from "./tanstack/events.js";
+import { toPrompt } from "./tanstack/prompt.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./answer-writer.js").Generate} Generate */
@@ -96,7 +98,7 @@ export async function stopAnswer(cluster, path) {
       /** @type {Record<string, string>} */
       const headers = { ...CLOSE_HEADERS };
       if (attempt <= CONDITIONAL_STOP_ATTEMPTS) headers["Stream-Expected-Offset"] = offset;
-      return await appendLastChunks(cluster, path, [...calls.toErrors(), { type: "abort" }], headers);
+      return await appendLastChunks(cluster, path, [...calls.toEndChunks(), { type: "abort" }], headers);
     } catch (error) {
       if (!(error instanceof ClusterError && error.code === "offset_mismatch")) return ignoreIfEnded(error);
     }
@@ -109,7 +111,8 @@ export async function stopAnswer(cluster, path) {
  * the cluster rejects an event, the run ends with `RUN_ERROR`. A run that is still in flight is stopped first.
  * @param {Cluster} cluster
  * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
- * @param {Generate} generate Returns AG-UI events.
+ * @param {(signal: AbortSignal, prompt: any[]) => ReturnType<Generate>} generate Returns AG-UI events. Pass `prompt` to
+ *   the model: it is `messages` without the unfinished state of interrupted answers.
  * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
  *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
  *   `leaseSeconds` (by default 5) after the backend's last request. If this call creates the stream, it is deleted
@@ -158,7 +161,7 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
     }
   }
 
-  const responseStream = writer.toSource(generate);
+  const responseStream = writer.toSource((signal) => generate(signal, toPrompt(messages ?? [])));
   const writeUrl = cluster.urlOf(path);
   return { newMessages, responseStream, stream: { writeUrl, fetchClient, createIfMissing: false } };
 }
@@ -243,7 +246,7 @@ async function nextOrEnd(iterator) {
 async function* endToolCallsOnInterruption(chunks) {
   const calls = new PendingToolCalls();
   for await (const chunk of chunks) {
-    const errors = chunk.type === "error" || chunk.type === "abort" ? calls.toErrors() : [];
+    const errors = chunk.type === "error" || chunk.type === "abort" ? calls.toEndChunks() : [];
     for (const next of [...errors, chunk]) {
       calls.observe(next);
       yield next;
@@ -258,10 +261,11 @@ async function* endToolCallsOnInterruption(chunks) {
  * @param {string[]} texts The chunks of the append.
  */
 function planFinalMessage(calls, texts) {
-  const previous = calls.toErrors();
+  const previous = calls.toEndChunks();
   for (const text of texts) calls.observe(JSON.parse(text));
-  const next = calls.toErrors();
-  const added = next.filter((error) => !previous.some(({ toolCallId }) => toolCallId === error.toolCallId));
+  const next = calls.toEndChunks();
+  const previousTexts = new Set(previous.map((chunk) => JSON.stringify(chunk)));
+  const added = next.filter((chunk) => !previousTexts.has(JSON.stringify(chunk)));
   const hasRemoved = next.length < previous.length + added.length;
   return {
     before: added.length > 0 ? JSON.stringify([...previous, ...added, ERROR_CHUNK]) : undefined,
@@ -350,7 +354,7 @@ async function closeWithError(cluster, path, writerId) {
   const calls = new PendingToolCalls();
   await readToolCalls(cluster, path, "-1", calls);
   const headers = { ...CLOSE_HEADERS, "Stream-Expected-Offset": offset };
-  await appendLastChunks(cluster, path, [...calls.toErrors(), ERROR_CHUNK], headers);
+  await appendLastChunks(cluster, path, [...calls.toEndChunks(), ERROR_CHUNK], headers);
 }
 
 /** @param {number} epoch */
@@ -408,7 +412,7 @@ async function endRun(cluster, path, epoch, createEvent) {
 function stopRun(cluster, path, epoch) {
   return endRun(cluster, path, epoch, async () => {
     const runId = await findRunId(cluster, path);
-    return { type: "RUN_FINISHED", runId, finishReason: "stop", outcome: { type: "cancelled" } };
+    return { ...STOPPED, runId };
   });
 }
 

@@ -1,6 +1,5 @@
 // The tool calls of an AI SDK answer that have no result. The AI SDK rejects a prompt that contains such a call.
-
-const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
+import { INTERRUPTED_TOOL_TEXT, StepTracker } from "./ai-sdk/interruptions.js";
 
 /** Follows the chunks of one answer. The AI SDK itself omits a call with incomplete input from a prompt. */
 export class PendingToolCalls {
@@ -8,10 +7,13 @@ export class PendingToolCalls {
   #callIds = new Set();
   /** @type {Map<string, string>} */
   #callIdsByApproval = new Map();
+  #step = new StepTracker();
 
   /** @param {any} chunk A UI message chunk. */
   observe(chunk) {
-    switch (chunk?.type) {
+    if (typeof chunk?.type !== "string") return;
+    this.#step.observe(chunk);
+    switch (chunk.type) {
       case "tool-input-available":
         this.#callIds.add(chunk.toolCallId);
         break;
@@ -39,9 +41,10 @@ export class PendingToolCalls {
     }
   }
 
-  /** Return the chunks that end each call with an error. */
-  toErrors() {
+  /** Return the chunks that mark the current step as interrupted, and end each call with an error. */
+  toEndChunks() {
     const error = { type: "tool-output-error", errorText: INTERRUPTED_TOOL_TEXT };
-    return [...this.#callIds].map((toolCallId) => ({ ...error, toolCallId }));
+    const errors = [...this.#callIds].map((toolCallId) => ({ ...error, toolCallId }));
+    return [...this.#step.toMarkers(), ...errors];
   }
 }

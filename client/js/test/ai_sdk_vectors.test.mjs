@@ -2,6 +2,8 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { endChunks, MessageBuilder } from "../server/ai-sdk/messages.js";
+import { ResponseMeter } from "../server/ai-sdk/progress.js";
 import { applyRequest, parseRequest, toPrompt } from "../server/ai-sdk/requests.js";
 import { Transcript } from "../server/ai-sdk/transcript.js";
 
@@ -39,5 +41,22 @@ for (const { name, stored, request, result } of VECTORS.requests) {
 for (const { name, stored, after, result } of VECTORS.histories) {
   test(name, () => {
     assert.deepEqual(buildTranscript(stored).changesAfter(after), { ...result, messages: result.messages.map(lookUp) });
+  });
+}
+
+for (const { name, chunks, end, promptParts } of VECTORS.answers) {
+  test(name, async () => {
+    const builder = new MessageBuilder({ id: "a", role: "assistant", metadata: {}, parts: [] });
+    await builder.feed([...chunks, ...endChunks({ type: end })], true);
+    const [answer] = toPrompt([await builder.build(), lookUp("q2")]);
+    assert.deepEqual(answer.parts, promptParts);
+  });
+}
+
+for (const { name, chunk, maxMiB } of VECTORS.limits) {
+  test(name, () => {
+    const meter = new ResponseMeter();
+    for (let count = 0; count < maxMiB; count++) meter.add(chunk, 2 ** 20);
+    assert.throws(() => meter.add(chunk, 2 ** 20), RangeError);
   });
 }

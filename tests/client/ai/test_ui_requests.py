@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from durable_streams_client.ai.chats import RequestError
+from durable_streams_client.ai.ui_messages import UIMessageBuilder, end_chunks
+from durable_streams_client.ai.ui_progress import ResponseMeter
 from durable_streams_client.ai.ui_requests import apply_request, model_messages, parse_request
 from durable_streams_client.ai.ui_transcript import Transcript
 
@@ -54,3 +56,20 @@ def test_request(case: dict[str, Any]) -> None:
 def test_history(case: dict[str, Any]) -> None:
     expected = {**case["result"], "messages": look_up(case["result"]["messages"])}
     assert build_transcript(case["stored"]).changes_after(case["after"]) == expected
+
+
+@pytest.mark.parametrize("case", VECTORS["answers"], ids=itemgetter("name"))
+def test_answer(case: dict[str, Any]) -> None:
+    builder = UIMessageBuilder({"id": "a", "role": "assistant", "metadata": {}, "parts": []})
+    builder.feed([*case["chunks"], *end_chunks({"type": case["end"]})], is_last=True)
+    answer, _ = model_messages([builder.message, *look_up(["q2"])])
+    assert answer["parts"] == case["promptParts"]
+
+
+@pytest.mark.parametrize("case", VECTORS["limits"], ids=itemgetter("name"))
+def test_limit(case: dict[str, Any]) -> None:
+    meter = ResponseMeter()
+    for _ in range(case["maxMiB"]):
+        meter.add(case["chunk"], 2**20)
+    with pytest.raises(ValueError, match="the response"):
+        meter.add(case["chunk"], 2**20)

@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import unquote
 
 import pytest
+from starlette.responses import Response
 
 from durable_streams_client import (
     Client,
@@ -22,7 +23,7 @@ from durable_streams_client import (
     tenant_prefix,
     tokens,
 )
-from durable_streams_client.ai import UIMessageStreams, ui_log, vercel
+from durable_streams_client.ai import UIMessageStreams, ui_log, ui_progress, vercel
 from durable_streams_client.ai.chunks import SseParser
 from durable_streams_client.streams import lease
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
@@ -67,6 +68,7 @@ class Chat:
         self.tenant = tenant
         self.id = "chat"
         self.prompt: list[Any] = []
+        self.hooks: dict[str, Any] = {}
 
     async def send(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
         def generate(prompt: list[Any]) -> FakeResponse:
@@ -75,7 +77,9 @@ class Chat:
 
         body = {"messages": messages, "trigger": "submit-message", **fields}
         body = {name: value for name, value in body.items() if value is not None}
-        return await self.helper.send_response(self.id, body, generate, tenant=self.tenant, client_tools=["locate"])
+        return await self.helper.send_response(
+            self.id, body, generate, tenant=self.tenant, client_tools=["locate"], **self.hooks
+        )
 
     async def complete(self, messages: list[Any], *chunks: Any, **fields: Any) -> list[Any]:
         """Send a request, wait for the end of its response, and return the stored messages."""
@@ -173,12 +177,12 @@ async def test_stop_closes_silent_source_and_spares_next_response(server: Server
         assert await chat.newest("responseStatus") == "streaming"
 
 
-@pytest.mark.parametrize("chunks", [[{**TOOL_CALL, "type": "tool-input-start"}], [TOOL_CALL, APPROVAL, None]])
+@pytest.mark.parametrize("chunks", [[TOOL_CALL], [TOOL_CALL, APPROVAL, None]])
 async def test_model_sees_result_for_abandoned_tool_call(server: Server, chunks: list[Any]) -> None:
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")], source := FakeResponse())
         source.emit(*chunks)
-        await read_events(sent, until="tool-input-start")
+        await read_events(sent, until="finish" if None in chunks else "tool-input-available")
         await chat.complete([*await chat.messages(), user("b")])
         assert chat.prompt[1]["parts"][0]["state"] == "output-error"
         await read_events(sent)
@@ -401,7 +405,7 @@ async def test_chat_continues_after_response_that_exceeds_an_append(monkeypatch:
 
 @pytest.mark.parametrize("data", ["x" * 2000, json.loads("[" * 95 + "]" * 95)], ids=["large", "deep"])
 async def test_chat_continues_after_response_that_exceeds_a_limit(server: Server, data: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(vercel, "MAX_RESPONSE_BYTES", 1000)
+    monkeypatch.setattr(ui_progress, "MAX_RESPONSE_BYTES", 1000)
     async with open_chat(server) as chat:
         page = await chat.complete([user("a")], *say("A"), {"type": "data-x", "data": data})
         assert await chat.newest("responseStatus") == "failed"
@@ -717,3 +721,72 @@ async def test_disconnect_of_slow_page_ends_its_read(server: Server) -> None:
         sent = await chat.send([user("a")])
         await sent({"type": "http"}, incoming.get, send)
         assert sent.body_iterator.ag_frame is None
+
+
+async def test_refused_request_neither_stops_nor_stores_anything(server: Server) -> None:
+    checked = []
+    refusal = Response("Refused", 422)
+
+    async def before_send(new_messages: list[Any]) -> Response | None:
+        checked.append(texts_of(new_messages))
+        return refusal if "bad" in checked[-1] else None
+
+    async with open_chat(server) as chat:
+        chat.hooks = {"before_send": before_send}
+        assert await chat.send([user("bad"), user("a")]) is refusal
+        assert await chat.stream_sizes() == []
+        await chat.send([user("a")])
+        assert await chat.send([user("a", "bad")]) is refusal
+        assert (await chat.send([user("conflict")])).status_code == 409
+        assert await chat.newest("responseStatus") == "streaming"
+        await chat.complete([user("a")], trigger="regenerate-message")
+        assert checked == [["bad", "a"], ["a"], ["bad"], []]
+
+
+@pytest.mark.parametrize("status", ["finished", "stopped", "failed"])
+async def test_shutdown_waits_for_on_finish_with_stored_message(server: Server, status: str) -> None:
+    calls = []
+
+    async def on_finish(*arguments: Any) -> None:
+        calls.append(arguments)
+        raise RuntimeError("the database is down")
+
+    async with open_chat(server) as chat:
+        async with UIMessageStreams(chat.client) as helper:
+            writer = Chat(chat.client, helper, chat.tenant)
+            writer.hooks = {"on_finish": on_finish}
+            sent = await writer.send([user("a")], source := FakeResponse())
+            source.emit(*say("A"))
+            await read_events(sent, until="text-end")
+            await sent.body_iterator.aclose()
+            response_id = await chat.newest("responseId")
+            if status == "stopped":
+                await chat.helper.stop_response(chat.id, response_id, tenant=chat.tenant)
+            source.emit(*say("B"), RuntimeError() if status == "failed" else None)
+        assert calls == [((await chat.messages())[-1], response_id, status)]
+
+
+async def test_progress_updates_reach_page_and_are_not_kept(server: Server, monkeypatch: Any) -> None:
+    monkeypatch.setattr(ui_log, "MAX_CHAT_BYTES", 10_000)
+    monkeypatch.setattr(ui_progress, "MAX_RESPONSE_BYTES", 30_000)
+    drafts = [{"type": "data-draft", "transient": True, "data": "x" * size} for size in range(0, 20_000, 500)]
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")], source := FakeResponse())
+        source.emit(*drafts, *say("A"), None)
+        assert [chunk for chunk in await read_events(sent) if chunk["type"] == "data-draft"] == drafts
+        monkeypatch.setattr(ui_log, "READ_GRACE_MS", 0)
+        await chat.complete([*await chat.messages(), user("b")], *say("B"))
+        assert await chat.texts() == list("aAbB")
+        assert sum(await chat.stream_sizes()) < 5000
+
+
+async def test_writer_frees_progress_updates_without_another_request(server: Server, monkeypatch: Any) -> None:
+    monkeypatch.setattr(ui_log, "READ_GRACE_MS", 0)
+    async with open_chat(server, format_error=str) as chat:
+        await chat.send([user("a")], source := FakeResponse())
+        versions = [{"type": "data-draft", "id": "d", "data": number} for number in range(3)]
+        source.emit(*versions, RuntimeError("no credit"))
+        while len(await chat.stream_sizes()) > 1:
+            pass
+        history = await chat.history()
+        assert (history["messages"][1]["parts"][0], history["errorText"]) == (versions[-1], "no credit")

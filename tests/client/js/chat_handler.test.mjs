@@ -409,3 +409,107 @@ describe("createChatHandler with large or invalid input", { timeout: 240_000 }, 
     assert.deepEqual(await app.handler.listChats({ user: app.user }), []);
   });
 });
+
+describe("the hooks of createChatHandler", { timeout: 240_000 }, () => {
+  it("refuse a request before anything is stored or stopped", async () => {
+    const checked = [];
+    const refusal = new Response("Refused", { status: 422 });
+    const gate = createGate();
+    const app = new Application({
+      generate: answerWith("Hello", gate.opened),
+      async beforeSend({ newMessages }) {
+        checked.push(newMessages.map(textOf));
+        if (checked.at(-1).includes("bad")) return refusal;
+      },
+    });
+    const post = (...messages) => app.call("POST", "", { body: { id: "c", messages, trigger: "submit-message" } });
+    const first = question("a");
+    assert.equal(await post(question("bad"), first), refusal);
+    assert.deepEqual(await app.listPaths(), []);
+    const running = await post(first);
+    assert.equal(await post({ ...question("bad"), id: first.id }), refusal);
+    assert.equal((await post(question("conflict"))).status, 409);
+    gate.open();
+    assert.match(await running.text(), /"finished"/);
+    await (await post(first)).text();
+    assert.deepEqual(checked, [["bad", "a"], ["a"], ["bad"], []]);
+  });
+
+  for (const status of ["finished", "stopped", "failed"]) {
+    it(`receive the stored message of a ${status} answer before a shutdown ends`, async () => {
+      const calls = [];
+      const app = new Application({
+        async *generate(context) {
+          const { responseId } = (await app.messages("c"))[1].metadata;
+          if (status === "stopped") await app.call("POST", `/c/stop?response_id=${responseId}`);
+          yield* answerWith("Hello")(context);
+          if (status === "failed") throw new Error("no credit");
+        },
+        async onFinish(context) {
+          calls.push(context);
+          throw new Error("the database is down");
+        },
+      });
+      await (await app.start("c")).body.cancel();
+      await app.handler.close();
+      assert.equal(app.errors.at(-1).message, "the database is down");
+      const [, message] = await app.messages("c");
+      const { responseId } = message.metadata;
+      assert.deepEqual(calls, [{ message, responseId, status, user: app.user, chatId: "c" }]);
+    });
+  }
+});
+
+describe("createChatHandler with progress updates", { timeout: 240_000 }, () => {
+  async function* generate(context) {
+    for (let data = 0; data < 3; data++) {
+      yield { type: "data-token", transient: true, data };
+      yield { type: "data-draft", id: "d", data };
+    }
+    yield* answerWith("Hello")(context);
+  }
+
+  async function assertLogHasAnswer(app) {
+    assert.equal((await app.listPaths()).length, 1);
+    const [, { parts, metadata }] = await app.messages("c");
+    assert.deepEqual([parts[0].data, parts[1].text, metadata.responseStatus], [2, "Hello", "finished"]);
+  }
+
+  async function deleteResponse(app) {
+    const paths = await app.listPaths();
+    await cluster.request(
+      "DELETE",
+      paths.find((path) => path.includes("/-/")),
+    );
+  }
+
+  it("sends each to the page, and needs none afterwards", async () => {
+    const app = new Application({ generate });
+    assert.equal((await app.send("c")).match(/"data-/g).length, 6);
+    await deleteResponse(app);
+    await assertLogHasAnswer(app);
+    await app.send("c");
+    assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", "Hello", "Hi", "Hello"]);
+  });
+
+  it("deletes them after a minute, even if the page has left", async (context) => {
+    const timers = context.mock.method(globalThis, "setTimeout");
+    const app = new Application({ generate });
+    await (await app.start("c")).body.cancel();
+    await app.handler.close();
+    const [onTimeout] = timers.mock.calls.findLast((call) => call.arguments[1] === 60_000).arguments;
+    await onTimeout();
+    await assertLogHasAnswer(app);
+  });
+
+  it("compacts at the first load if the writer could not", async () => {
+    const rejectCompaction = async (target, init) =>
+      String(init.body).includes('"terminal"') ? new Response(null, { status: 413 }) : fetch(target, init);
+    const writer = new Application({ generate, cluster: new Cluster({ url, signingKey, fetch: rejectCompaction }) });
+    assert.match(await writer.send("c"), /"finished"/);
+    const app = new Application({ user: writer.user });
+    await app.messages("c");
+    await deleteResponse(app);
+    await assertLogHasAnswer(app);
+  });
+});

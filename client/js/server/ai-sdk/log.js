@@ -8,6 +8,7 @@ import { childPath, createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
+import { compactResponse, READ_GRACE_MS } from "./compaction.js";
 import { ERROR_CHUNK, endChunks, MessageBuilder, startChunk } from "./messages.js";
 import { STALE_TEXT } from "./requests.js";
 import { stopResponse } from "./responses.js";
@@ -17,10 +18,8 @@ import { Transcript } from "./transcript.js";
 /** @import { Chunk, Message } from "./messages.js" */
 
 const MAX_COMMIT_ATTEMPTS = 20;
-/** The size of the largest response that is copied to the log. A larger one might not fit into an append. */
+/** The size of the largest result that is copied to the log. A larger one might not fit into an append. */
 const MAX_COPIED_BYTES = 256 * 1024;
-/** The minimum retention of a response after its end, because pages may still be reading it. */
-const READ_GRACE_MS = 60_000;
 
 /** One request's view of a stored chat. */
 export class ChatLog {
@@ -28,10 +27,8 @@ export class ChatLog {
   #chat;
   /** @type {string | undefined} The offset up to which the log has been read, if the log exists. */
   #tail;
-  /** The size of the log and of the retained responses. */
+  /** The size of the log and of the retained results. */
   #loggedBytes = 0;
-  /** The size of the newest response. */
-  #responseBytes = 0;
   transcript = new Transcript();
   /** @type {Chunk | undefined} The chunk that has ended the newest response. */
   terminal;
@@ -101,9 +98,9 @@ export class ChatLog {
   /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */
   async tidy() {
     await this.#readRecords();
-    const { messages, responseIds, retainedIds } = this.transcript;
+    const { messages, responseIds, retainedIds, compacted } = this.transcript;
     await this.#store.setTitle(this.#chat, titleOf(messages)).catch(ignoreMissing);
-    const copiedIds = responseIds.slice(0, -2).filter((id) => !retainedIds.includes(id));
+    const copiedIds = [...responseIds.slice(0, -2), ...compacted.keys()].filter((id) => !retainedIds.includes(id));
     if (copiedIds.length === 0) return;
     const copiedPaths = new Set(copiedIds.map((id) => childPath(this.#chat, id)));
     const streams = await this.#store.listStreams(childPath(this.#chat, ""));
@@ -119,10 +116,11 @@ export class ChatLog {
    * @param {boolean} isUpdate An update may exceed the size limit, so that the backend can moderate any chat.
    */
   #encode(messages, responseId, isUpdate) {
-    const retainsResult = this.#responseBytes > MAX_COPIED_BYTES;
+    const { resultBytes, compacted, newestId } = this.transcript;
+    const retainsResult = resultBytes > MAX_COPIED_BYTES && !compacted.has(newestId);
     const record = this.transcript.toRecord(messages, { responseId, isUpdate, retainsResult });
     const body = encodeUtf8(JSON.stringify(record));
-    const sizeBytes = this.#loggedBytes + body.length + (retainsResult ? this.#responseBytes : 0);
+    const sizeBytes = this.#loggedBytes + body.length + (retainsResult ? resultBytes : 0);
     if (sizeBytes > MAX_CHAT_BYTES && !isUpdate) {
       const limit = `${MAX_CHAT_BYTES / 2 ** 20} MiB`;
       throw new RequestError(`The chat would exceed ${limit}. Send a smaller message, or start a new chat.`, 413);
@@ -158,22 +156,29 @@ export class ChatLog {
   /** Read the new records and the newest response. */
   async #refresh() {
     await this.#readRecords();
-    while (!(await this.#readResponse())) {
-      // If there are new records, a later request has deleted the response.
-      if (!(await this.#readRecords())) return;
-    }
+    do {
+      const { extendedMessage, compacted, newestId } = this.transcript;
+      this.terminal = compacted.get(newestId);
+      if (!extendedMessage || this.terminal) return;
+      const builder = await this.#readResponse();
+      if (builder) {
+        if (!builder.terminal || !builder.hasProgress) return;
+        await compactResponse(this.#store, this.#chat, builder);
+      }
+      // A new record has the result of a response that was compacted or deleted.
+    } while (await this.#readRecords());
   }
 
   /** Apply the new records, and return whether there were any. */
   async #readRecords() {
     const { transcript } = this;
-    const count = transcript.responseIds.length;
+    const previousTail = this.#tail;
     try {
       for await (const page of this.#store.readPages(this.#chat.path, this.#tail)) {
         for (const record of page.items) {
           if (transcript.retainsResult(record)) {
             await this.#readResponse();
-            this.#loggedBytes += this.#responseBytes;
+            this.#loggedBytes += transcript.resultBytes;
           }
           transcript.apply(record);
         }
@@ -183,21 +188,17 @@ export class ChatLog {
     } catch (error) {
       ignoreMissing(error);
     }
-    return transcript.responseIds.length > count;
+    return this.#tail !== previousTail;
   }
 
-  /** Read the response to the last applied record. Return false if its stream is missing. */
+  /** Read the response to the last applied record. Return its builder, unless its stream is missing. */
   async #readResponse() {
     const { transcript } = this;
-    this.#responseBytes = 0;
-    this.terminal = undefined;
-    if (!transcript.extendedMessage) return true;
-    const builder = new MessageBuilder(transcript.extendedMessage);
+    const builder = new MessageBuilder(/** @type {Message} */ (transcript.extendedMessage));
     let exists = true;
     try {
       for await (const page of this.#store.readPages(childPath(this.#chat, transcript.newestId))) {
         await builder.feed(page.items, page.isClosed);
-        this.#responseBytes += page.sizeBytes;
       }
     } catch (error) {
       ignoreMissing(error);
@@ -206,7 +207,7 @@ export class ChatLog {
     }
     transcript.result = await builder.build();
     this.terminal = builder.terminal;
-    return exists;
+    return exists ? builder : undefined;
   }
 }
 

@@ -1,6 +1,8 @@
 // Conversion between the messages of the AI SDK and the chunks that build them, without I/O.
 import { asSchema, readUIMessageStream, uiMessageChunkSchema } from "ai";
 import { copyJson, isSame } from "../chats/json.js";
+import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, StepTracker } from "./interruptions.js";
+import { isTransient, progressKeyOf } from "./progress.js";
 
 /** @typedef {Record<string, any>} Chunk */
 /** @typedef {Record<string, any>} Part */
@@ -15,10 +17,8 @@ export const TERMINAL_STATUSES = new Map([
 export const ABORT_CHUNK = { type: "abort" };
 /** Pages get this text for every failure, because exceptions can contain secrets. */
 export const ERROR_CHUNK = { type: "error", errorText: "The answer was interrupted." };
-export const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
 /** The SDK shows a new step only with the next change, which this chunk causes. */
 const PUBLISH_CHUNK = { type: "message-metadata", messageMetadata: {} };
-const UNFINISHED_TOOL_STATES = ["input-streaming", "input-available", "approval-requested", "approval-responded"];
 /** The field that holds the text, for each type of delta. */
 const DELTA_FIELDS = new Map([
   ["text-delta", "delta"],
@@ -26,10 +26,6 @@ const DELTA_FIELDS = new Map([
   ["tool-input-delta", "inputTextDelta"],
 ]);
 
-/** @param {Part} part */
-export const isTool = (part) => part.type === "dynamic-tool" || part.type.startsWith("tool-");
-/** @param {Part} part */
-export const isUnfinishedTool = (part) => isTool(part) && UNFINISHED_TOOL_STATES.includes(part.state);
 /** @param {Part} part */
 export const toolNameOf = (part) => (part.type === "dynamic-tool" ? part.toolName : part.type.slice("tool-".length));
 /** @param {Message} message */
@@ -72,17 +68,20 @@ export function endChunks(terminal) {
 
 /** The chunks of one response, and the assistant message that the AI SDK builds from them. */
 export class MessageBuilder {
-  #initial;
   /** @type {Chunk[]} Adjacent deltas are merged, because the SDK copies the whole message after each chunk. */
   #chunks = [];
   /** @type {Map<string, Chunk>} The chunks that would end the open text and reasoning parts. */
   #textEnds = new Map();
+  /** @type {Map<string, Chunk>} The progress updates of the current step in `#chunks`, by key. */
+  #progress = new Map();
+  #step = new StepTracker();
+  hasProgress = false;
   /** @type {Chunk | undefined} The chunk that has ended the response. */
   terminal;
 
   /** @param {Message} message The message that the response extends. */
   constructor(message) {
-    this.#initial = message;
+    this.initial = message;
   }
 
   /**
@@ -117,7 +116,7 @@ export class MessageBuilder {
       },
     });
     /** @type {any} */
-    let latest = structuredClone(this.#initial);
+    let latest = structuredClone(this.initial);
     for await (const snapshot of readUIMessageStream({ message: latest, stream })) latest = snapshot;
     /** @type {Message} */
     const message = copyJson(latest);
@@ -137,19 +136,41 @@ export class MessageBuilder {
     if (phase === "end") this.#textEnds.delete(`${kind} ${chunk.id}`);
     if (chunk.type === "reset-step") this.#textEnds.clear();
     if (TERMINAL_STATUSES.has(chunk.type)) this.terminal = chunk;
+    if (chunk.type === "start-step" || chunk.type === "reset-step") this.#progress.clear();
+    this.#step.observe(chunk);
 
+    const progressKey = progressKeyOf(chunk);
     const previous = this.#chunks.at(-1);
     const field = DELTA_FIELDS.get(chunk.type);
-    if (previous && field && isSame({ ...previous, [field]: "" }, { ...chunk, [field]: "" })) {
+    if (progressKey !== undefined) {
+      this.#addProgress(progressKey, chunk);
+    } else if (previous && field && isSame({ ...previous, [field]: "" }, { ...chunk, [field]: "" })) {
       previous[field] += chunk[field];
     } else {
       this.#chunks.push({ ...chunk });
     }
   }
 
+  /**
+   * @param {string} key
+   * @param {Chunk} chunk
+   */
+  #addProgress(key, chunk) {
+    this.hasProgress = true;
+    if (isTransient(chunk)) return;
+    const replaced = this.#progress.get(key);
+    if (replaced) {
+      Object.assign(replaced, chunk.type.startsWith("data-") ? { data: chunk.data } : chunk);
+    } else {
+      const copy = { ...chunk };
+      this.#progress.set(key, copy);
+      this.#chunks.push(copy);
+    }
+  }
+
   async #endOpenParts() {
     const { parts } = await this.build();
-    const chunks = [...this.#textEnds.values()];
+    const chunks = [...this.#textEnds.values(), ...this.#step.toMarkers()];
     const stepStart = parts.map((part) => part.type).lastIndexOf("step-start");
     for (const [index, part] of parts.entries()) {
       if (!isUnfinishedTool(part)) continue;

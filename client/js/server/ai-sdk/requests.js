@@ -15,7 +15,8 @@ import {
   validateMessages,
 } from "../chats/json.js";
 import { createId } from "../chats/store.js";
-import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, TERMINAL_STATUSES, toolNameOf } from "./messages.js";
+import { isPendingTool, isTool, repairUIMessages } from "./interruptions.js";
+import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
 /** @import { Message, Part } from "./messages.js" */
 /** @import { Transcript } from "./transcript.js" */
@@ -146,7 +147,7 @@ function resolve(transcript, sent, clientTools) {
   if (!stored && responseIdOf(sent) !== undefined) throw new RequestError(REVOKED_TEXT, 409);
   if (!stored || responseIdOf(sent) !== responseIdOf(stored)) return stored;
   const parts = stored.parts.map((part) =>
-    isUnfinishedTool(part) ? withAnswer(part, findAnswer(sent, part), clientTools) : part,
+    isPendingTool(part) ? withAnswer(part, findAnswer(sent, part), clientTools) : part,
   );
   return { ...stored, parts };
 }
@@ -252,7 +253,7 @@ function validateContinuation(transcript, request, clientTools) {
   const stored = transcript.find(sent.id);
   if (!stored || responseIdOf(sent) !== responseIdOf(stored)) throw new RequestError(STALE_TEXT, 409);
   requireCurrent(stored.metadata.responseStatus !== "streaming");
-  for (const part of stored.parts.filter(isUnfinishedTool)) {
+  for (const part of stored.parts.filter(isPendingTool)) {
     const hasResult = ["output-available", "output-error"].includes(findAnswer(sent, part).state);
     if (hasResult && !clientTools.includes(toolNameOf(part))) {
       throw new RequestError(`a page cannot supply the result of "${toolNameOf(part)}", which is not in clientTools`);
@@ -310,29 +311,11 @@ function isReplayable(part) {
 }
 
 /**
- * Return the messages for the model. Providers reject empty messages, and earlier tool calls without a result.
+ * Return the messages for the model.
  * @param {Message[]} conversation
  */
 export function toPrompt(conversation) {
-  const messages = replaceLoneSurrogates(conversation);
-  for (const message of messages) {
-    for (const part of message.parts.filter(isTool)) {
-      if (isUnfinishedTool(part) && message !== messages.at(-1)) {
-        part.state = "output-error";
-        part.errorText = INTERRUPTED_TOOL_TEXT;
-      }
-      if (part.state !== "output-error") continue;
-      part.input ??= {};
-      delete part.approval; // It may be unanswered, which is invalid in this state.
-    }
-  }
-  return messages.filter((message) => message.parts.some(hasContent));
-}
-
-/** @param {Part} part */
-function hasContent(part) {
-  if (part.type === "text" || part.type === "reasoning") return part.text !== "";
-  return part.type !== "step-start";
+  return repairUIMessages(replaceLoneSurrogates(conversation));
 }
 
 /** @param {Message} message */

@@ -5,6 +5,7 @@ import { exceedsDepth, isObject, MAX_DEPTH } from "../chats/json.js";
 import { childPath } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
+import { compactResponse } from "./compaction.js";
 import {
   ABORT_CHUNK,
   ERROR_CHUNK,
@@ -19,6 +20,7 @@ import {
 /** @import { Cluster } from "../cluster.js" */
 /** @import { LeaseKeeper } from "../lease-keeper.js" */
 /** @import { Chunk, Message } from "./messages.js" */
+/** @import { ResponseMeter } from "./progress.js" */
 
 const SSE_HEADERS = {
   "Content-Type": "text/event-stream",
@@ -30,8 +32,6 @@ const SSE_HEADERS = {
 const DONE_EVENT = "data: [DONE]\n\n";
 /** The longest silence on a connection to a page. `createChat` assumes a dead network after 13 seconds. */
 const KEEP_ALIVE_INTERVAL_MS = 5000;
-/** The approximate size at which a response fails, so that it leaves room in its chat. */
-const MAX_RESPONSE_BYTES = 32 * 2 ** 20;
 /** The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request. */
 const MAX_CHUNK_DEPTH = MAX_DEPTH - 10;
 /** How long a writer retries each read of its own response. It outlasts a long poll. */
@@ -45,9 +45,10 @@ const END = "end";
  * @param {Cluster} cluster
  * @param {string} path
  * @param {LeaseKeeper} lease
+ * @param {ResponseMeter} meter
  * @param {(signal: AbortSignal) => any} generate
  */
-export async function writeResponse(cluster, path, lease, generate) {
+export async function writeResponse(cluster, path, lease, meter, generate) {
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => ({ "Producer-Id": "answer", "Producer-Epoch": "0" }),
     lease,
@@ -58,7 +59,7 @@ export async function writeResponse(cluster, path, lease, generate) {
     storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
   });
   try {
-    await writer.toSource(async (signal) => toStoredChunks(await generate(signal))).next();
+    await writer.toSource(async (signal) => toStoredChunks(await generate(signal), meter)).next();
   } catch (error) {
     // The user has deleted the chat.
     if (!isMissing(error)) throw error;
@@ -68,8 +69,9 @@ export async function writeResponse(cluster, path, lease, generate) {
 /**
  * Check the chunks of a model call, and yield those to store.
  * @param {any} source
+ * @param {ResponseMeter} meter
  */
-async function* toStoredChunks(source) {
+async function* toStoredChunks(source, meter) {
   if (typeof source?.[Symbol.asyncIterator] !== "function") {
     throw new TypeError(
       "generate must return a stream of UI message chunks, such as streamText(...).toUIMessageStream()",
@@ -77,14 +79,10 @@ async function* toStoredChunks(source) {
   }
   /** @type {Chunk} */
   let terminal = { type: "finish" };
-  let sizeBytes = 0;
   for await (const chunk of source) {
     // The SDK can continue after an error, where pages stop. The source still runs to its end, for its callbacks.
     if (terminal.type !== "finish") continue;
-    sizeBytes += await measure(chunk);
-    if (sizeBytes > MAX_RESPONSE_BYTES) {
-      throw new RangeError(`the response exceeds ${MAX_RESPONSE_BYTES} bytes; refer to large files by URL`);
-    }
+    meter.add(chunk, await measure(chunk));
     const { messageMetadata, ...rest } = chunk;
     if (TERMINAL_STATUSES.has(chunk.type)) terminal = rest;
     // The stream already has a start chunk, with the ID of the stored message.
@@ -173,11 +171,13 @@ export function replayResponse(chunks) {
 /**
  * Return a UI message stream that has the chunks of `replay`, and then follows a response to its end.
  * @param {{store: ChatStore, onError: (error: unknown) => void}} backend
- * @param {string} path
- * @param {MessageBuilder} builder
+ * @param {Chat} chat
+ * @param {Message} message The message that the response extends.
  * @param {Chunk[]} replay
  */
-export function followResponse({ store, onError }, path, builder, replay) {
+export function followResponse({ store, onError }, chat, message, replay) {
+  const path = childPath(chat, message.metadata.responseId);
+  const builder = new MessageBuilder(message);
   const reading = new AbortController();
   let offset = "-1";
   /** @type {ReturnType<typeof setInterval> | undefined} */
@@ -187,7 +187,10 @@ export function followResponse({ store, onError }, path, builder, replay) {
     try {
       const page = await store.read(path, { offset, live: "long-poll" }, reading.signal);
       offset = page.nextOffset;
-      return await builder.feed(page.items, page.isClosed);
+      const chunks = await builder.feed(page.items, page.isClosed);
+      // This precedes the last chunk, so that the page's next load reads no progress updates.
+      await compactResponse(store, chat, builder).catch(onError);
+      return chunks;
     } catch (error) {
       reading.signal.throwIfAborted();
       if (!isMissing(error)) onError(error);

@@ -1,7 +1,8 @@
 // The messages of an AI SDK chat, and the log records that change them, without I/O.
 import { isSame } from "../chats/json.js";
+import { encodeUtf8 } from "../encoding.js";
 
-/** @import { Message } from "./messages.js" */
+/** @import { Chunk, Message } from "./messages.js" */
 
 /**
  * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
@@ -15,6 +16,12 @@ import { isSame } from "../chats/json.js";
  * @property {Message[]} messages The new and changed messages.
  * @property {number} keep The conversation keeps this many messages, and continues with those in `ids`.
  * @property {string[]} ids
+ */
+
+/**
+ * The result of the newest response, which replaces that response's stream. It repeats the `responseId` and `retained`
+ * of the previous record, because polls read only the last one. `terminal` is the chunk that has ended the response.
+ * @typedef {{responseId: string, retained: string[], result: Message, terminal: Chunk}} CompactionRecord
  */
 
 /** The conversation of a chat, and the messages that have left it. Callers must not modify the messages. */
@@ -39,6 +46,8 @@ export class Transcript {
   responseIds = [];
   /** @type {string[]} */
   retainedIds = [];
+  /** @type {Map<string, Chunk>} The terminal chunk of each compacted response, by ID. */
+  compacted = new Map();
 
   /** The ID of the newest response or update, or an empty string. */
   get newestId() {
@@ -48,6 +57,12 @@ export class Transcript {
   /** The conversation. */
   get messages() {
     return this.result ? [...this.#conversation.slice(0, -1), this.result] : this.#conversation;
+  }
+
+  /** The size that `result` would add to the log. */
+  get resultBytes() {
+    if (!this.result) return 0;
+    return encodeUtf8(JSON.stringify(compress(this.result, this.#logged.get(this.result.id)))).length;
   }
 
   /** The messages and versions that are no longer in the conversation. */
@@ -121,7 +136,7 @@ export class Transcript {
     return {
       responseId,
       isUpdate,
-      result: this.result && !retainsResult ? compress(this.result, this.extendedMessage) : null,
+      result: this.result && !retainsResult ? compress(this.result, this.#logged.get(this.result.id)) : null,
       retained: retainsResult ? [...this.retainedIds, this.newestId] : this.retainedIds,
       messages: changed.map((message) => compress(message, this.find(message.id))),
       keep,
@@ -139,9 +154,14 @@ export class Transcript {
 
   /**
    * Apply the next record of the log.
-   * @param {LogRecord} record
+   * @param {LogRecord | CompactionRecord} record
    */
   apply(record) {
+    if ("terminal" in record) {
+      this.result = this.#store(record.result);
+      this.compacted.set(record.responseId, record.terminal);
+      return;
+    }
     const result = this.retainsResult(record) ? this.result : record.result;
     this.result = result ? this.#store(result) : undefined;
     const old = this.messages;
@@ -183,6 +203,17 @@ export class Transcript {
       if (isUpdate) this.#revokedVersions.set(old.id, [...versions]);
     }
   }
+}
+
+/**
+ * @param {LogRecord} request The record that has started the response.
+ * @param {Message} initial The message that the response has extended.
+ * @param {Message} result
+ * @param {Chunk} terminal
+ * @returns {CompactionRecord}
+ */
+export function toCompactionRecord({ responseId, retained }, initial, result, terminal) {
+  return { responseId, retained, result: compress(result, initial), terminal };
 }
 
 /**

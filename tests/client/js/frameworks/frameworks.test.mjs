@@ -99,14 +99,14 @@ describe("the AI SDK example", () => {
     await waitForChunk(answer.path, "tool-input-available");
     await server.stopAnswer(cluster, answer.path);
     await answer.ended;
+    assert.equal(answer.saved.at(-1).parts.at(-1).type, "data-interrupted");
     const fromDatabase = await startAnswer([...answer.saved, question("next")]);
     await fromDatabase.ended;
     assert.equal((await read(fromDatabase.path)).at(-1).type, "finish");
 
     let shown;
     for await (shown of readUIMessageStream({ stream: ReadableStream.from(await read(answer.path)) }));
-    const withoutOptions = { convertToModelMessages: (messages) => convertToModelMessages(messages) };
-    const fromPage = await startAnswer([question("search"), shown, question("next")], withoutOptions);
+    const fromPage = await startAnswer([question("search"), shown, question("next")]);
     await fromPage.ended;
     assert.equal((await read(fromPage.path)).at(-1).type, "finish");
     assertCallsHaveResults(calls.at(-1).messages);
@@ -118,7 +118,7 @@ describe("the AI SDK example", () => {
     await waitForChunk(answer.path, "text-delta");
     await server.stopAnswer(cluster, answer.path);
     await answer.ended;
-    assert.equal(answer.saved.at(-1).parts.at(-1).text, `call${calls.length}`);
+    assert.equal(answer.saved.at(-1).parts.at(-2).text, `call${calls.length}`);
     await calls.at(-1).closed;
   });
 });

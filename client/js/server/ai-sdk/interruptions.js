@@ -1,0 +1,150 @@
+// What is unfinished in an answer of the AI SDK, and what a model receives of it. This module must not import `ai`.
+//
+// An unfinished step contributes its text, its files and the application's tool calls, without the provider's IDs and
+// signatures. Its reasoning and its hosted tool calls are omitted, because they are invalid without those. A call of
+// the application that has no result ends with an error.
+
+/** @import { Chunk, Part } from "./messages.js" */
+
+export const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
+/** The type of the part that marks an interrupted step. The AI SDK's messages do not record the end of a step. */
+const MARKER_TYPE = "data-interrupted";
+const PENDING_TOOL_STATES = ["input-streaming", "input-available", "approval-requested", "approval-responded"];
+const PROVIDER_PART_TYPES = ["reasoning", "reasoning-file", "custom"];
+const PROVIDER_FIELDS = ["providerMetadata", "callProviderMetadata", "resultProviderMetadata"];
+
+/** @param {Part} part */
+export const isTool = (part) => part.type === "dynamic-tool" || part.type.startsWith("tool-");
+
+/**
+ * Return whether a part is a tool call without any result.
+ * @param {Part} part
+ */
+export const isPendingTool = (part) => isTool(part) && PENDING_TOOL_STATES.includes(part.state);
+
+/**
+ * Return whether a part is a tool call without a final result.
+ * @param {Part} part
+ */
+export const isUnfinishedTool = (part) => isPendingTool(part) || (isTool(part) && part.preliminary === true);
+
+/** @param {Part} part */
+const isInterruptedTool = (part) => isTool(part) && part.errorText === INTERRUPTED_TOOL_TEXT;
+
+/** An observer of an answer's chunks that knows whether an interruption would leave provider state unfinished. */
+export class StepTracker {
+  #hasProviderState = false;
+
+  /** @param {Chunk} chunk */
+  observe({ type, providerMetadata, providerExecuted }) {
+    if (["start-step", "finish-step", "reset-step", MARKER_TYPE].includes(type)) {
+      this.#hasProviderState = false;
+    } else if (type === "reasoning-start" || providerMetadata || providerExecuted) {
+      // A continuation starts with the results of calls whose step has finished.
+      this.#hasProviderState ||= !type.startsWith("tool-output-");
+    }
+  }
+
+  /**
+   * Return the chunk that marks the current step as interrupted, if it needs one.
+   * @returns {Chunk[]}
+   */
+  toMarkers() {
+    return this.#hasProviderState ? [{ type: MARKER_TYPE, data: {} }] : [];
+  }
+}
+
+/**
+ * Return the AI SDK's messages without the unfinished state of interrupted answers, which providers reject. Pass the
+ * result to `convertToModelMessages`, and do not store it. `createChatHandler` does this by itself.
+ * @template {{role: string, parts: object[]}} T
+ * @param {T[]} messages UI messages. They are not modified. The calls of the last one may still wait for a result.
+ * @returns {T[]}
+ */
+export function repairUIMessages(messages) {
+  const repaired = messages.map((message, index) => {
+    if (message.role !== "assistant") return message;
+    const isContinued = index === messages.length - 1;
+    const parts = isContinued ? message.parts : message.parts.map(endUnfinishedTool);
+    return { ...message, parts: repairSteps(parts).map(toValidError) };
+  });
+  return repaired.filter((message) => message.parts.some(hasContent));
+}
+
+/** @param {Part} part */
+function endUnfinishedTool(part) {
+  if (!isUnfinishedTool(part)) return part;
+  const partialFields = part.state === "input-streaming" ? ["input", "rawInput"] : ["output", "preliminary"];
+  return { ...omit(part, partialFields), state: "output-error", errorText: INTERRUPTED_TOOL_TEXT };
+}
+
+/** @param {Part[]} parts */
+function repairSteps(parts) {
+  // A hosted call can span steps, which refer to it. An empty step follows the end of an interrupted response.
+  let isInHostedCall = false;
+  return splitSteps(parts).flatMap((step) => {
+    if (step.every((part) => part.type === "step-start")) isInHostedCall = false;
+    if (step.some((part) => isInterruptedTool(part) && part.providerExecuted)) isInHostedCall = true;
+    if (!isInHostedCall && !step.some(showsInterruption)) return step;
+    return step.filter(isPortable).map((part) => omit(part, PROVIDER_FIELDS));
+  });
+}
+
+/** @param {Part[]} parts */
+function splitSteps(parts) {
+  /** @type {Part[][]} */
+  const steps = [[]];
+  for (const part of parts) {
+    if (part.type === "step-start") steps.push([]);
+    steps[steps.length - 1].push(part);
+  }
+  return steps;
+}
+
+/**
+ * Return whether a part proves that the provider's response was cut short.
+ * @param {Part} part
+ */
+function showsInterruption(part) {
+  if (part.type === "text" || part.type === "reasoning") return part.state === "streaming";
+  return part.type === MARKER_TYPE || lacksInput(part);
+}
+
+/**
+ * Return whether any provider accepts a part without its IDs and signatures.
+ * @param {Part} part
+ */
+function isPortable(part) {
+  if (isTool(part)) return !part.providerExecuted && !lacksInput(part);
+  if (part.type === "text") return part.text.trim() !== "";
+  return part.type !== MARKER_TYPE && !PROVIDER_PART_TYPES.includes(part.type);
+}
+
+/** @param {Part} part */
+function lacksInput(part) {
+  return isInterruptedTool(part) && part.input === undefined;
+}
+
+/**
+ * Give a failed call an input, and remove its approval. That may be unanswered, which is invalid in this state.
+ * @param {Part} part
+ */
+function toValidError(part) {
+  if (!isTool(part) || part.state !== "output-error") return part;
+  return { ...omit(part, ["approval"]), input: part.input ?? {} };
+}
+
+/** @param {Part} part */
+function hasContent(part) {
+  if (part.type === "text" || part.type === "reasoning") return part.text !== "";
+  return part.type !== "step-start";
+}
+
+/**
+ * @param {Part} part
+ * @param {string[]} names
+ * @returns {Part}
+ */
+function omit(part, names) {
+  return Object.fromEntries(Object.entries(part).filter(([name]) => !names.includes(name)));
+}
