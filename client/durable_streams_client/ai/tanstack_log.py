@@ -215,7 +215,8 @@ class ChatLog:
         last_response_id = self._find_last_response_id(body)
         removed_ids = set(body.get("removedIds", ()))
         shown_ids = removed_ids | _index(sent).keys()
-        is_current = last_response_id == self.latest_response_id
+        # An empty ID proves nothing: the page may still show a chat that was deleted.
+        is_current = bool(last_response_id) and last_response_id == self.latest_response_id
         is_proven = "removedIds" in body and is_current and _index_questions(stored).keys() <= shown_ids
         if sent[-1]["role"] == "user" and not body.get("resume"):
             if is_proven:

@@ -2,6 +2,7 @@
 //
 // TanStack AI collects the messages of a request, awaits `onResponse`, and only then calls the connection. A message that
 // arrives in between is absent from the request, although the user has not removed it. Each entry therefore has a time.
+// Only entries from that interval are ignored, so a change of the clock at any other moment has no effect.
 import { MESSAGE_START_TYPES } from "./events.js";
 
 /** @import { ChatEvent, Message } from "./events.js" */
@@ -23,6 +24,11 @@ export class DisplayLog {
 
   get hasHistory() {
     return this.#snapshotAtMs > 0;
+  }
+
+  /** @param {string} messageId */
+  has(messageId) {
+    return this.#shownAtMsById.has(messageId);
   }
 
   /** @param {string} responseId */
@@ -58,15 +64,19 @@ export class DisplayLog {
    * @param {string} runId TanStack AI's ID for the request, which has the time at which it collected the messages.
    */
   addRequest(messages, runId) {
-    const collectedAtMs = Number(/^run-(\d+)-/.exec(runId)?.[1] ?? Date.now());
-    const view = this.#views.filter(({ shownAtMs }) => shownAtMs <= collectedAtMs).at(-1) ?? this.#views[0];
+    const nowMs = Date.now();
+    const collectedAtMs = Number(/^run-(\d+)-/.exec(runId)?.[1] ?? nowMs);
+    /** @param {number} timeMs */
+    const isEarlier = (timeMs) => collectedAtMs <= nowMs && (timeMs < collectedAtMs || timeMs > nowMs);
+    const views = this.#views.filter(({ shownAtMs }) => isEarlier(shownAtMs) || shownAtMs === collectedAtMs);
+    const view = views.at(-1) ?? this.#views[0];
     const sentIds = new Set(messages.map(({ id }) => id));
     const removedIds = [];
     for (const [id, shownAtMs] of this.#shownAtMsById) {
-      if (shownAtMs < collectedAtMs && !sentIds.has(id)) removedIds.push(id);
+      if (isEarlier(shownAtMs) && !sentIds.has(id)) removedIds.push(id);
     }
     // A later snapshot has taken the new question off the page.
-    if (this.#snapshotAtMs < collectedAtMs) {
+    if (isEarlier(this.#snapshotAtMs)) {
       for (const id of sentIds) this.#shownAtMsById.set(id, 0);
     }
     return { view, removedIds };

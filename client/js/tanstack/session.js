@@ -15,6 +15,8 @@ import {
   RESPONSE_STARTED,
   TERMINAL_TYPES,
 } from "./events.js";
+import { FirstLoad } from "./first-load.js";
+import { UnsentQuestions } from "./unsent.js";
 
 /** @import { Backend, History } from "./backend.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
@@ -31,23 +33,26 @@ import {
  * The outcome of a request:
  * - `accepted`: The page follows its response from `history`.
  * - `settled`: It needs no response, because that has ended or another page has sent the same tool results.
- * - `retryable`: A question has failed for a temporary reason. The page keeps it until the chat changes.
+ * - `retryable`: A question has failed for a temporary reason. The page keeps its messages until the chat changes.
+ * - `withheld`: It was not sent, because the first load has failed or the user has stopped it.
  * - `failed`: The page returns to the stored messages.
  * @typedef {{state: "accepted", history: History}
  *   | {state: "settled"}
- *   | {state: "retryable", error: unknown, messages: Message[]}
- *   | {state: "failed", error: unknown}} Outcome
+ *   | {state: "retryable" | "withheld" | "failed", error: unknown}} Outcome
  */
 
 /** How long a request without a reply tries to learn whether it was stored, before it reports its error. */
 const RECOVERY_TIMEOUT_MS = 5000;
+/** The statuses of a read after its chat was deleted, has expired or is no longer shared. */
+const GONE_STATUSES = [404, 409, 410];
 
 export class Session {
   #backend;
   #client = new ClientState();
   #display = new DisplayLog();
   #reading = new AbortController();
-  /** @type {Promise<History | undefined> | undefined} It has no result if the page has unsubscribed. */
+  #unsent = new UnsentQuestions();
+  /** @type {FirstLoad | undefined} */
   #firstLoad;
   /** @type {Promise<Outcome> | undefined} The page's latest request, until the page shows its outcome. */
   #request;
@@ -75,12 +80,9 @@ export class Session {
   async *subscribe(signal) {
     // The subscriber can be a new client, which has shown nothing.
     this.#display = new DisplayLog();
-    this.#firstLoad = this.#loadHistory(signal).catch((error) => {
-      if (!signal.aborted) throw error;
-      return undefined;
-    });
+    this.#firstLoad = new FirstLoad(this.#backend, signal);
     try {
-      let history = await this.#firstLoad;
+      let history = await this.#firstLoad.history;
       while (!signal.aborted) {
         yield* this.#readUntilInterrupted(signal, history);
         history = undefined;
@@ -111,7 +113,9 @@ export class Session {
   async stop() {
     const { requestId } = this.#client;
     let { responseId } = this.#position;
+    this.#firstLoad?.rejectWaiters(new DOMException("the request was stopped", "AbortError"));
     const outcome = await this.#request;
+    if (outcome?.state === "withheld") return;
     if (outcome?.state === "accepted") {
       responseId = outcome.history.responseId;
     } else if (outcome) {
@@ -130,13 +134,35 @@ export class Session {
    * @returns {Promise<Outcome>}
    */
   async #submit(messages, data, run) {
-    const { runId, clientTools: tools, resume } = run;
-    const { view, removedIds } = this.#display.addRequest(messages, runId);
-    const previous = await this.#request;
+    const last = messages[messages.length - 1];
+    const isQuestion = last?.role === "user" && !run.resume;
+    const newQuestion = isQuestion && !this.#display.has(last.id) ? last : undefined;
+    const proof = this.#display.addRequest(messages, run.runId);
+    const { view } = proof;
+    const [previous, loadError] = await Promise.all([this.#request, this.#firstLoad?.wait()]);
     // The page has not missed a turn if its own previous request is the only new one.
     if (previous?.state === "accepted" && previous.history.previousResponseId === view.responseId) {
       view.responseId = previous.history.responseId;
     }
+    /** @type {Outcome} */
+    const outcome = loadError
+      ? { state: "withheld", error: loadError }
+      : await this.#post(this.#unsent.arrange(messages, isQuestion), data, run, proof);
+    if (!isQuestion) return outcome;
+    if ("error" in outcome && isTemporary(outcome.error)) this.#unsent.keep(run.runId, messages, newQuestion);
+    else this.#unsent.clear();
+    return outcome;
+  }
+
+  /**
+   * @param {Message[]} messages
+   * @param {object | undefined} data
+   * @param {Run} run
+   * @param {ReturnType<DisplayLog["addRequest"]>} proof
+   * @returns {Promise<Outcome>}
+   */
+  async #post(messages, data, run, { view, removedIds }) {
+    const { runId, clientTools: tools, resume } = run;
     const last = messages.at(-1);
     const isQuestion = last?.role === "user";
     const showsRefusedChange = view.refusedIds.size > 0;
@@ -146,13 +172,12 @@ export class Session {
       change = { messages: added, removedIds: [], lastResponseId: "" };
     }
     try {
-      await this.#firstLoad;
       const history = await this.#backend.send({ ...change, data, runId, tools, resume }, run.headers);
       return { state: "accepted", history };
     } catch (error) {
       if (isTemporary(error)) {
         const state = isQuestion && !showsRefusedChange ? "retryable" : "failed";
-        return (await this.#recover(runId)) ?? { state, error, messages };
+        return (await this.#recover(runId)) ?? { state, error };
       }
       // Every open page executes a client tool, and the backend accepts only the first result.
       const isConflict = error instanceof ReadError && error.status === 409;
@@ -195,7 +220,8 @@ export class Session {
         if (event.type === "RUN_ERROR") this.#client.error = { kind: "answer", responseId: this.#position.responseId };
         display.prepare(event);
         yield event;
-        display.observe(event);
+        // An answer in flight appears after the unsent questions. Their retry takes it off the page, but must keep it.
+        if (this.#unsent.isEmpty || event.type === "MESSAGES_SNAPSHOT") display.observe(event);
         signal.throwIfAborted();
       }
     } catch (error) {
@@ -214,25 +240,27 @@ export class Session {
     const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
     const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
     signal.throwIfAborted();
-    const keepsQuestion = outcome?.state === "retryable" && history.offset === (loaded ?? this.#position).offset;
+    const isUnchanged = this.#display.hasHistory && history.offset === this.#position.offset;
+    const keepsPage = outcome?.state === "retryable" && isUnchanged;
     this.#request = undefined;
     this.#position = { responseId: history.responseId, appliedId: history.lastResponseId, offset: "" };
     this.#client.reviewError(history.responseId, history.requestIds);
 
-    if (!keepsQuestion) {
-      yield* this.#showHistory(history, accepted !== undefined);
-    } else if (this.#display.hasHistory) {
-      yield* this.#client.reset();
-    } else {
-      const storedIds = new Set(history.messages.map(({ id }) => id));
-      const unsent = outcome.messages.filter(({ id }) => !storedIds.has(id));
-      yield* this.#showHistory({ ...history, messages: [...history.messages, ...unsent] }, false);
-    }
+    const messages = this.#unsent.appendTo(history);
+    yield* keepsPage ? this.#client.reset() : this.#showHistory({ ...history, messages }, accepted !== undefined);
 
-    for await (const events of this.#readBatches(history, signal)) {
-      if (keepsQuestion) return;
-      const needsHistory = yield* this.#showEvents(events, accepted?.responseId);
-      if (needsHistory) return;
+    try {
+      for await (const events of this.#readBatches(history, signal)) {
+        if (keepsPage || this.#unsent.observe(events)) return;
+        const needsHistory = yield* this.#showEvents(events, accepted?.responseId);
+        if (needsHistory) return;
+      }
+    } catch (error) {
+      // The page does not load the history here, because that would create the chat again.
+      if (error instanceof ReadError && error.code !== "stream_closed" && GONE_STATUSES.includes(error.status)) {
+        yield* this.#client.replaceMessages([]);
+      }
+      throw error;
     }
   }
 
@@ -278,7 +306,7 @@ export class Session {
       } else if (!this.#client.isRunning) {
         await this.#backend.pauseWhileHidden(signal);
       }
-      if (page.isClosed) throw new ReadError({ status: 410, message: "the chat is closed" });
+      if (page.isClosed) throw new ReadError({ status: 410, code: "stream_closed", message: "the chat is closed" });
       offset = page.nextOffset;
     }
   }

@@ -46,6 +46,65 @@ test("questions wait for a first load that fails, and land after the history", a
   assert.equal(page.getError(), undefined);
 });
 
+for (const isStopped of [false, true]) {
+  test(`a question stops waiting after ${isStopped ? "a stop" : "five failed loads"}, and can be retried`, async (t) => {
+    const app = new Application(t);
+    const texts = await app.seed(1);
+    const network = new Network();
+    network.isOnline = false;
+    const page = app.createPage({ network: network.send });
+    const sent = page.sendMessage("text");
+    await eventually(() => assert.ok(network.failureCount > 0));
+    if (isStopped) await page.stopResponse();
+    await sent;
+    assert.equal(page.currentError()?.message, isStopped ? undefined : "offline");
+    network.isOnline = true;
+    await waitForText([page], [...texts, "text"]);
+    assert.equal(network.postCount, 0);
+    await page.reload();
+    await waitForText([page], [...texts, "text", "An answer"]);
+  });
+}
+
+for (const [behavior, answer] of Object.entries({ text: "An answer", "text-hangs": "An " })) {
+  test(`an unsent question outlasts another tab's turn (${behavior}), and its retry keeps that turn`, async (t) => {
+    const app = new Application(t);
+    const failures = [new Response(null, { status: 503 })];
+    const page = await app.open("chat", {}, async ({ body }, send) => (body && failures.pop()) || send());
+    await page.sendMessage("my text");
+    const other = await app.open();
+    other.sendMessage(behavior);
+    const shown = behavior === "text" ? [behavior, answer, "my text"] : [behavior, "my text", answer];
+    await eventually(() => assert.deepEqual(textOf(page.getMessages()), shown));
+    assert.equal(page.currentError().status, 503);
+    await page.reload();
+    await waitForText([page, other], [behavior, answer, "my text", "An answer"]);
+  });
+}
+
+test("a deletion clears the page, and the next question starts a new chat", async (t) => {
+  const app = new Application(t);
+  await app.seed(1);
+  const page = await app.open();
+  await app.request("DELETE", "/chat");
+  await eventually(() => assert.deepEqual([page.getMessages(), page.getConnectionStatus()], [[], "error"]));
+  assert.deepEqual(await app.list(), []);
+  await page.sendMessage("text");
+  await waitForText([page], ["text", "An answer"]);
+});
+
+test("a page edits a question after its clock was set back", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(2);
+  const page = await app.open();
+  await page.sendMessage("text");
+  const { now } = Date;
+  t.mock.method(Date, "now", () => now() - 3_600_000);
+  page.setMessagesManually(page.getMessages().slice(0, 2));
+  await page.sendMessage("edited text");
+  await waitForText([page], [...texts.slice(0, 2), "edited text", "An answer"]);
+});
+
 test("a refused first load is reported, and the next question loads again", async (t) => {
   const app = new Application(t);
   const texts = await app.seed(1);

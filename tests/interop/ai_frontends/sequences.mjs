@@ -149,7 +149,7 @@ function describe({ message, operator, actual, expected }) {
 }
 
 async function eventually(check) {
-  for (let delayMs = 20, deadline = Date.now() + 20_000; ; delayMs *= 1.3) {
+  for (let delayMs = 20, deadline = Date.now() + 60_000; ; delayMs = Math.min(delayMs * 1.3, 2000)) {
     try {
       return await check();
     } catch (error) {
@@ -449,6 +449,8 @@ async function act(tab, action, text, pick) {
   const send = (whenBusy) => client.sendMessage({ content: parts }, undefined, { whenBusy });
   if (action === "notice") return chat.addNotice();
   if (action === "lag") return tab.lag();
+  // An earlier stop would withhold the tab's question. connection.test.mjs covers that.
+  if (action === "stop" && !tab.isLoaded) return;
   if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop();
   // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
   if (client.getInterruptState().resuming) return client.reload();

@@ -119,7 +119,8 @@ export function toPrompt(messages) {
  * @param {PageRequest} request
  */
 function hasShownAllTurns({ messages, latestId }, { sent, removedIds, lastResponseId }) {
-  if (!removedIds || lastResponseId !== latestId) return false;
+  // An empty ID proves nothing: the page may still show a chat that was deleted.
+  if (!removedIds || !latestId || lastResponseId !== latestId) return false;
   const sentById = indexById(sent);
   return messages.every(({ id, role }) => role !== "user" || sentById.has(id) || removedIds.has(id));
 }

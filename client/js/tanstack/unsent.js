@@ -1,0 +1,74 @@
+// The questions that a page could not send. It shows them after the stored messages until they are stored or removed.
+import { customName, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
+
+/** @import { History } from "./backend.js" */
+/** @import { ChatEvent, Message } from "./events.js" */
+
+export class UnsentQuestions {
+  /** @type {Message[]} */
+  #questions = [];
+  #requestId = "";
+  /** @type {Set<string>} The starts and ends of responses that have already displaced the questions. */
+  #boundaries = new Set();
+
+  get isEmpty() {
+    return this.#questions.length === 0;
+  }
+
+  /**
+   * Return the messages to send. The questions go with the page's next question, but not with tool answers.
+   * @param {Message[]} messages
+   * @param {boolean} isQuestion
+   */
+  arrange(messages, isQuestion) {
+    if (!isQuestion) return messages.filter((message) => !this.#has(message));
+    const earlier = messages.slice(0, -1);
+    const stored = earlier.filter((message) => !this.#has(message));
+    const unsent = earlier.filter((message) => this.#has(message));
+    return [...stored, ...unsent, ...messages.slice(-1)];
+  }
+
+  /**
+   * Keep the questions of a request that has failed.
+   * @param {string} requestId
+   * @param {Message[]} messages
+   * @param {Message | undefined} newQuestion
+   */
+  keep(requestId, messages, newQuestion) {
+    this.#questions = messages.filter((message) => message === newQuestion || this.#has(message));
+    this.#requestId = requestId;
+  }
+
+  clear() {
+    this.#questions = [];
+  }
+
+  /**
+   * Return the messages of a history, followed by the questions that are still not stored.
+   * @param {History} history
+   */
+  appendTo({ messages, requestIds }) {
+    if (!this.isEmpty && requestIds.includes(this.#requestId)) this.clear();
+    this.#questions = this.#questions.filter((question) => !messages.some(({ id }) => id === question.id));
+    return [...messages, ...this.#questions];
+  }
+
+  /**
+   * Record events, and return whether the page needs a new history to keep the questions at its end.
+   * @param {ChatEvent[]} events
+   */
+  observe(events) {
+    if (this.isEmpty) return false;
+    const oldCount = this.#boundaries.size;
+    for (const event of events) {
+      const name = customName(event);
+      if (name === RESPONSE_STARTED || name === RESPONSE_ENDED) this.#boundaries.add(`${name} ${event.value}`);
+    }
+    return this.#boundaries.size > oldCount;
+  }
+
+  /** @param {Message} message */
+  #has(message) {
+    return this.#questions.some(({ id }) => id === message.id);
+  }
+}
