@@ -318,7 +318,11 @@ class Tab {
     if (fault === "overload") return new Response("overloaded", { status: 429 });
     const requestId = randomUUID();
     init.headers.set("request-id", requestId);
-    const response = await fetchWithLatency(url, init);
+    const response = await fetchWithLatency(url, init).catch((error) => {
+      // This explains a later failure: the page keeps its question, which the sequence does not retry.
+      console.log(`unplanned failure of a request to ${chat.path}: ${error.message}`);
+      throw error;
+    });
     const { isCurrent } = this;
     this.isCurrent = false;
     count(
@@ -385,6 +389,7 @@ class Tab {
 async function assertAgree(chat, tabs) {
   for (const tab of tabs) tab.catchUp();
   await eventually(async () => {
+    assert.ok(tabs[0].isLoaded, "the history has not loaded");
     const { busyReasons, messages } = tabs[0].state;
     if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
     assert.equal(chat.requestCount, 0);
