@@ -13,6 +13,14 @@ const network = new EventTarget();
 globalThis.addEventListener = network.addEventListener.bind(network);
 globalThis.removeEventListener = network.removeEventListener.bind(network);
 
+// The mock timers do not cover this function. A real timeout could fire during a later test, and clear an obsolete mock
+// timer. Node.js would then remove one of that test's timers instead.
+mock.method(AbortSignal, "timeout", (delayMs) => {
+  const controller = new AbortController();
+  setTimeout(() => controller.abort(new DOMException("The operation has timed out.", "TimeoutError")), delayMs);
+  return controller.signal;
+});
+
 /** The requests that the module has sent, oldest first. */
 let requests;
 let stop;
