@@ -331,7 +331,10 @@ export class Synchronizer {
   #revalidate(request, validity) {
     request.conflict = undefined;
     if (validity === "conflicting") this.#failRequest(request, new Error(CONFLICT_TEXT));
-    if (validity === "obsolete") this.#dropRequest(request);
+    if (validity !== "obsolete") return;
+    // The stored answer takes the place of the requested one, so a Stop from before the request does not apply to it.
+    if (!this.#isStopped) this.#stop.clear();
+    this.#dropRequest(request);
   }
 
   /** @param {PendingRequest} request */

@@ -214,6 +214,21 @@ test("sends an approval automatically once an interrupted answer has been recove
   assert.equal(body.messages[1].parts[0].approval.approved, true);
 });
 
+test("follows the answer of a lost response if the user retries after a stop", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  const { body } = await page.respond("/api/chat", new Response("", { status: 502 }));
+  await page.chat.stop();
+  page.chat.regenerate();
+  await page.respond("/api/chat", new Response("", { status: 409 }));
+  const { messages, answerId } = JSON.parse(body);
+  const metadata = { responseId: "r1", responseStatus: "streaming" };
+  const stored = [...messages, { id: answerId, role: "assistant", metadata, parts: [] }];
+  await page.reload(stored);
+  await page.reload(stored);
+  await page.respond("/api/chat/c/stream", new Response(null, { status: 204 }));
+});
+
 test("makes no request after it has been disconnected", async () => {
   const page = await new Page().load();
   page.disconnect();
