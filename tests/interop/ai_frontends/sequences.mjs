@@ -13,7 +13,8 @@ const [language, seeds, cluster, ...backends] = process.argv.slice(2);
 /** Only the Python backend has ReadProxy, and serves the official transport. */
 const IS_PYTHON = language === "python";
 const STEP_COUNT = 8;
-const CONCURRENCY = 12;
+/** With many more, requests exceed their timeout on a busy machine. */
+const CONCURRENCY = 4;
 const MAX_FAILURES = 5;
 const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"];
 /** The changes that identify a stored question. A page without `chatConnection` can make no others. */
