@@ -23,7 +23,7 @@ SEEDS = [os.environ.get("YJS_SEED", "1"), os.environ.get("YJS_SEEDS", "5")]
 
 def mint_expired_token() -> str:
     claims = jwt.decode(tokens.mint(KEY, all="*"), options={"verify_signature": False})
-    return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3500}, KEY)
+    return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3600}, KEY)
 
 
 def test_sessions_survive_faults(tmp_path: Path) -> None:
@@ -32,4 +32,4 @@ def test_sessions_survive_faults(tmp_path: Path) -> None:
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
         arguments = [node.url, KEY, mint_expired_token(), *SEEDS]
-        npm.run_script(HERE / "yjs.test.mjs", arguments, timeout_s=600, imports=[EDITS])
+        npm.run_script(HERE / "yjs.test.mjs", arguments, timeout_s=500, imports=[EDITS])
