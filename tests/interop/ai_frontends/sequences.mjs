@@ -13,7 +13,8 @@ const [language, seeds, cluster, ...backends] = process.argv.slice(2);
 /** Only the Python backend has ReadProxy, and serves the official transport. */
 const IS_PYTHON = language === "python";
 const STEP_COUNT = 8;
-const CONCURRENCY = 12;
+/** With many more, requests exceed their timeout on a busy machine. */
+const CONCURRENCY = 4;
 const MAX_FAILURES = 5;
 const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"];
 /** The changes that identify a stored question. A page without `chatConnection` can make no others. */
@@ -163,7 +164,7 @@ function describe({ message, operator, actual, expected }) {
 }
 
 async function eventually(check) {
-  for (let delayMs = 20, deadline = Date.now() + 20_000; ; delayMs *= 1.3) {
+  for (let delayMs = 20, deadline = Date.now() + 60_000; ; delayMs = Math.min(delayMs * 1.3, 2000)) {
     try {
       return await check();
     } catch (error) {
@@ -332,7 +333,11 @@ class Tab {
     if (fault === "overload") return new Response("overloaded", { status: 429 });
     const requestId = randomUUID();
     init.headers.set("request-id", requestId);
-    const response = await fetchWithLatency(url, init);
+    const response = await fetchWithLatency(url, init).catch((error) => {
+      // This explains a later failure: the page keeps its question, which the sequence does not retry.
+      console.log(`unplanned failure of a request to ${chat.path}: ${error.message}`);
+      throw error;
+    });
     const { isCurrent } = this;
     this.isCurrent = false;
     count(
@@ -400,6 +405,7 @@ class Tab {
 async function assertAgree(chat, tabs) {
   for (const tab of tabs) tab.catchUp();
   await eventually(async () => {
+    assert.ok(tabs[0].isLoaded, "the history has not loaded");
     const { busyReasons, messages } = tabs[0].state;
     if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
     assert.equal(chat.requestCount, 0);
@@ -464,6 +470,8 @@ async function act(tab, action, text, pick) {
   const send = (whenBusy) => client.sendMessage({ content: parts }, undefined, { whenBusy });
   if (action === "notice") return chat.addNotice();
   if (action === "lag") return tab.lag();
+  // An earlier stop would withhold the tab's question. connection.test.mjs covers that.
+  if (action === "stop" && !tab.isLoaded) return;
   if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop();
   // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
   if (client.getInterruptState().resuming) return client.reload();

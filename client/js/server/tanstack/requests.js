@@ -121,7 +121,8 @@ export function findNewMessages(events) {
  * @param {PageRequest} request
  */
 function hasShownAllTurns({ messages, latestId }, { sent, removedIds, lastResponseId }) {
-  if (!removedIds || lastResponseId !== latestId) return false;
+  // An empty ID proves nothing: the page may still show a chat that was deleted.
+  if (!removedIds || !latestId || lastResponseId !== latestId) return false;
   const sentById = indexById(sent);
   return messages.every(({ id, role }) => role !== "user" || sentById.has(id) || removedIds.has(id));
 }
