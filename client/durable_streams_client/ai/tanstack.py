@@ -67,7 +67,7 @@ MAX_ATTEMPTS = 20
 RECENT_REQUEST_COUNT = 10
 """The number of requests that a history lists, so that a page can recognize one whose reply it has lost."""
 TRIM_DELAY_S = 10.0
-"""How long open pages can still read the events that a compaction has discarded."""
+"""The time for which open pages can still read the events that a compaction has discarded."""
 
 BeforeSend = Callable[[list[dict[str, Any]]], Awaitable[Response | None] | Response | None]
 OnFinish = Callable[[list[dict[str, Any]], str, Status], object]
