@@ -182,9 +182,9 @@ def make_backend(helper: ChatSessions) -> FastAPI:
     producers: dict[str, Any] = {}
     start_writing = helper._start_writing
 
-    def record_producer(path: str, response_id: str, source: Any, sink: Any) -> Any:
+    def record_producer(path: str, response_id: str, source: Any, sink: Any, finalize: Any) -> Any:
         producers[path] = sink.producer
-        return start_writing(path, response_id, source, sink)
+        return start_writing(path, response_id, source, sink, finalize)
 
     helper._start_writing = record_producer
 
