@@ -1,3 +1,4 @@
+export { repairUIMessages } from "./server/ai-sdk/interruptions.js";
 export { protectAnswer, protectChatRun, stopAnswer, stopChatRun } from "./server/answers.js";
 export { Cluster, ClusterError } from "./server/cluster.js";
 export { tenantPrefix } from "./server/paths.js";

@@ -379,6 +379,15 @@ async def test_page_does_not_undo_moderation(server: Server, page: str) -> None:
         assert await chat.removed() == shown
 
 
+async def test_moderation_outlasts_later_update(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([question("rude"), USER_MESSAGE])
+        await chat.update(lambda _: [USER_MESSAGE])
+        await chat.update(lambda _: [question("notice")])
+        await chat.start([question("rude"), question("notice"), question("next")], **await chat.page_fields())
+        assert await chat.messages() == [question("notice"), question("next")]
+
+
 async def test_update_seeds_chat_and_stops_response_only_if_it_changes_something(server: Server) -> None:
     async with new_chat(server) as chat:
         greeting = {**question("hello", "Hello"), "role": "assistant"}

@@ -188,6 +188,16 @@ async def test_model_sees_result_for_abandoned_tool_call(server: Server, chunks:
         await read_events(sent)
 
 
+async def test_result_belongs_to_last_call_with_reused_id(server: Server) -> None:
+    def step(output: str) -> list[Any]:
+        result = {"type": "tool-output-available", "toolCallId": "call", "output": output}
+        return [{"type": "start-step"}, TOOL_CALL, result]
+
+    async with open_chat(server) as chat:
+        _, answer = await chat.complete([user("a")], *step("first"), *step("second"))
+        assert [part.get("output") for part in answer["parts"]] == [None, "first", None, "second"]
+
+
 async def test_page_can_approve_once_and_cannot_change_call(server: Server) -> None:
     async with open_chat(server) as chat:
         page = await chat.complete([user("a")], TOOL_CALL, APPROVAL)

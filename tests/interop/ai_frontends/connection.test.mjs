@@ -186,6 +186,18 @@ test("a failure is reported live, after an outage and after a reload, until the 
   for (const page of pages) assert.deepEqual([page.currentError(), page.getStatus()], [undefined, "ready"]);
 });
 
+test("a history that has only the changes still reports a failure", async (t) => {
+  const app = new Application(t);
+  await app.seed(1);
+  const { lastResponseId } = await (await app.request("GET", "/chat")).json();
+  const page = await app.open();
+  await page.sendMessage("failure");
+  await eventually(async () => {
+    const history = await (await app.request("GET", `/chat?after=${lastResponseId}`)).json();
+    assert.deepEqual([history.keep, history.error], [1, FAILURE]);
+  });
+});
+
 test("pages report a backend that has died between storing a question and its reply", async (t) => {
   async function refuseFinalMessage(target, init) {
     return String(init.body).includes("RUN_ERROR") ? new Response(null, { status: 403 }) : fetch(target, init);

@@ -26,6 +26,35 @@ export type GenerateContext = {
      */
     request: Request;
 };
+export type BeforeSendContext = {
+    /**
+     * The user messages that are new or changed. A regeneration has none.
+     */
+    newMessages: UIMessage[];
+    /**
+     * The result of `authenticate`.
+     */
+    user: string;
+    chatId: string;
+    /**
+     * The request's JSON. Do not trust it.
+     */
+    body: Record<string, unknown>;
+    /**
+     * The request, whose body has been read.
+     */
+    request: Request;
+};
+export type FinishContext = {
+    /**
+     * The stored assistant message. After a continuation, it includes the earlier parts.
+     */
+    message: UIMessage;
+    responseId: string;
+    status: "finished" | "stopped" | "failed";
+    user: string;
+    chatId: string;
+};
 export type UIMessageChunks = AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>;
 export type AiSdkOptions = {
     /**
@@ -33,6 +62,16 @@ export type AiSdkOptions = {
      * returns a stream such as `streamText(...).toUIMessageStream()`.
      */
     generate: (context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>;
+    /**
+     * Checks each valid
+     * request before anything is stored or stopped. To refuse the request, return the response for the page.
+     */
+    beforeSend?: (context: BeforeSendContext) => Response | void | Promise<Response | void>;
+    /**
+     * Receives the stored message when an answer has ended. It
+     * is not called if this process crashes or the chat is deleted first. `onError` receives its exception.
+     */
+    onFinish?: (context: FinishContext) => unknown;
     /**
      * The stream root at which pages with `directFetch` read answers from the cluster.
      */
@@ -73,12 +112,34 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
  * @property {Request} request The request, whose body has been read.
  */
+/**
+ * What `beforeSend` receives.
+ * @typedef {object} BeforeSendContext
+ * @property {UIMessage[]} newMessages The user messages that are new or changed. A regeneration has none.
+ * @property {string} user The result of `authenticate`.
+ * @property {string} chatId
+ * @property {Record<string, unknown>} body The request's JSON. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+/**
+ * What `onFinish` receives.
+ * @typedef {object} FinishContext
+ * @property {UIMessage} message The stored assistant message. After a continuation, it includes the earlier parts.
+ * @property {string} responseId
+ * @property {"finished" | "stopped" | "failed"} status
+ * @property {string} user
+ * @property {string} chatId
+ */
 /** @typedef {AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>} UIMessageChunks */
 /**
  * The options that only the handler for the AI SDK has.
  * @typedef {object} AiSdkOptions
  * @property {(context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>} generate Calls the model, and
  *   returns a stream such as `streamText(...).toUIMessageStream()`.
+ * @property {(context: BeforeSendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks each valid
+ *   request before anything is stored or stopped. To refuse the request, return the response for the page.
+ * @property {(context: FinishContext) => unknown} [onFinish] Receives the stored message when an answer has ended. It
+ *   is not called if this process crashes or the chat is deleted first. `onError` receives its exception.
  * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
  */
 /**

@@ -41,7 +41,8 @@ export declare function stopAnswer(cluster: Cluster, path: string): Promise<void
  * the cluster rejects an event, the run ends with `RUN_ERROR`. A run that is still in flight is stopped first.
  * @param {Cluster} cluster
  * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
- * @param {Generate} generate Returns AG-UI events.
+ * @param {(signal: AbortSignal, prompt: any[]) => ReturnType<Generate>} generate Returns AG-UI events. Pass `prompt` to
+ *   the model: it is `messages` without the unfinished state of interrupted answers.
  * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
  *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
  *   `leaseSeconds` (by default 5) after the backend's last request. If this call creates the stream, it is deleted
@@ -50,7 +51,7 @@ export declare function stopAnswer(cluster: Cluster, path: string): Promise<void
  *   fetchClient: typeof fetch, createIfMissing: false}}>}
  * @throws {ClusterError} The run has not started. The code is `producer_fenced` if a concurrent run has won.
  */
-export declare function protectChatRun(cluster: Cluster, path: string, generate: Generate, options?: {
+export declare function protectChatRun(cluster: Cluster, path: string, generate: (signal: AbortSignal, prompt: any[]) => ReturnType<Generate>, options?: {
     messages?: any[];
     leaseSeconds?: number;
     ttlSeconds?: number;

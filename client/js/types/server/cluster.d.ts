@@ -1,8 +1,9 @@
 export type ClusterOptions = {
     /**
-     * The stream root, such as `https://streams.example.com/v1/stream/`.
+     * The stream root, such as `https://streams.example.com/v1/stream/`,
+     * or those of several nodes or gateways. Requests move to the next one when the current one is unavailable.
      */
-    url: string | URL;
+    url: string | URL | (string | URL)[];
     /**
      * The first entry of `signing.keys` in the cluster's auth file. Unless `token` is
      * given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
@@ -43,7 +44,8 @@ export type RequestOptions = {
 };
 /**
  * @typedef {object} ClusterOptions
- * @property {string | URL} url The stream root, such as `https://streams.example.com/v1/stream/`.
+ * @property {string | URL | (string | URL)[]} url The stream root, such as `https://streams.example.com/v1/stream/`,
+ *   or those of several nodes or gateways. Requests move to the next one when the current one is unavailable.
  * @property {string} [signingKey] The first entry of `signing.keys` in the cluster's auth file. Unless `token` is
  *   given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
  * @property {string | (() => string | Promise<string>)} [token] The backend's token, or a function that is called
@@ -88,11 +90,11 @@ export declare class Cluster {
     #private;
     /**
      * @param {ClusterOptions} options
-     * @throws {TypeError} The URL is not an absolute HTTP URL.
+     * @throws {TypeError} There is no URL, or one is not an absolute HTTP URL.
      */
     constructor(options: ClusterOptions);
     /**
-     * Return the URL of a stream.
+     * Return the URL of a stream, on the node that is currently in use.
      * @param {string} path The stream's path, without percent-encoding. The empty path selects the stream root.
      * @throws {TypeError} The path is invalid.
      */

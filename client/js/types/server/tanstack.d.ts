@@ -48,11 +48,47 @@ export type GenerateContext = {
      */
     request: Request;
 };
+export type SendContext = {
+    /**
+     * The new or changed user messages. A regeneration or a continuation has none.
+     */
+    newMessages: UIMessage[];
+    user: string;
+    chatId: string;
+    /**
+     * The request's JSON. Do not trust it.
+     */
+    body: GenerateContext["body"];
+    /**
+     * The request, whose body has been read.
+     */
+    request: Request;
+};
+export type FinishContext = {
+    /**
+     * The stored messages that the response has added or changed.
+     */
+    messages: UIMessage[];
+    responseId: string;
+    status: "finished" | "stopped" | "failed";
+    user: string;
+    chatId: string;
+};
 export type TanStackOptions = {
     /**
      *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
      */
     generate: (context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>;
+    /**
+     * Checks a page's request
+     * before anything is created, stopped or stored. A returned response refuses the request, and goes to the page.
+     */
+    beforeSend?: (context: SendContext) => Response | void | Promise<Response | void>;
+    /**
+     * Is called once, after an answer has ended in the store. It
+     * is not called if the process crashes or the chat is deleted. `onError` receives its exception.
+     */
+    onFinish?: (context: FinishContext) => unknown;
 };
 export type MessageMethods = {
     /**
@@ -105,10 +141,32 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @property {Request} request The request, whose body has been read.
  */
 /**
+ * What `beforeSend` receives.
+ * @typedef {object} SendContext
+ * @property {UIMessage[]} newMessages The new or changed user messages. A regeneration or a continuation has none.
+ * @property {string} user
+ * @property {string} chatId
+ * @property {GenerateContext["body"]} body The request's JSON. Do not trust it.
+ * @property {Request} request The request, whose body has been read.
+ */
+/**
+ * What `onFinish` receives.
+ * @typedef {object} FinishContext
+ * @property {UIMessage[]} messages The stored messages that the response has added or changed.
+ * @property {string} responseId
+ * @property {"finished" | "stopped" | "failed"} status
+ * @property {string} user
+ * @property {string} chatId
+ */
+/**
  * The options that only the handler for TanStack AI has.
  * @typedef {object} TanStackOptions
  * @property {(context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>} generate
  *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
+ * @property {(context: SendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks a page's request
+ *   before anything is created, stopped or stored. A returned response refuses the request, and goes to the page.
+ * @property {(context: FinishContext) => unknown} [onFinish] Is called once, after an answer has ended in the store. It
+ *   is not called if the process crashes or the chat is deleted. `onError` receives its exception.
  */
 /**
  * The methods with which the backend's own code reads and changes a chat.

@@ -2,10 +2,14 @@ import type { Options } from "../durable-streams.js";
 import type { ChatEvent, Message } from "./events.js";
 export type History = {
     messages: Message[];
+    /**
+     * The events between the messages and `offset`, which the page replays.
+     */
+    events?: ChatEvent[];
     path: string;
     offset: string;
     /**
-     * The latest response that starts before `offset`.
+     * The latest response that starts before `events` and `offset`.
      */
     lastResponseId: string;
     /**

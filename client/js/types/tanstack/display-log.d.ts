@@ -21,6 +21,8 @@ export type View = {
 export declare class DisplayLog {
     #private;
     get hasHistory(): boolean;
+    /** @param {string} messageId */
+    has(messageId: string): boolean;
     /** @param {string} responseId */
     addView(responseId: string): void;
     /**

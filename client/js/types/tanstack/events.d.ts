@@ -62,6 +62,7 @@ export type ChatEvent = {
 export declare const RESPONSE_STARTED = "durable-streams.response-started";
 export declare const RESPONSE_ENDED = "durable-streams.response-ended";
 export declare const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+export declare const COMPACTED = "durable-streams.compacted";
 export declare const TERMINAL_TYPES: string[];
 export declare const MESSAGE_START_TYPES: string[];
 /** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
@@ -80,6 +81,15 @@ export declare const CANCELLED: {
 };
 /** @param {ChatEvent} event */
 export declare function customName(event: ChatEvent): string | undefined;
+/**
+ * Return whether a read has failed because a compaction has removed its offset. A chat that was deleted and created
+ * again gives the same status, but starts at position 0.
+ * @param {{status: number, headers: Headers}} response
+ */
+export declare function isTrimmedRead({ status, headers }: {
+    status: number;
+    headers: Headers;
+}): boolean;
 /**
  * Return a run that fails without a message.
  * @param {string} runId

@@ -14,11 +14,7 @@ export type Outcome = {
 } | {
     state: "settled";
 } | {
-    state: "retryable";
-    error: unknown;
-    messages: Message[];
-} | {
-    state: "failed";
+    state: "retryable" | "withheld" | "failed";
     error: unknown;
 };
 export declare class Session {

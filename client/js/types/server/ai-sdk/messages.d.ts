@@ -19,11 +19,6 @@ export declare const ERROR_CHUNK: {
     type: string;
     errorText: string;
 };
-export declare const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
-/** @param {Part} part */
-export declare const isTool: (part: Part) => any;
-/** @param {Part} part */
-export declare const isUnfinishedTool: (part: Part) => any;
 /** @param {Part} part */
 export declare const toolNameOf: (part: Part) => any;
 /** @param {Message} message */
@@ -51,6 +46,8 @@ export declare function endChunks(terminal: Chunk): Chunk[];
 /** The chunks of one response, and the assistant message that the AI SDK builds from them. */
 export declare class MessageBuilder {
     #private;
+    initial: Message;
+    hasProgress: boolean;
     /** @type {Chunk | undefined} The chunk that has ended the response. */
     terminal: Chunk | undefined;
     /** @param {Message} message The message that the response extends. */

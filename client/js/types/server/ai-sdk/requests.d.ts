@@ -33,6 +33,13 @@ export declare function parseRequest(body: Record<string, any>): ChatRequest;
  */
 export declare function applyRequest(transcript: Transcript, request: ChatRequest, responseId: string, clientTools: string[]): Message[];
 /**
+ * Return copies of the user messages in a conversation that the chat has never stored. A transcript forgets no version,
+ * so a commit that is retried after a concurrent change has no further such messages.
+ * @param {Transcript} transcript
+ * @param {Message[]} conversation
+ */
+export declare function findNewMessages(transcript: Transcript, conversation: Message[]): Message[];
+/**
  * Return the messages to store for the result of the backend's update function.
  * @param {Transcript} transcript
  * @param {Message[]} updated
@@ -41,7 +48,7 @@ export declare function applyRequest(transcript: Transcript, request: ChatReques
  */
 export declare function applyUpdate(transcript: Transcript, updated: Message[], updateId: string): Message[];
 /**
- * Return the messages for the model. Providers reject empty messages, and earlier tool calls without a result.
+ * Return the messages for the model.
  * @param {Message[]} conversation
  */
 export declare function toPrompt(conversation: Message[]): Message[];

@@ -1,4 +1,4 @@
-import type { Message } from "./messages.js";
+import type { Chunk, Message } from "./messages.js";
 export type LogRecord = {
     /**
      * The record's ID. The response to a request extends the last message.
@@ -27,7 +27,13 @@ export type LogRecord = {
     keep: number;
     ids: string[];
 };
-/** @import { Message } from "./messages.js" */
+export type CompactionRecord = {
+    responseId: string;
+    retained: string[];
+    result: Message;
+    terminal: Chunk;
+};
+/** @import { Chunk, Message } from "./messages.js" */
 /**
  * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
  * previous version has the same part at that position.
@@ -41,6 +47,11 @@ export type LogRecord = {
  * @property {number} keep The conversation keeps this many messages, and continues with those in `ids`.
  * @property {string[]} ids
  */
+/**
+ * The result of the newest response, which replaces that response's stream. It repeats the `responseId` and `retained`
+ * of the previous record, because polls read only the last one. `terminal` is the chunk that has ended the response.
+ * @typedef {{responseId: string, retained: string[], result: Message, terminal: Chunk}} CompactionRecord
+ */
 /** The conversation of a chat, and the messages that have left it. Callers must not modify the messages. */
 export declare class Transcript {
     #private;
@@ -52,10 +63,14 @@ export declare class Transcript {
     responseIds: string[];
     /** @type {string[]} */
     retainedIds: string[];
+    /** @type {Map<string, Chunk>} The terminal chunk of each compacted response, by ID. */
+    compacted: Map<string, Chunk>;
     /** The ID of the newest response or update, or an empty string. */
     get newestId(): string;
     /** The conversation. */
     get messages(): Message[];
+    /** The size that `result` would add to the log. */
+    get resultBytes(): number;
     /** The messages and versions that are no longer in the conversation. */
     get removedMessages(): Message[];
     /**
@@ -102,7 +117,15 @@ export declare class Transcript {
     retainsResult(record: LogRecord): boolean;
     /**
      * Apply the next record of the log.
-     * @param {LogRecord} record
+     * @param {LogRecord | CompactionRecord} record
      */
-    apply(record: LogRecord): void;
+    apply(record: LogRecord | CompactionRecord): void;
 }
+/**
+ * @param {LogRecord} request The record that has started the response.
+ * @param {Message} initial The message that the response has extended.
+ * @param {Message} result
+ * @param {Chunk} terminal
+ * @returns {CompactionRecord}
+ */
+export declare function toCompactionRecord({ responseId, retained }: LogRecord, initial: Message, result: Message, terminal: Chunk): CompactionRecord;

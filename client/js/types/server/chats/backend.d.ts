@@ -50,6 +50,21 @@ export type ChatMethods = {
         user: string;
     }) => Promise<ChatSummary[]>;
     /**
+     * Deletes a chat, if it exists. That
+     * ends its answer in flight, and revokes its share ID. After an error, repeat the call.
+     */
+    deleteChat: (chatId: string, options: {
+        user: string;
+    }) => Promise<void>;
+    /**
+     * Sets the title in the
+     * list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
+     * default, which is the first user message. It throws if the chat does not exist.
+     */
+    setTitle: (chatId: string, title: string, options: {
+        user: string;
+    }) => Promise<void>;
+    /**
      * Waits for the answers that this process writes,
      * and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
      * polls and messages get status 503.
@@ -90,6 +105,11 @@ export type Routes = Record<string, (context: ChatContext) => Promise<Response>>
  * @typedef {object} ChatMethods
  * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the
  *   one that changed last.
+ * @property {(chatId: string, options: {user: string}) => Promise<void>} deleteChat Deletes a chat, if it exists. That
+ *   ends its answer in flight, and revokes its share ID. After an error, repeat the call.
+ * @property {(chatId: string, title: string, options: {user: string}) => Promise<void>} setTitle Sets the title in the
+ *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
+ *   default, which is the first user message. It throws if the chat does not exist.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
  *   and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
  *   polls and messages get status 503.

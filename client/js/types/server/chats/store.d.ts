@@ -112,6 +112,12 @@ export declare class ChatStore {
      */
     setTitle(chat: Chat, text: string): Promise<void>;
     /**
+     * Store the application's title for a chat, which takes precedence unless it is empty.
+     * @param {Chat} chat
+     * @param {string} title
+     */
+    setCustomTitle(chat: Chat, title: string): Promise<void>;
+    /**
      * Return a chat's share ID, and create it if necessary.
      * @param {Chat} chat
      */

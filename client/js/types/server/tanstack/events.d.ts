@@ -10,6 +10,8 @@ export declare const RESPONSE_ENDED = "durable-streams.response-ended";
  * a message, or the ID of a stored one. `approvals` has the user's decisions, and `byBackend` marks an update.
  */
 export declare const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+/** The event whose value is a copy of all retained events before it. The stream is later trimmed up to this event. */
+export declare const COMPACTED = "durable-streams.compacted";
 /** The end of a failed run. Its message keeps the metadata across reloads. */
 export declare const FAILED: {
     type: string;
@@ -18,12 +20,17 @@ export declare const FAILED: {
         error: string;
     };
 };
-/** The end of a stopped run. Pages do not execute its tool calls. */
+/** The end of a stopped run. Pages do not execute its tool calls, and `toPrompt` recognizes its messages. */
 export declare const STOPPED: {
     type: string;
     finishReason: string;
     outcome: {
         type: string;
+    };
+    metadata: {
+        tanstack: {
+            stopReason: string;
+        };
     };
 };
 /**

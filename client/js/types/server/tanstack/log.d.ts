@@ -4,6 +4,11 @@ import type { Chat } from "../chats/store.js";
 import type { Event } from "./events.js";
 import type { Message } from "./transcript.js";
 /**
+ * Return whether a read has failed because a compaction has removed its offset.
+ * @param {unknown} error
+ */
+export declare function isTrimmed(error: unknown): boolean;
+/**
  * @param {string} responseId
  * @param {number} [epoch]
  */
@@ -25,6 +30,7 @@ export declare class ChatLog {
      * Read a chat. A missing one is empty.
      * @param {ChatBackend} backend
      * @param {Chat} chat
+     * @returns {Promise<ChatLog>}
      */
     static read(backend: ChatBackend, chat: Chat): Promise<ChatLog>;
     /**
@@ -33,12 +39,19 @@ export declare class ChatLog {
      * @param {Chat} chat
      */
     static open(backend: ChatBackend, chat: Chat): Promise<ChatLog>;
+    createIfMissing(): Promise<void>;
+    get needsCompaction(): boolean;
+    /**
+     * Append a copy of the retained events if that is worthwhile, and if the chat is idle and unchanged.
+     * @returns {Promise<string | undefined>} The offset of the copy, before which the stream can be trimmed.
+     */
+    compact(): Promise<string | undefined>;
     /**
      * Return the initial state of a page. The page must replay a response that is in flight or waits for it, in order to
      * execute its tools or to ask for approval.
-     * @param {string} since The `lastResponseId` of the history that the page already has.
+     * @param {string} after The `lastResponseId` of the history that the page already has.
      */
-    history(since: string): Promise<{
+    history(after: string): Promise<{
         offset: string;
         isPending: boolean;
         error: string | undefined;
@@ -61,9 +74,19 @@ export declare class ChatLog {
     /**
      * Return the state from which a page replays a response.
      * @param {string} responseId
-     * @param {string} since
+     * @param {string} after
      */
-    historyBefore(responseId: string, since: string): Promise<{
+    historyBefore(responseId: string, after: string): Promise<{
+        events: Event[];
+        offset: string;
+        isPending: boolean;
+        keep: number;
+        messages: Message[];
+        path: string;
+        lastResponseId: string;
+        responseId: string;
+        requestIds: string[];
+    } | {
         offset: string;
         isPending: boolean;
         keep: number;
@@ -79,10 +102,10 @@ export declare class ChatLog {
      * Store a page's request and start a response, whose producer then holds a lease and has used sequence number 0.
      * @param {string} responseId
      * @param {string} requestId
-     * @param {() => Event[]} plan
+     * @param {() => Promise<Event[]>} plan
      * @returns {Promise<string>} The ID of the previous response.
      */
-    startResponse(responseId: string, requestId: string, plan: () => Event[]): Promise<string>;
+    startResponse(responseId: string, requestId: string, plan: () => Promise<Event[]>): Promise<string>;
     /**
      * Store an update by the backend, unless it is empty. Its empty response makes a page stale until it has read it.
      * @param {string} updateId

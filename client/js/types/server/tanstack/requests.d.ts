@@ -21,14 +21,14 @@ export type PageRequest = {
     /**
      * The `lastResponseId` of the history that the page already has.
      */
-    since: string;
+    after: string;
 };
 /**
  * @param {Record<string, any>} body
  * @returns {PageRequest}
  * @throws {RequestError} The request is invalid.
  */
-export declare function parseRequest({ messages, data, lastResponseId, removedIds, resume, runId, since }: Record<string, any>): PageRequest;
+export declare function parseRequest({ messages, data, lastResponseId, removedIds, resume, runId, after }: Record<string, any>): PageRequest;
 /**
  * Return the events that store what a page's request changes.
  * @param {Transcript} transcript
@@ -47,7 +47,8 @@ export declare function planRequest(transcript: Transcript, request: PageRequest
  */
 export declare function planUpdate(transcript: Transcript, updated: unknown): Event[];
 /**
- * Return a copy of the messages for the model. Providers reject the incomplete arguments of an interrupted call.
- * @param {Message[]} messages
+ * Return the new or changed user messages that the result of `planRequest` stores.
+ * @param {Event[]} events
+ * @returns {Message[]}
  */
-export declare function toPrompt(messages: Message[]): Message[];
+export declare function findNewMessages(events: Event[]): Message[];

@@ -24,6 +24,10 @@ export type Start = {
      */
     requestId: string;
 };
+export type Ending = {
+    messages: Message[];
+    status: "finished" | "stopped" | "failed";
+};
 export type Override = {
     /**
      * The parts of each earlier version, which no page may bring back.
@@ -44,6 +48,7 @@ export type Override = {
  * @property {string} appendOffset The offset of the append that ends with the start event.
  * @property {string} requestId The page's ID for its request, or an empty string.
  */
+/** @typedef {{messages: Message[], status: "finished" | "stopped" | "failed"}} Ending */
 /**
  * The backend's decision on a message that it has replaced or removed.
  * @typedef {object} Override
@@ -80,11 +85,17 @@ export declare class Transcript {
     /** @returns {string | undefined} The text with which the latest response has failed. */
     get error(): string | undefined;
     /**
-     * Return the number of leading messages that a page already has, if its history is from the response `since`.
+     * Return the number of leading messages that a page already has, if its history is from the response `after`.
      * @param {Message[]} messages
-     * @param {string} since
+     * @param {string} after
      */
-    countUnchanged(messages: Message[], since: string): number;
+    countUnchanged(messages: Message[], after: string): number;
+    /**
+     * Return the status of a response, and the messages that it has added or changed, if it has ended.
+     * @param {string} responseId
+     * @returns {Ending | undefined}
+     */
+    findAnswer(responseId: string): Ending | undefined;
 }
 /**
  * @template {{id: string}} T

@@ -1,0 +1,37 @@
+import type { Chunk, Part } from "./messages.js";
+/** @import { Chunk, Part } from "./messages.js" */
+export declare const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
+/** @param {Part} part */
+export declare const isTool: (part: Part) => any;
+/**
+ * Return whether a part is a tool call without any result.
+ * @param {Part} part
+ */
+export declare const isPendingTool: (part: Part) => any;
+/**
+ * Return whether a part is a tool call without a final result.
+ * @param {Part} part
+ */
+export declare const isUnfinishedTool: (part: Part) => any;
+/** An observer of an answer's chunks that knows whether an interruption would leave provider state unfinished. */
+export declare class StepTracker {
+    #private;
+    /** @param {Chunk} chunk */
+    observe({ type, providerMetadata, providerExecuted }: Chunk): void;
+    /**
+     * Return the chunk that marks the current step as interrupted, if it needs one.
+     * @returns {Chunk[]}
+     */
+    toMarkers(): Chunk[];
+}
+/**
+ * Return the AI SDK's messages without the unfinished state of interrupted answers, which providers reject. Pass the
+ * result to `convertToModelMessages`, and do not store it. `createChatHandler` does this by itself.
+ * @template {{role: string, parts: object[]}} T
+ * @param {T[]} messages UI messages. They are not modified. The calls of the last one may still wait for a result.
+ * @returns {T[]}
+ */
+export declare function repairUIMessages<T extends {
+    role: string;
+    parts: object[];
+}>(messages: T[]): T[];
