@@ -1,6 +1,6 @@
 // The page's side of a stored chat of Vercel's AI SDK, as specified in docs/reference/ai-sdk.md.
 // SPDX-License-Identifier: Apache-2.0
-import { ChatRoutes } from "./ai-sdk/routes.js";
+import { ChatRoutes, SharedChatRoutes } from "./ai-sdk/routes.js";
 import { isBusy, Synchronizer } from "./ai-sdk/synchronizer.js";
 
 export { syncChatList } from "./chat-list.js";
@@ -23,7 +23,9 @@ export { directFetch } from "./direct-fetch.js";
 
 /**
  * @typedef {object} SyncOptions
- * @property {string} id The chat ID.
+ * @property {string} [id] The chat ID. It is required unless `shareId` is given.
+ * @property {string} [shareId] Makes the chat a read-only view of a shared chat. It then ignores `id`, `onToolCall` and
+ *   `sendAutomaticallyWhen`.
  * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
  */
 
@@ -42,30 +44,35 @@ export { directFetch } from "./direct-fetch.js";
  * waits for the history, and `stop()` stops the answer on the server.
  * @template {new (init: never) => object} ChatClass
  * @param {ChatClass} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
- * @param {Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions} options The options
- *   of that class, with those of the transport in place of `transport`.
+ * @param {Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions
+ *   & ({id: string} | {shareId: string})} options The options of that class, with those of the transport in place of
+ *   `transport`.
  * @returns {InstanceType<ChatClass> & Connectable}
  * @throws {TypeError} An argument is invalid.
  */
 export function createChat(Chat, options) {
-  if (typeof Chat !== "function" || typeof options?.id !== "string" || options.id === "") {
+  const id = options?.shareId ?? options?.id;
+  if (typeof Chat !== "function" || typeof id !== "string" || id === "") {
     throw new TypeError("createChat needs your framework's Chat class and a chat ID, as in createChat(Chat, { id })");
   }
   if ("transport" in options) {
     throw new TypeError('createChat creates the transport; pass options such as "api" and "headers" directly');
   }
+  // The owner of a shared chat chooses its tool calls, so they must not run in a visitor's page.
+  const overrides = options.shareId ? { onToolCall: undefined, sendAutomaticallyWhen: undefined } : {};
   // The public types are structural, because a framework's package can have its own copy of the package `ai`.
-  const chat = createSubclassInstance(/** @type {never} */ (Chat), options);
+  const chat = createSubclassInstance(/** @type {never} */ (Chat), { ...options, ...overrides, id });
   return /** @type {InstanceType<ChatClass> & Connectable} */ (chat);
 }
 
 /**
  * @param {new (init: ChatInit<UIMessage>) => AbstractChat<UIMessage>} Chat
- * @param {ChatInit<UIMessage> & TransportOptions & SyncOptions} options
+ * @param {ChatInit<UIMessage> & TransportOptions & SyncOptions & {id: string}} options
  * @returns {Connectable}
  */
 function createSubclassInstance(Chat, options) {
   const { sendAutomaticallyWhen, onError, onRetry = console.warn } = options;
+  const routes = options.shareId ? new SharedChatRoutes(options) : new ChatRoutes(options);
 
   class StoredChat extends Chat {
     #synchronizer;
@@ -87,7 +94,7 @@ function createSubclassInstance(Chat, options) {
         super.setStatus({ status: "error", error });
         onError?.(error);
       };
-      this.#synchronizer = new Synchronizer(this, new ChatRoutes(options), { showError, onRetry, shouldContinue });
+      this.#synchronizer = new Synchronizer(this, routes, { showError, onRetry, shouldContinue });
 
       // The base class defines these methods as fields, so an override cannot reach them through `super`.
       const { sendMessage, stop } = /** @type {AbstractChat<UIMessage>} */ (this);

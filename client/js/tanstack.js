@@ -1,6 +1,6 @@
 // A connection adapter for TanStack AI 1.x, whose backend is `createChatHandler` or Python's `ChatSessions`.
 // The requests are specified in docs/reference/tanstack-ai.md. SPDX-License-Identifier: Apache-2.0
-import { Backend } from "./tanstack/backend.js";
+import { Backend, SharedBackend } from "./tanstack/backend.js";
 import { Session } from "./tanstack/session.js";
 
 export { syncChatList } from "./chat-list.js";
@@ -21,13 +21,15 @@ export { syncChatList } from "./chat-list.js";
 
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
- * @param {Partial<import("./durable-streams.js").Options> & {api: string}} options `api` is the backend's URL for the
- *   chat, without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the
+ * @param {Partial<import("./durable-streams.js").Options> & {api: string, shareId?: string}} options `api` is the
+ *   backend's URL for the chat, without a query. With `shareId`, it is the handler's URL, and the page is a read-only
+ *   view of that shared chat. The other options are those of `connect`. `fetch` and `credentials` also apply to the
  *   backend. Without `url`, the page reads through `createChatHandler`.
  * @returns {ChatConnection}
  */
-export function chatConnection({ api, ...options }) {
-  const session = new Session(new Backend(api, options));
+export function chatConnection({ api, shareId, ...options }) {
+  const backend = shareId === undefined ? new Backend(api, options) : new SharedBackend(api, shareId, options);
+  const session = new Session(backend);
   return {
     subscribe: (signal = new AbortController().signal) => session.subscribe(signal),
     // A stop does not abort the request, because it needs the response ID in the reply.

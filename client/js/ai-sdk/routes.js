@@ -5,6 +5,7 @@ import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.j
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
 /** @import { TransportOptions } from "../ai-sdk.js" */
 
+const DEFAULT_API = "/api/chat";
 /** How long a request may wait for its response. It exceeds the duration of the backend's long poll. */
 const RESPONSE_TIMEOUT_MS = 60_000;
 
@@ -40,7 +41,7 @@ export class ChatRoutes {
   /** @param {TransportOptions & {id: string}} options */
   constructor(options) {
     this.#options = options;
-    this.#api = options.api ?? "/api/chat";
+    this.#api = options.api ?? DEFAULT_API;
   }
 
   /**
@@ -141,6 +142,23 @@ export class ChatRoutes {
     const message = (await response.text()) || `${init.method} ${url} failed with status ${response.status}`;
     throw Object.assign(new Error(message), { statusCode: response.status });
   };
+}
+
+/** The routes of a shared chat, which only read. */
+export class SharedChatRoutes extends ChatRoutes {
+  /** @param {TransportOptions & {id: string}} options `id` is the share ID. */
+  constructor(options) {
+    const [root, query] = (options.api ?? DEFAULT_API).split("?");
+    const path = `${root.replace(/\/$/, "")}/shared`;
+    super({ ...options, api: query ? `${path}?${query}` : path });
+  }
+
+  /** @returns {Promise<never>} */
+  async send() {
+    throw Object.assign(new Error("A shared chat is read-only."), { statusCode: 403 });
+  }
+
+  async stop() {}
 }
 
 /**

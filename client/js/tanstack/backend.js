@@ -152,6 +152,26 @@ export class Backend {
   }
 }
 
+/** The client of a shared chat's routes, which only reads. */
+export class SharedBackend extends Backend {
+  /**
+   * @param {string} api The handler's URL.
+   * @param {string} shareId
+   * @param {Partial<Options>} options
+   */
+  constructor(api, shareId, options) {
+    // A visitor has no token for the owner's streams.
+    super(`${api.replace(/\/$/, "")}/shared/${encodeURIComponent(shareId)}`, { ...options, url: undefined });
+  }
+
+  /** @returns {Promise<never>} */
+  async send() {
+    throw new ReadError({ status: 403, message: "A shared chat is read-only." });
+  }
+
+  async stop() {}
+}
+
 /** @param {unknown} error */
 export function isTemporary(error) {
   return !(error instanceof ReadError) || error.status >= 500 || error.status === 429;

@@ -98,6 +98,40 @@ test("passes the transport's options to every route", async () => {
   await page.respond("/x/a%2Fb/changes?team=1&after=", Response.json({ responseId: "" }));
 });
 
+/** Return a shared view that is receiving an answer with a tool call. */
+async function openSharedAnswer(options) {
+  const page = new Page({ shareId: "s", ...options });
+  const metadata = { responseId: "r1", responseStatus: "streaming" };
+  const answer = { id: "a", role: "assistant", parts: [], metadata };
+  const history = { ...EMPTY_HISTORY, messages: [question("one"), answer], responseId: "r1" };
+  await page.respond("/api/chat/shared/s", Response.json(history));
+  const { readable, writable } = new TextEncoderStream();
+  const writer = writable.getWriter();
+  writer.write(toEvent({ type: "start", messageId: "a", messageMetadata: metadata }) + toEvent(CALL_CHUNK));
+  await page.respond("/api/chat/shared/s/stream", new Response(readable));
+  return { page, writer, history };
+}
+
+test("a shared view shows a tool call, but neither executes nor continues it", async () => {
+  const onToolCall = mock.fn();
+  const { page, writer } = await openSharedAnswer({ onToolCall, sendAutomaticallyWhen: () => true });
+  writer.write(toEvent({ type: "finish", messageMetadata: { responseStatus: "finished" } }));
+  writer.close();
+  await advance();
+  assert.equal(page.chat.lastMessage.parts[0].state, "input-available");
+  assert.equal(onToolCall.mock.callCount(), 0);
+  assert.equal(page.chat.status, "ready");
+});
+
+test("a shared view sends neither a stop nor a message", async () => {
+  const { page, history } = await openSharedAnswer();
+  page.chat.stop();
+  await page.respond("/api/chat/shared/s?after=.0", Response.json(history));
+  page.chat.sendMessage({ text: "mine" });
+  await page.respond("/api/chat/shared/s?after=.0", Response.json(history));
+  assert.match(page.chat.error.message, /read-only/);
+});
+
 test("adds its proof to a body that the application has prepared", async () => {
   const prepareSendMessagesRequest = ({ id, messages }) => ({ body: { id, message: messages.at(-1) } });
   const page = await new Page({ prepareSendMessagesRequest }).load();

@@ -3,8 +3,8 @@ import { type ConnectionState, createChat } from "durable-streams-cluster/ai-sdk
 import { useEffect, useMemo, useState } from "react"
 
 /** Like `useChat`, for a stored chat. `connection` becomes `denied` after a logout, or when a share link is revoked. */
-export function useStoredChat(id: string) {
-  const chat = useMemo(() => createChat(Chat, { id }), [id])
+export function useStoredChat(id: string, { isShared = false } = {}) {
+  const chat = useMemo(() => createChat(Chat, isShared ? { shareId: id } : { id }), [id, isShared])
   const [report, setReport] = useState<{ chat: typeof chat; state: ConnectionState }>()
   const connection = report?.chat === chat ? report.state : "loading"
   const isDenied = connection === "denied"

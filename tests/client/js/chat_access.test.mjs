@@ -7,8 +7,7 @@ import { createChatHandler as createTanStackHandler } from "durable-streams-clus
 
 const [url] = process.argv.slice(2);
 const cluster = new Cluster({ url });
-const SECRET_START = "share_".length;
-const SECRET_END = SECRET_START + 32;
+const SIGNATURE_LENGTH = 32;
 
 const FRONTENDS = {
   "AI SDK": {
@@ -27,9 +26,6 @@ const FRONTENDS = {
   },
 };
 
-const secretOf = (shareId) => shareId.slice(SECRET_START, SECRET_END);
-const forge = (secret, name) => `share_${secret}${Buffer.from(JSON.stringify(name)).toString("base64url")}`;
-
 /** A handler, and the requests of one new user. */
 class Application {
   errors = [];
@@ -45,6 +41,7 @@ class Application {
       cluster: new Cluster({ url, fetch: (target, init) => this.fetch(target, init) }),
       authenticate: async (request) => request.headers.get("x-user"),
       async *generate() {},
+      shareSecret: "s".repeat(32),
       leaseSeconds: 60,
       waitUntil: (task) => this.#tasks.push(task),
       onError: (error) => this.errors.push(error),
@@ -98,11 +95,26 @@ class Application {
     };
   }
 
-  /** Return everything that a visitor can read with an ID. */
+  /** Return an array that receives the method of each later request to the cluster. */
+  recordRequests() {
+    const methods = [];
+    this.fetch = (target, init) => {
+      methods.push(init.method);
+      return fetch(target, init);
+    };
+    return methods;
+  }
+
+  async listPaths() {
+    const response = await cluster.request("GET", "", { query: { prefix: tenantPrefix(this.user) } });
+    return (await response.json()).streams.map(({ path }) => path);
+  }
+
+  /** Return everything that a visitor can read with a share ID. */
   async readAll(id, user = "") {
     let text = "";
     for (const route of this.#frontend.readRoutes) {
-      const response = await this.call("GET", `/${id}${route}`, { user });
+      const response = await this.call("GET", `/shared/${id}${route}`, { user });
       assert.ok(response.ok, `${route}: ${response.status}`);
       assert.match(response.headers.get("cache-control"), /no-store/);
       text += await response.text();
@@ -110,10 +122,10 @@ class Application {
     return text;
   }
 
-  async assertRefused(id, status = 404) {
+  async assertRefused(id) {
     for (const route of this.#frontend.readRoutes) {
-      const response = await this.call("GET", `/${id}${route}`, { user: "" });
-      assert.equal(response.status, status, `${id}${route}`);
+      const response = await this.call("GET", `/shared/${id}${route}`, { user: "" });
+      assert.equal(response.status, 404, `${id}${route}`);
     }
   }
 }
@@ -135,55 +147,151 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       for (const user of ["", "bob", app.user]) assert.match(await app.readAll(shareId, user), /Published/);
     });
 
-    it("refuses a secret that differs in any digit", async () => {
+    it("shares nothing unless the application has enabled it", async () => {
       const { app, shareId } = await createSharedChat();
-      for (let index = SECRET_START; index < SECRET_END; index++) {
-        const digit = shareId[index] === "0" ? "1" : "0";
-        await app.assertRefused(shareId.slice(0, index) + digit + shareId.slice(index + 1));
-      }
+      const disabled = new Application(frontend, { user: app.user, shareSecret: undefined });
+      assert.equal((await disabled.call("POST", "/c/share")).status, 404);
+      await disabled.assertRefused(shareId);
+      assert.equal((await disabled.list())[0].shareId, undefined);
+      assert.throws(() => new Application(frontend, { shareSecret: "short" }), /at least 32 characters/);
     });
 
-    it("opens no other chat with a valid secret, and no chat without a secret", async () => {
+    it("refuses a forged share ID without a request to the cluster", async () => {
       const { app, shareId } = await createSharedChat();
-      const { app: other } = await createSharedChat();
-      await app.create("private");
-      await app.create("shared");
-      await app.share("shared");
-      assert.equal(forge(secretOf(shareId), [app.user, "c"]), shareId);
-      const targets = [
-        [app.user, "private"],
-        [app.user, "shared"],
-        [app.user, "missing"],
-        [other.user, "c"],
+      const { shareId: otherId } = await createSharedChat();
+      const forger = new Application(frontend, { user: app.user, shareSecret: "f".repeat(32) });
+      const forgedIds = [
+        await forger.share("c"),
+        shareId.slice(0, SIGNATURE_LENGTH) + otherId.slice(SIGNATURE_LENGTH),
+        shareId.slice(SIGNATURE_LENGTH),
+        `${shareId}=`,
+        "c",
+        "u".repeat(5000),
       ];
-      for (const target of targets) {
-        await app.assertRefused(forge(secretOf(shareId), target));
-        await app.assertRefused(forge("0".repeat(32), target));
-        await app.assertRefused(forge("", target), 401);
+      for (let index = 0; index < shareId.length; index++) {
+        const digit = shareId[index] === "0" ? "1" : "0";
+        forgedIds.push(shareId.slice(0, index) + digit + shareId.slice(index + 1));
+      }
+      const requests = app.recordRequests();
+      for (const id of forgedIds) await app.assertRefused(id);
+      assert.deepEqual(requests, []);
+    });
+
+    it("looks up a revoked share ID once per minute", async (context) => {
+      const { app, shareId } = await createSharedChat();
+      await app.call("DELETE", "/c/share");
+      context.mock.timers.enable({ apis: ["Date"], now: Date.now() });
+      const requests = app.recordRequests();
+      await Promise.all(Array.from({ length: 50 }, () => app.assertRefused(shareId)));
+      assert.equal(requests.length, 1);
+      context.mock.timers.tick(60_000);
+      await app.assertRefused(shareId);
+      assert.equal(requests.length, 2);
+    });
+
+    it("limits the lookups of many revoked share IDs, and still serves current visitors", async (context) => {
+      const { app } = await createSharedChat();
+      const revokedIds = [];
+      for (let index = 0; index < 21; index++) {
+        revokedIds.push(await app.share("c"));
+        await app.call("DELETE", "/c/share");
+      }
+      const shareId = await app.share("c");
+      context.mock.timers.enable({ apis: ["Date"], now: Date.now() });
+      await app.readAll(shareId);
+      context.mock.timers.tick(1000);
+      const requests = app.recordRequests();
+      const lastId = revokedIds.pop();
+      for (const id of revokedIds) await app.assertRefused(id);
+      assert.equal((await app.call("GET", `/shared/${lastId}`)).status, 429);
+      assert.equal(requests.length, 20);
+      await app.readAll(shareId);
+      context.mock.timers.tick(1000);
+      await app.assertRefused(lastId);
+    });
+
+    it("does not open a shared chat through the routes for chat IDs", async () => {
+      const { app, shareId } = await createSharedChat("Published");
+      assert.equal((await app.call("GET", `/${shareId}`, { user: "" })).status, 401);
+      for (const id of [shareId, `shared%2F${shareId}`]) {
+        assert.doesNotMatch(await (await app.call("GET", `/${id}`)).text(), /Published/);
       }
     });
 
-    it("refuses a share ID whose name is malformed", async () => {
+    it('serves a chat whose ID is "shared" to its owner', async () => {
+      const app = new Application(frontend);
+      await app.create("shared");
+      for (const route of frontend.readRoutes) assert.ok((await app.call("GET", `/shared${route}`)).ok, route);
+    });
+
+    it("revokes with only a deletion, which needs neither disk space nor quota", async () => {
       const { app, shareId } = await createSharedChat();
-      for (const target of [["u".repeat(5000), "c"], [1, 2], [app.user], null]) {
-        await app.assertRefused(forge(secretOf(shareId), target));
+      await app.readAll(shareId);
+      const requests = app.recordRequests();
+      await app.call("DELETE", "/c/share");
+      assert.deepEqual(requests, ["DELETE"]);
+      await app.assertRefused(shareId);
+    });
+
+    it("refuses the share ID of an expired chat that is created again, and deletes its marker", async () => {
+      const { app, shareId } = await createSharedChat();
+      const paths = await app.listPaths();
+      // Like an expiry, this removes only the chat's own stream.
+      await cluster.request("DELETE", paths[0]);
+      await app.create("c", "Second");
+      const newId = await app.share("c");
+      await app.assertRefused(shareId);
+      assert.equal((await app.list())[0].shareId, newId);
+      assert.equal((await app.listPaths()).filter((path) => path.includes("/-/share/")).length, 1);
+      assert.match(await app.readAll(newId), /Second/);
+    });
+
+    it("wakes a waiting list when a chat is shared or unshared", async () => {
+      const { app } = await createSharedChat();
+      const other = new Application(frontend, { user: app.user });
+      for (const method of ["DELETE", "POST"]) {
+        const { version } = await (await app.call("GET", "")).json();
+        app.fetch = async (target, init) => {
+          const response = await fetch(target, init);
+          if (new URL(target).searchParams.has("limit")) {
+            app.fetch = fetch;
+            await other.call(method, "/c/share");
+          }
+          return response;
+        };
+        const { chats } = await (await app.call("GET", `?after=${version}`)).json();
+        assert.equal("shareId" in chats[0], method === "POST");
       }
+    });
+
+    it("keeps a share that is created between two pages of a listing", async () => {
+      const app = new Application(frontend);
+      const other = new Application(frontend, { user: app.user });
+      for (const id of ["c", "d"]) await app.create(id);
+      let shareId;
+      app.fetch = async (target, init) => {
+        const paged = new URL(target);
+        if (paged.searchParams.has("limit")) paged.searchParams.set("limit", "1");
+        if (paged.searchParams.has("after")) shareId ??= await other.share("c");
+        return fetch(paged, init);
+      };
+      await app.list();
+      assert.match(await other.readAll(shareId), /Hi/);
     });
 
     it("changes nothing through a share ID", async () => {
       const { app, shareId } = await createSharedChat();
       const before = await app.readAll(shareId);
       const writes = [
+        ["POST", ""],
         ["POST", frontend.stopRoute],
         ["POST", "/share"],
         ["DELETE", "/share"],
         ["DELETE", ""],
       ];
       for (const user of ["", "bob", app.user]) {
-        const expected = user ? 403 : 401;
-        assert.equal((await app.send(shareId, "Mine", user)).status, expected);
         for (const [method, route] of writes) {
-          assert.equal((await app.call(method, `/${shareId}${route}`, { user })).status, expected);
+          assert.equal((await app.call(method, `/shared/${shareId}${route}`, { user })).status, 404);
         }
       }
       assert.equal(await app.readAll(shareId), before);
@@ -206,7 +314,8 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       const [summary] = await app.list();
       assert.deepEqual([summary.title, summary.shareId], ["Title", undefined]);
       assert.match(await app.readAll(await app.share("c")), /Title/);
-      await app.assertRefused(shareId);
+      // This handler has not seen the revocation.
+      await new Application(frontend).assertRefused(shareId);
     });
 
     it("refuses the share ID of a deleted chat, also if its chat ID is used again", async () => {
@@ -216,7 +325,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       assert.equal((await app.call("DELETE", "/c/share")).status, 204);
       await app.create("c");
       await app.share("c");
-      await app.assertRefused(shareId);
+      await new Application(frontend).assertRefused(shareId);
     });
 
     it("refuses a read during which the share ID is revoked", async () => {
@@ -224,7 +333,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       for (const route of frontend.readRoutes) {
         const shareId = await app.share("c");
         app.beforeNext("GET", () => app.call("DELETE", "/c/share"));
-        assert.equal((await app.call("GET", `/${shareId}${route}`, { user: "" })).status, 404, route);
+        assert.equal((await app.call("GET", `/shared/${shareId}${route}`, { user: "" })).status, 404, route);
       }
     });
 
@@ -257,7 +366,9 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
 
     it("lets no other user read, share, unshare or delete a chat", async () => {
       const { app, shareId } = await createSharedChat("Private");
-      await app.assertRefused("c", 401);
+      for (const route of frontend.readRoutes) {
+        assert.equal((await app.call("GET", `/c${route}`, { user: "" })).status, 401);
+      }
       assert.equal((await app.call("GET", "", { user: "" })).status, 401);
       const other = new Application(frontend, { user: app.user.slice(0, -1) });
       assert.deepEqual(await other.list(), []);
@@ -278,18 +389,14 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
     it("deletes all streams of a chat, and no chat whose ID starts with the same text", async () => {
       const app = new Application(frontend, { prefix: "chats" });
       const prefix = `${tenantPrefix(app.user)}chats/`;
-      async function listPaths() {
-        const response = await cluster.request("GET", "", { query: { prefix } });
-        return (await response.json()).streams.map(({ path }) => path);
-      }
       await app.create("c2");
       await app.create("c/-/2");
-      const kept = await listPaths();
+      const kept = await app.listPaths();
       await app.create("c");
       // The cluster deletes at most 100 streams in one request.
       await Promise.all(Array.from({ length: 101 }, (_, index) => cluster.request("PUT", `${prefix}c/-/${index}`)));
       assert.equal((await app.call("DELETE", "/c")).status, 204);
-      assert.deepEqual(await listPaths(), kept);
+      assert.deepEqual(await app.listPaths(), kept);
     });
 
     it("lists the chats of every page of the cluster's listing", async () => {
@@ -308,7 +415,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       it(`reports a ${status} of the cluster instead of a success or a missing chat`, async () => {
         const { app, shareId } = await createSharedChat();
         app.fetch = async () => new Response(null, { status, headers: { "retry-after": "3600" } });
-        const routes = ["GET /", "GET /c", `GET /${shareId}`, "POST /c/share", "DELETE /c/share", "DELETE /c"];
+        const routes = ["GET /", "GET /c", `GET /shared/${shareId}`, "POST /c/share", "DELETE /c/share", "DELETE /c"];
         for (const route of routes) {
           const response = await app.call(...route.split(" "));
           assert.deepEqual([response.status, response.headers.get("retry-after")], [status, "3600"], route);

@@ -40,6 +40,7 @@ class Application {
       cluster,
       authenticate: (request) => request.headers.get("x-user"),
       generate: answerWith("Hello"),
+      shareSecret: "s".repeat(32),
       leaseSeconds: 60, // A stall of the machine must not fail an answer.
       onError: (error) => this.errors.push(error),
       ...options,
@@ -180,12 +181,12 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     assert.deepEqual(await (await app.call("POST", "/c/share")).json(), { shareId });
     assert.equal((await app.handler.listChats({ user: app.user }))[0].shareId, shareId);
     const visit = (path) => app.call("GET", path, { user: "" });
-    const live = await visit(`/${shareId}/stream`);
+    const live = await visit(`/shared/${shareId}/stream`);
     gate.open();
     assert.match(await live.text(), /"Hel".*"lo".*finished/s);
-    const { messages, responseId } = await (await visit(`/${shareId}`)).json();
+    const { messages, responseId } = await (await visit(`/shared/${shareId}`)).json();
     assert.deepEqual(messages.map(textOf), ["Hi", "Hello"]);
-    assert.deepEqual(await (await visit(`/${shareId}/changes?after=`)).json(), { responseId });
+    assert.deepEqual(await (await visit(`/shared/${shareId}/changes?after=`)).json(), { responseId });
   });
 
   it("removes an expired chat from the list", async (context) => {

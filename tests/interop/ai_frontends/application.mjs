@@ -40,6 +40,7 @@ export class Application {
       authenticate: (request) => (request.headers.has("anonymous") ? undefined : this.user),
       generate,
       clientTools: CLIENT_TOOLS,
+      shareSecret: "s".repeat(32),
       onError: (error) => this.errors.push(error),
       ...options,
     });
@@ -71,17 +72,25 @@ export class Application {
   }
 
   /** Return a page that has loaded its history. */
-  async open(id, headers, network) {
-    const page = this.createPage({ id, headers, network });
+  open(id, headers, network) {
+    return this.#load(this.createPage({ id, headers, network }));
+  }
+
+  /** Return a visitor's page that has loaded its history. It has the same tools as every other page. */
+  visit(shareId, network) {
+    return this.#load(this.createPage({ shareId, headers: { anonymous: "true" }, network }));
+  }
+
+  async #load(page) {
     page.subscribe();
     await eventually(() => assert.equal(page.getConnectionStatus(), "connected"));
     return page;
   }
 
-  createPage({ id = "chat", headers = {}, network = (_, send) => send(), ...options } = {}) {
+  createPage({ id = "chat", shareId, headers = {}, network = (_, send) => send(), ...options } = {}) {
     const fetch = (target, init) =>
       network(init, () => this.chats(new Request(target, { ...init, headers: { ...init.headers, ...headers } })));
-    const connection = chatConnection({ api: `${API}/${id}`, fetch, onRetry() {} });
+    const connection = chatConnection({ api: shareId ? API : `${API}/${id}`, shareId, fetch, onRetry() {} });
     const tools = CLIENT_TOOLS.map((name) => ({
       __toolSide: "client",
       name,

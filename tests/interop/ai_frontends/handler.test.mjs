@@ -165,7 +165,7 @@ test("a visitor's open poll does not return what is written after a revocation",
   const app = new Application(t, { cluster: new Cluster({ url, fetch: observingFetch }) });
   const { offset } = await (await app.request("GET", "/chat")).json();
   const { shareId } = await (await app.request("POST", "/chat/share")).json();
-  const poll = app.request("GET", `/${shareId}/events?offset=${offset}`, undefined, { anonymous: "1" });
+  const poll = app.request("GET", `/shared/${shareId}/events?offset=${offset}`, undefined, { anonymous: "1" });
   await eventually(() => assert.ok(isPolling));
   await app.request("DELETE", "/chat/share");
   await app.post([question("q", "private text")]);
@@ -216,18 +216,61 @@ test("a share ID follows the chat, but cannot write or read removed messages", a
   const owner = await app.open();
   await owner.sendMessage("secret text");
   const { shareId } = await (await app.request("POST", "/chat/share")).json();
-  const viewer = await app.open(shareId, anonymous);
+  const viewer = await app.visit(shareId);
   owner.setMessagesManually([]);
   await owner.sendMessage("public text");
   await waitForText([viewer], ["public text", "An answer"]);
-  const events = await app.request("GET", `/${shareId}/events?offset=-1`, undefined, anonymous);
+  const events = await app.request("GET", `/shared/${shareId}/events?offset=-1`, undefined, anonymous);
   assert.doesNotMatch(await events.text(), /secret/);
   const body = { messages: [question("q", "text")], lastResponseId: "" };
-  assert.equal((await app.request("POST", `/${shareId}`, body)).status, 403);
+  assert.equal((await app.request("POST", `/shared/${shareId}`, body)).status, 404);
   assert.equal((await app.request("GET", "/chat", undefined, anonymous)).status, 401);
   await app.request("DELETE", "/chat/share");
-  assert.equal((await app.request("GET", `/${shareId}`, undefined, anonymous)).status, 404);
+  assert.equal((await app.request("GET", `/shared/${shareId}`, undefined, anonymous)).status, 404);
 });
+
+for (const tool of ["client_tool", "client_approval", "server_approval"]) {
+  test(`a shared view shows ${tool}, but neither executes it nor sends a request`, async (t) => {
+    const app = new Application(t);
+    await app.request("GET", "/chat");
+    const { shareId } = await (await app.request("POST", "/chat/share")).json();
+    const methods = new Set();
+    function recordMethod({ method = "GET" }, send) {
+      methods.add(method);
+      return send();
+    }
+    const pages = [await app.visit(shareId, recordMethod)];
+    await app.post([question("q", tool)]);
+    await waitForText(pages, [tool]);
+    pages.push(await app.visit(shareId, recordMethod));
+    // An application that does not encode its chat IDs can be led to the shared route.
+    pages.push(await app.open(`shared/${shareId}`, {}, recordMethod));
+    for (const page of pages) await eventually(() => assert.equal(callStatesOf(page.getMessages()).length, 1));
+    await waitForText(pages, [tool]);
+    for (const page of pages) assert.deepEqual(page.getInterrupts(), []);
+    await pages[0].stopResponse();
+    await pages[0].sendMessage("mine");
+    assert.match(pages[0].getError().message, /read-only/);
+    await waitForText(pages, [tool]);
+    assert.deepEqual(app.executed, []);
+    assert.deepEqual([...methods], ["GET"]);
+  });
+}
+
+for (const tool of ["server_tool", "client_tool"]) {
+  test(`a shared view follows the answer after ${tool}`, async (t) => {
+    const app = new Application(t);
+    const owner = await app.open();
+    const { shareId } = await (await app.request("POST", "/chat/share")).json();
+    const visitor = await app.visit(shareId);
+    await owner.sendMessage(tool);
+    await waitForText([owner, visitor], [tool, "An answer"]);
+    const idsOf = (messages) => messages.map(({ id }) => id);
+    assert.deepEqual(idsOf(visitor.getMessages()), idsOf(await app.messages()));
+    assert.deepEqual(callStatesOf(visitor.getMessages()), ["complete"]);
+    assert.deepEqual(app.executed, tool === "client_tool" ? [tool] : []);
+  });
+}
 
 test("a page cannot undo what the backend has replaced or removed", async (t) => {
   const app = new Application(t);

@@ -2,7 +2,8 @@
 import { sleep } from "../cluster.js";
 import { RequestError, toErrorResponse } from "./errors.js";
 import { requireJsonContentType, respond } from "./json.js";
-import { ChatStore, digest, isShareId } from "./store.js";
+import { ShareAuthority } from "./sharing.js";
+import { ChatStore, digest } from "./store.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { Cluster } from "../cluster.js" */
@@ -25,6 +26,8 @@ const STOP_TIMEOUT_MS = 5000;
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
+ * @property {string} [shareSecret] Enables sharing, and signs the share IDs. It is a random string of at least 32
+ *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
@@ -57,7 +60,7 @@ const STOP_TIMEOUT_MS = 5000;
 
 /**
  * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others
- * a `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
+ * a `UserContext`. If sharing is enabled, visitors can use each `GET /:id` route under `/shared/:shareId`.
  * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
  */
 
@@ -65,6 +68,8 @@ const STOP_TIMEOUT_MS = 5000;
 export class ChatBackend {
   #options;
   #api;
+  /** @type {ShareAuthority | undefined} */
+  #shares;
   #isClosing = false;
   /** @type {Map<Promise<unknown>, (() => Promise<unknown>) | undefined>} The work in flight, and how to stop it. */
   #tasks = new Map();
@@ -90,7 +95,9 @@ export class ChatBackend {
     }
     this.#options = options;
     this.#api = api.replace(/\/$/, "");
-    this.store = new ChatStore(cluster, options.prefix ?? defaultPrefix, options.ttlSeconds);
+    const prefix = options.prefix ?? defaultPrefix;
+    this.store = new ChatStore(cluster, prefix, options.ttlSeconds);
+    if (options.shareSecret !== undefined) this.#shares = new ShareAuthority(this.store, options.shareSecret, prefix);
     this.clientTools = clientTools;
     this.leaseSeconds = leaseSeconds;
     this.onError = options.onError ?? console.error;
@@ -107,12 +114,9 @@ export class ChatBackend {
     const routes = {
       "GET /": (context) => this.#serveList(context),
       "DELETE /:id": ({ chat }) => store.delete(chat).then(respond),
-      "POST /:id/share": async ({ request, chat }) => {
-        requireJsonContentType(request);
-        return respond({ shareId: await store.share(chat) });
-      },
-      "DELETE /:id/share": ({ chat }) => store.unshare(chat).then(respond),
       ...frontendRoutes,
+      // These come last, so that a chat can have the ID "shared".
+      ...this.#createSharingRoutes(frontendRoutes),
     };
     /** @param {Request} request */
     const handler = (request) => {
@@ -123,7 +127,7 @@ export class ChatBackend {
     };
     /** @type {ChatMethods} */
     const methods = {
-      listChats: ({ user }) => store.list(user),
+      listChats: ({ user }) => this.#listChats(user),
       deleteChat: async (chatId, { user }) => store.delete(store.open(user, chatId)),
       setTitle: async (chatId, title, { user }) => store.setCustomTitle(store.open(user, chatId), title),
       close: ({ timeoutMs = DRAIN_TIMEOUT_MS } = {}) => this.#close(timeoutMs),
@@ -173,6 +177,28 @@ export class ChatBackend {
   }
 
   /**
+   * @param {Routes} frontendRoutes
+   * @returns {Routes}
+   */
+  #createSharingRoutes(frontendRoutes) {
+    const shares = this.#shares;
+    if (!shares) return {};
+    /** @type {Routes} */
+    const routes = {
+      "POST /:id/share": async ({ request, chat }) => {
+        requireJsonContentType(request);
+        const share = await this.store.share(chat);
+        return respond({ shareId: await shares.encode(share) });
+      },
+      "DELETE /:id/share": ({ chat }) => this.store.unshare(chat).then(respond),
+    };
+    for (const [pattern, route] of Object.entries(frontendRoutes)) {
+      if (pattern.startsWith("GET /:id")) routes[pattern.replace(":id", "shared/:shareId")] = route;
+    }
+    return routes;
+  }
+
+  /**
    * @param {Routes} routes
    * @param {Request} request
    */
@@ -182,15 +208,8 @@ export class ChatBackend {
       throw new RequestError(`${pathname} is not under ${this.#api}; set the option "api" of the chat handler`, 404);
     }
     const { route, params } = findRoute(routes, request.method, pathname.slice(this.#api.length));
-    if (request.method === "GET" && isShareId(params.id)) {
-      const chat = await this.store.openShared(params.id);
-      const response = await route({ request, query, params, user: chat.user, chat });
-      // A long poll can return what the owner has written after a revocation.
-      await this.store.openShared(params.id).catch(async (error) => {
-        await response.body?.cancel();
-        throw error;
-      });
-      return response;
+    if (this.#shares && "shareId" in params) {
+      return this.#shares.serve(params.shareId, (chat) => route({ request, query, params, user: chat.user, chat }));
     }
     const user = await this.#options.authenticate(request);
     if (!user) throw new RequestError("You are not signed in.", 401);
@@ -199,15 +218,28 @@ export class ChatBackend {
   }
 
   /**
+   * @param {string} user
+   * @returns {Promise<ChatSummary[]>}
+   */
+  async #listChats(user) {
+    const summaries = [];
+    for (const { share, ...summary } of await this.store.list(user)) {
+      if (share && this.#shares) summary.shareId = await this.#shares.encode(share);
+      summaries.push(summary);
+    }
+    return summaries;
+  }
+
+  /**
    * Respond with a user's chats. With the parameter `after`, first wait until the list has another version.
    * @param {UserContext} context
    */
   async #serveList({ request, query, user }) {
     const { store } = this;
-    async function readList() {
-      const chats = await store.list(user);
+    const readList = async () => {
+      const chats = await this.#listChats(user);
       return { chats, version: await digest(JSON.stringify(chats)) };
-    }
+    };
     if (!query.get("after")) return respond(await readList());
     const changed = await this.poll(request, async (signal) => {
       // The first event says that the subscription has begun, so no change can fall between it and the listing.

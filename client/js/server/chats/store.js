@@ -1,10 +1,14 @@
-// What all chats have in common: their paths, titles, share IDs and expiry, and the list of a user's chats.
+// What all chats have in common: their paths, titles, shares and expiry, and the list of a user's chats.
 //
-// A chat is the stream `tenants/USER/PREFIX/ID`, whose metadata holds the title and the secret of the share ID. Its
-// other streams are under `ID/-/`, which keeps them on the same shard. A chat is generating while one of those is open.
-// Each has a lease, so the cluster closes it after a crash of the backend.
+// A chat is the stream `tenants/USER/PREFIX/ID`, whose metadata holds the title. Its other streams are under `ID/-/`,
+// which keeps them on the same shard. A chat is generating while one of those is open. Each open one has a lease, so
+// the cluster closes it after a crash of the backend.
+//
+// A chat is shared while its marker exists, which is the empty, closed stream `ID/-/share/NONCE`. A revocation is
+// therefore a deletion, which needs neither disk space nor quota. A marker has no TTL, because the chat's readers would
+// not renew it. The next listing deletes the marker of an expired chat.
 import { ClusterError } from "../cluster.js";
-import { decodeBase64Url, encodeBase64Url, encodeHex, encodeUtf8 } from "../encoding.js";
+import { encodeHex, encodeUtf8 } from "../encoding.js";
 import { escapeSegment, tenantPrefix, unescapeSegment } from "../paths.js";
 import { ignoreMissing, RequestError } from "./errors.js";
 import { replaceLoneSurrogates } from "./json.js";
@@ -18,15 +22,22 @@ const MAX_TITLE_CHARACTERS = 100;
 const MAX_TTL_SECONDS = 315_000_000;
 /** A long poll renews only the chat's own stream while it waits, and that stream must expire first. */
 const CHILD_TTL_MARGIN_SECONDS = 60;
-/** A share ID is the secret, followed by the owner and the chat ID. */
-const SHARE_ID = /^share_([0-9a-f]{32})([\w-]+)$/;
+const MARKER_PREFIX = "share/";
 
 /**
  * @typedef {object} Chat
  * @property {string} user The owner.
  * @property {string} id
  * @property {string} path The path of the chat's own stream.
- * @property {boolean} isShared Whether the request has named the chat by its share ID.
+ * @property {boolean} isShared Whether the request is from a visitor with a share ID.
+ */
+
+/**
+ * The permission for visitors to read a chat, from its creation until its revocation.
+ * @typedef {object} Share
+ * @property {Chat} chat
+ * @property {string} nonce The random `shareNonce` in the chat's metadata. A recreated chat gets another one.
+ * @property {string} version The metadata version of the marker. A recreated marker gets another one.
  */
 
 /**
@@ -37,11 +48,6 @@ const SHARE_ID = /^share_([0-9a-f]{32})([\w-]+)$/;
 /** Return 32 random hexadecimal digits. */
 export function createId() {
   return encodeHex(crypto.getRandomValues(new Uint8Array(16)));
-}
-
-/** @param {unknown} id */
-export function isShareId(id) {
-  return typeof id === "string" && SHARE_ID.test(id);
 }
 
 /** The chats of all users, for one frontend. */
@@ -71,7 +77,7 @@ export class ChatStore {
    * @param {Chat} chat
    */
   async readTtlSeconds(chat) {
-    const ttl = (await this.#head(chat)).headers.get("stream-ttl");
+    const ttl = (await this.#head(chat.path)).headers.get("stream-ttl");
     return ttl === null ? undefined : Number(ttl);
   }
 
@@ -80,39 +86,13 @@ export class ChatStore {
    * @param {string} user
    * @param {unknown} id
    * @returns {Chat}
-   * @throws {RequestError} The ID is invalid, or is a share ID.
+   * @throws {RequestError} The ID is invalid.
    */
   open(user, id) {
-    if (isShareId(id)) throw new RequestError("A shared chat is read-only.", 403);
     if (typeof id !== "string" || id === "" || encodeUtf8(id).length > MAX_CHAT_ID_BYTES) {
       throw new RequestError(`the chat ID must be a string of 1 to ${MAX_CHAT_ID_BYTES} bytes`);
     }
     return { user, id, path: this.prefixOf(user) + escapeSegment(id), isShared: false };
-  }
-
-  /**
-   * Return the chat that a share ID names.
-   * @param {string} shareId
-   * @returns {Promise<Chat>}
-   * @throws {RequestError} The ID is forged or revoked, or the chat no longer exists.
-   */
-  async openShared(shareId) {
-    const notShared = new RequestError("This chat does not exist, or is no longer shared.", 404);
-    const [, secret, name] = SHARE_ID.exec(shareId) ?? [];
-    let chat;
-    try {
-      const [user, id] = JSON.parse(new TextDecoder().decode(decodeBase64Url(name)));
-      chat = this.open(user, id);
-    } catch {
-      throw notShared;
-    }
-    const head = await this.#head(chat).catch((error) => {
-      if (![400, 414].includes(error.status)) ignoreMissing(error);
-      throw notShared;
-    });
-    // Comparing the digests keeps the duration from revealing the secret.
-    if ((await digest(secret)) !== (await digest(metadataOf(head).shareSecret ?? ""))) throw notShared;
-    return { ...chat, isShared: true };
   }
 
   /**
@@ -211,24 +191,67 @@ export class ChatStore {
   }
 
   /**
-   * Return a chat's share ID, and create it if necessary.
+   * Return a chat's share, and create it if necessary.
    * @param {Chat} chat
+   * @returns {Promise<Share>}
    */
   async share(chat) {
     const metadata = await this.#updateMetadata(chat, (old) => ({
       ...old,
-      shareSecret: old.shareSecret ?? createId(),
+      shareNonce: old.shareNonce ?? createId(),
     })).catch(ignoreMissing);
     if (!metadata) throw new RequestError("The chat does not exist. Send a message before you share it.", 404);
-    return toShareId(chat.user, chat.id, metadata.shareSecret);
+    const nonce = metadata.shareNonce;
+    await this.cluster.request("PUT", markerPath(chat, nonce), { headers: { "Stream-Closed": "true" } });
+    const version = await this.#readMarkerVersion(chat, nonce);
+    if (!version) throw new RequestError("Another request has stopped sharing the chat.", 409);
+    return { chat, nonce, version };
   }
 
   /**
-   * Revoke a chat's share ID, if it has one.
+   * Revoke a chat's share, if it has one.
    * @param {Chat} chat
    */
   async unshare(chat) {
-    await this.#updateMetadata(chat, (metadata) => ({ ...metadata, shareSecret: undefined })).catch(ignoreMissing);
+    await this.#requestAllPages("DELETE", "__ds/prefix", { prefix: markerPath(chat, "") });
+  }
+
+  /**
+   * Return whether both the marker and the chat of a share still exist.
+   * @param {Share} share
+   */
+  async isShareActive({ chat, nonce, version }) {
+    if ((await this.#readMarkerVersion(chat, nonce)) !== version) return false;
+    return (await this.#readShareNonce(chat.path)) === nonce;
+  }
+
+  /**
+   * @param {Chat} chat
+   * @param {string} nonce
+   */
+  async #readMarkerVersion(chat, nonce) {
+    const head = await this.#head(markerPath(chat, nonce)).catch(ignoreMissing);
+    return head?.headers.get("stream-metadata-version");
+  }
+
+  /** @param {string} chatPath */
+  async #readShareNonce(chatPath) {
+    const head = await this.#head(chatPath).catch(ignoreMissing);
+    return head && metadataOf(head).shareNonce;
+  }
+
+  /**
+   * Delete the markers whose chats no longer exist.
+   * @param {Map<string, ListedStream>} streamsByPath
+   */
+  async #deleteOrphanedMarkers(streamsByPath) {
+    for (const path of streamsByPath.keys()) {
+      const [chatPath, nonce] = path.split(`/-/${MARKER_PREFIX}`);
+      if (!nonce || streamsByPath.get(chatPath)?.metadata.shareNonce === nonce) continue;
+      // A listing is not a snapshot: the chat may have been shared between two of its pages.
+      if ((await this.#readShareNonce(chatPath)) === nonce) continue;
+      await this.cluster.request("DELETE", path).catch(ignoreMissing);
+    }
   }
 
   /**
@@ -244,11 +267,13 @@ export class ChatStore {
   /**
    * Return the chats of a user that have messages, starting with the one that changed last.
    * @param {string} user
-   * @returns {Promise<ChatSummary[]>}
+   * @returns {Promise<(ChatSummary & {share?: Share})[]>}
    */
   async list(user) {
     const prefix = this.prefixOf(user);
     const streams = await this.listStreams(prefix);
+    const streamsByPath = new Map(streams.map((stream) => [stream.path, stream]));
+    await this.#deleteOrphanedMarkers(streamsByPath);
     /** @type {Map<string, number>} The start of each response in flight, by the path of its chat. */
     const startedAtMs = new Map();
     for (const { path, closed, createdAt } of streams) {
@@ -259,12 +284,15 @@ export class ChatStore {
       const segment = path.slice(prefix.length);
       if (!lastAppendAt || segment.includes("/")) continue;
       const id = unescapeSegment(segment);
+      const chat = { user, id, path, isShared: false };
+      const nonce = String(metadata.shareNonce ?? "");
+      const marker = streamsByPath.get(markerPath(chat, nonce));
       chats.push({
         id,
         title: String(metadata.customTitle || metadata.title || ""),
         isGenerating: startedAtMs.has(path),
         updatedAtMs: Math.max(Date.parse(lastAppendAt), startedAtMs.get(path) ?? 0),
-        ...(typeof metadata.shareSecret === "string" && { shareId: toShareId(user, id, metadata.shareSecret) }),
+        share: marker && { chat, nonce, version: marker.metadataVersion },
       });
     }
     return chats.sort((first, second) => second.updatedAtMs - first.updatedAtMs);
@@ -304,7 +332,7 @@ export class ChatStore {
    */
   async #updateMetadata(chat, update) {
     for (let isRetry = false; ; isRetry = true) {
-      const head = await this.#head(chat);
+      const head = await this.#head(chat.path);
       const metadata = update(metadataOf(head));
       // The conflict may have been with an earlier attempt whose response was lost.
       if (isRetry && encodeMetadata(metadata) === encodeMetadata(metadataOf(head))) return metadata;
@@ -319,10 +347,10 @@ export class ChatStore {
     }
   }
 
-  /** @param {Chat} chat */
-  async #head(chat) {
+  /** @param {string} path */
+  async #head(path) {
     try {
-      return await this.cluster.request("HEAD", chat.path);
+      return await this.cluster.request("HEAD", path);
     } catch (error) {
       // The response has no body, and therefore no error code.
       if (error instanceof ClusterError && [404, 410].includes(error.status)) error.code = "not_found";
@@ -357,12 +385,11 @@ export async function digest(text) {
 }
 
 /**
- * @param {string} user
- * @param {string} id
- * @param {string} secret
+ * @param {Chat} chat
+ * @param {string} nonce
  */
-function toShareId(user, id, secret) {
-  return `share_${secret}${encodeBase64Url(encodeUtf8(JSON.stringify([user, id])))}`;
+function markerPath(chat, nonce) {
+  return childPath(chat, MARKER_PREFIX + nonce);
 }
 
 /** @param {string} text */

@@ -3,10 +3,10 @@ import { useParams } from "next/navigation"
 import { Message } from "@/app/message"
 import { useStoredChat } from "@/lib/use-stored-chat"
 
-/** A share ID takes the place of a chat ID. It needs no login, and allows only reading. */
+/** A share ID needs no login, and allows only reading. */
 export default function SharePage() {
   const { id } = useParams<{ id: string }>()
-  const { messages, error, connection } = useStoredChat(id)
+  const { messages, error, connection } = useStoredChat(id, { isShared: true })
   if (connection === "denied") return <main role="alert">This chat is no longer shared.</main>
   return (
     <main>

@@ -12,6 +12,7 @@ const handler = createChatHandler({
     signingKey: process.env.DURABLE_STREAMS_SIGNING_KEY,
   }),
   authenticate: getUser,
+  shareSecret: process.env.SESSION_SECRET,
   // Next.js then finishes each answer before it exits, even if the page has disconnected.
   waitUntil: after,
   async generate({ messages, signal }) {
