@@ -1,4 +1,5 @@
 // A chat backend for TanStack AI. docs/reference/tanstack-ai.md specifies its routes. SPDX-License-Identifier: Apache-2.0
+import { CANCELLED } from "../tanstack/events.js";
 import { ChatBackend } from "./chats/backend.js";
 import { ignoreMissing, NO_STORE, RequestError } from "./chats/errors.js";
 import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
@@ -12,6 +13,7 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
 /** @import { ChatContext } from "./chats/backend.js" */
+/** @import { Event } from "./tanstack/events.js" */
 /** @import { Message } from "./tanstack/transcript.js" */
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
@@ -183,7 +185,10 @@ export function createChatHandler(options) {
   /** @param {ChatContext} context */
   async function loadHistory({ chat, query }) {
     const log = await ChatLog.open(backend, chat);
-    return respond(await log.history(query.get("after") ?? ""));
+    /** @type {{offset: string, events?: Event[]}} */
+    const history = await log.history(query.get("after") ?? "");
+    if (chat.isShared) history.events = history.events?.map(toVisitorEvent);
+    return respond(history);
   }
 
   /** @param {ChatContext} context */
@@ -207,6 +212,7 @@ export function createChatHandler(options) {
     }
     const isReplaced = events.some((event) => customName(event) === MESSAGES_REPLACED);
     events = events.filter((event) => customName(event) !== COMPACTED);
+    if (chat.isShared) events = events.map(toVisitorEvent);
     const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
     response.headers.set("Stream-Next-Offset", page.nextOffset);
     response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
@@ -259,6 +265,16 @@ class Refusal extends Error {
 function returnRefusal(error) {
   if (!(error instanceof Refusal)) throw error;
   return error.response;
+}
+
+/**
+ * Return an event as a visitor receives it. TanStack AI executes tools and asks for approvals when a run finishes,
+ * unless the run was cancelled.
+ * @param {Event} event
+ * @returns {Event}
+ */
+function toVisitorEvent(event) {
+  return event.type === "RUN_FINISHED" ? { ...event, ...CANCELLED } : event;
 }
 
 /** @param {unknown} error */
