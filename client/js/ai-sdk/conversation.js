@@ -7,6 +7,9 @@ import { isToolUIPart } from "ai";
 /** @import { UIMessage } from "ai" */
 /** @import { History } from "./routes.js" */
 
+/** The backend drops all other fields from the parts of a page's message. That is not a change from elsewhere. */
+const STORED_PART_FIELDS = ["type", "text", "mediaType", "filename", "url", "id", "data"];
+
 /**
  * The effect of a change from elsewhere on a request that has not been stored.
  * - `applicable`: The request only adds a question or tool answers, and can follow the change.
@@ -227,5 +230,11 @@ function isSameVersion(first, second) {
   if (first === second) return true;
   if (first.id !== second.id) return false;
   if (first.role === "assistant") return metadataOf(first).responseId === metadataOf(second).responseId;
-  return JSON.stringify([first.parts, first.metadata]) === JSON.stringify([second.parts, second.metadata]);
+  return encodeContent(first) === encodeContent(second);
+}
+
+/** @param {{parts: Record<string, unknown>[], metadata?: unknown}} message */
+function encodeContent({ parts, metadata }) {
+  const values = parts.map((part) => STORED_PART_FIELDS.map((name) => part[name]));
+  return JSON.stringify([values, metadata]);
 }

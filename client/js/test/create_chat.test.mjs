@@ -132,6 +132,14 @@ test("a shared view sends neither a stop nor a message", async () => {
   assert.match(page.chat.error.message, /read-only/);
 });
 
+test("keeps a local change if the backend has only dropped a field of a question", async () => {
+  const parts = [{ text: "one", type: "text", providerMetadata: { provider: {} } }];
+  const page = new Page({ messages: [{ ...question("one"), parts }] });
+  page.chat.messages = [];
+  await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages: [question("one")] }));
+  assert.deepEqual(page.chat.messages, []);
+});
+
 test("adds its proof to a body that the application has prepared", async () => {
   const prepareSendMessagesRequest = ({ id, messages }) => ({ body: { id, message: messages.at(-1) } });
   const page = await new Page({ prepareSendMessagesRequest }).load();
