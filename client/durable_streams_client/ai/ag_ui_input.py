@@ -7,6 +7,7 @@ from uuid import uuid4
 
 from durable_streams_client.ai.ag_ui import AGENT_THREAD_ID
 from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.page_input import pick_allowed
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
 from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
 
@@ -28,7 +29,7 @@ def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Sequence[Ma
     Raises:
         UnsupportedPartError: An assistant's message has a file, which AG-UI cannot carry.
     """
-    resume = get_objects(body, "resume")
+    resume = [pick_allowed(entry, ("interruptId", "status"), ("payload",)) for entry in get_objects(body, "resume")]
     interrupted_thread_id = _find_interrupted_thread(messages) if resume else ""
     return {
         "threadId": interrupted_thread_id or f"{chat_id}-{uuid4().hex}",

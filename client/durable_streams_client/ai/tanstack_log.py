@@ -20,7 +20,9 @@ from durable_streams_client.ai.ag_ui import (
 from durable_streams_client.ai.ag_ui_compaction import select_retained
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.page_input import require_capacity, validate_message_count, validate_value_count
+from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
+from durable_streams_client.ai.tanstack_input import resolve_question, to_allowed_result
 from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, needs_library
 from durable_streams_client.ai.tanstack_prompt import UNANSWERED_CALL_ERROR, is_hosted_call
 from durable_streams_client.types import START, Offset
@@ -312,6 +314,8 @@ class ChatLog:
             messages = _add_missed_answers(stored, self._resolve(sent), removed_ids) if is_proven else stored
             pending = self._find_pending_calls()
             results = self._accept_results(messages, sent, get_objects(body, "resume"), client_tools)
+            _require_same_last_turn(stored, messages)
+        require_capacity(messages, [*self._builder.removed, *stored])
         interrupted_ids = [call_id for call_id in _find_unanswered_calls(messages) if call_id not in pending]
         events = self._encode_change(stored, messages, body)
         return [*events, *map(_encode_result, results), *_encode_interruptions(interrupted_ids)]
@@ -351,7 +355,11 @@ class ChatLog:
 
     def _resolve(self, sent: Sequence[Message]) -> list[Message]:
         """Return the messages that a page has sent. Only the content of questions comes from the page."""
-        versions = self._builder.index_versions()
+        versions: dict[str, list[Message]] = {}
+        for version in reversed([*self._builder.removed, *self._builder.messages]):
+            newer = versions.setdefault(version["id"], [])
+            if not newer or newer[-1] is not version:
+                newer.append(version)
         messages = []
         for message in sent:
             override = self._overrides.get(message["id"])
@@ -359,11 +367,13 @@ class ChatLog:
                 continue
             if message["role"] != "user":
                 if message["id"] in versions:
-                    messages.append(repair_surrogates(versions[message["id"]]))
-            elif override is not None and override.replacement and message["parts"] in override.withdrawn_parts:
+                    messages.append(repair_surrogates(versions[message["id"]][0]))
+                continue
+            question = resolve_question(_strip(message), versions.get(message["id"], []))
+            if override is not None and override.replacement and question["parts"] in override.withdrawn_parts:
                 messages.append(override.replacement)
             else:
-                messages.append(_strip(message))
+                messages.append(question)
         return messages
 
     def _apply_question(self, stored: list[Message], sent: Sequence[Message], body: Mapping[str, Any]) -> list[Message]:
@@ -422,7 +432,8 @@ class ChatLog:
         """Return the new tool results of a request that continues the latest response."""
         unanswered = _find_unanswered_calls(messages)
         pending = {key: call for key, call in self._find_pending_calls().items() if key in unanswered}
-        results = [part for part in _iter_parts(sent, "tool-result") if get_text(part, "toolCallId") in pending]
+        last_results = {get_text(part, "toolCallId"): part for part in _iter_parts(sent, "tool-result")}
+        results = [part for key, part in last_results.items() if key in pending]
         interrupts = self._find_interrupts()
         resumed_ids = {get_text(entry, "interruptId") for entry in resume}
         if not (results or resumed_ids) or not resumed_ids <= interrupts.keys():
@@ -442,12 +453,10 @@ class ChatLog:
             if part["toolCallId"] in client_call_ids or not (resume and part.get("state") == "error")
         ]
         answered_ids = [part["toolCallId"] for part in results]
-        # The payload of this kind of interrupt is also a result.
-        answered_ids += [
-            get_text(interrupts[key], "toolCallId")
-            for key in resumed_ids
-            if get_object(interrupts[key], "metadata").get("kind") == "client_tool"
-        ]
+        for entry in resume:
+            interrupt = interrupts[entry["interruptId"]]
+            if _is_result(interrupt, get_object(entry, "payload")):
+                answered_ids.append(get_text(interrupt, "toolCallId"))
         for call_id in answered_ids:
             if call_id not in client_call_ids:
                 name = unanswered.get(call_id, {}).get("name")
@@ -471,10 +480,13 @@ def parse_request(body: Any) -> Chunk:
     Raises:
         RequestError: The request is invalid.
     """
+    validate_value_count(body)
     if isinstance(body, dict) and isinstance(body.get("messages"), list):
         body = {**body, "messages": list(map(_drop_stored_content, body["messages"]))}
     validate_messages(body, _is_valid_message)
     request: Chunk = body
+    validate_message_count(request["messages"])
+    _validate_resume(request.get("resume", []))
     removed_ids = request.get("removedIds", [])
     if not isinstance(removed_ids, list) or not all(isinstance(key, str) for key in removed_ids):
         raise RequestError('"removedIds" must be an array of message IDs')
@@ -482,6 +494,47 @@ def parse_request(body: Any) -> Chunk:
     if not isinstance(request_id, str) or len(request_id) > _MAX_REQUEST_ID_LENGTH:
         raise RequestError(f'"runId" must be a string of at most {_MAX_REQUEST_ID_LENGTH} characters')
     return request
+
+
+def _validate_resume(resume: Any) -> None:
+    if not isinstance(resume, list) or not all(map(_is_resolution, resume)):
+        raise RequestError('"resume" must be an array of objects, each with "interruptId" and "status"')
+    if len({entry["interruptId"] for entry in resume}) < len(resume):
+        raise RequestError('"resume" must answer each interrupt only once')
+
+
+def _is_resolution(value: object) -> bool:
+    match value:
+        case {"interruptId": str(), "status": "resolved" | "cancelled"}:
+            return True
+        case _:
+            return False
+
+
+def _is_result(interrupt: Chunk, answer: Chunk) -> bool:
+    """Return whether the answer to an interrupt supplies the result of its tool call."""
+    kind = get_object(interrupt, "metadata").get("kind")
+    # TanStack AI makes the payload of a denial the tool's result, even if the tool has no schema for it.
+    if kind == "approval" and answer.get("approved") is False and answer.get("payload") is not None:
+        return not _declares_denial_payload(get_object(interrupt, "responseSchema"))
+    return kind == "client_tool"
+
+
+def _declares_denial_payload(response_schema: Chunk) -> bool:
+    decisions = [get_object(decision, "properties") for decision in get_objects(response_schema, "oneOf")]
+    return any(get_object(fields, "approved").get("const") is False and "payload" in fields for fields in decisions)
+
+
+def _require_same_last_turn(stored: Sequence[Message], messages: Sequence[Message]) -> None:
+    """Reject a continuation that moves a message into or out of the last turn, whose calls alone may run."""
+    if _find_answer_ids(messages) != _find_answer_ids(stored).intersection(_index(messages)):
+        text = "tool results and approvals can continue only the answer to the last question"
+        raise RequestError(text, HTTPStatus.CONFLICT)
+
+
+def _find_answer_ids(messages: Sequence[Message]) -> set[str]:
+    """Return the IDs of the messages after the last question."""
+    return {message["id"] for message in takewhile(lambda message: message["role"] != "user", reversed(messages))}
 
 
 def _drop_stored_content(message: object) -> object:
@@ -641,8 +694,6 @@ def _encode_interruptions(call_ids: Iterable[str]) -> Iterator[Chunk]:
 def _encode_result(part: Chunk) -> Chunk:
     call_id = part["toolCallId"]
     event = {"type": "TOOL_CALL_RESULT", "messageId": f"{call_id}-result", "toolCallId": call_id, "role": "tool"}
-    if metadata := get_object(part, "metadata"):
-        event["metadata"] = metadata
     if part.get("state") == "error":
         return {**event, "state": "output-error", "content": json.dumps({"error": part.get("error")})}
-    return {**event, "content": to_text(part.get("content", ""))}
+    return {**event, **to_allowed_result(part)}

@@ -455,7 +455,7 @@ def _add_result(message: Message, call: Part, event: Chunk) -> Part:
     metadata = get_object(event, "metadata")
     if result_metadata := {key: value for key, value in metadata.items() if key != "tanstack"}:
         call["resultMetadata"] = result_metadata
-    content = output if _is_content_parts(output) else _convert_content(content)
+    content = output if is_content_parts(output) else _convert_content(content)
     result = {"type": "tool-result", "toolCallId": call["id"], "content": content, "state": state}
     if state == "error":
         error = output.get("error") if isinstance(output, dict) else output
@@ -471,11 +471,13 @@ def _is_result_of(part: Chunk, call_id: object) -> bool:
     return part.get("type") == "tool-result" and part.get("toolCallId") == call_id
 
 
-def _is_content_parts(value: object) -> bool:
-    return bool(value) and isinstance(value, list) and all(map(_is_content_part, value))
+def is_content_parts(value: object) -> bool:
+    """Return whether TanStack AI passes a tool's output to the provider as parts, instead of as JSON text."""
+    return bool(value) and isinstance(value, list) and all(map(is_content_part, value))
 
 
-def _is_content_part(value: object) -> bool:
+def is_content_part(value: object) -> bool:
+    """Return whether a value is a text part or a media part."""
     match value:
         case {"type": "text", "content": str()}:
             return True

@@ -15,7 +15,22 @@ from uuid import uuid4
 
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
-from durable_streams_client.ai.ui_interruptions import Message, Part, is_pending_tool, is_tool, repair_messages
+from durable_streams_client.ai.page_input import (
+    pick_allowed,
+    pick_metadata,
+    require_capacity,
+    validate_message_count,
+    validate_value_count,
+)
+from durable_streams_client.ai.providers.fields import get_text
+from durable_streams_client.ai.ui_interruptions import (
+    INTERRUPTED_TOOL_TEXT,
+    Message,
+    Part,
+    is_pending_tool,
+    is_tool,
+    repair_messages,
+)
 from durable_streams_client.ai.ui_messages import TERMINAL_STATUSES, pick, tool_name
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
 
@@ -33,9 +48,11 @@ def parse_request(body: Any) -> Chunk:
     Raises:
         RequestError: The request is invalid.
     """
+    validate_value_count(body)
     if isinstance(body, dict) and "message" in body:
         body = {"messages": [body["message"]], **body}
     validate_messages(body, _is_message)
+    validate_message_count(body["messages"])
     for name in ("messageId", "answerId", "lastResponseId"):
         if not isinstance(body.get(name), str | None):
             raise RequestError(f'"{name}" must be a string')
@@ -85,7 +102,7 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
         _require_last_message_as_target(body)
     if body["messages"][-1]["role"] == "assistant" and not is_regeneration:
         _validate_continuation(transcript, body, client_tools)
-        answer = messages.pop()
+        answer = _end_used_approvals(transcript, messages.pop(), client_tools)
         if not has_proof:
             _require_current([message["id"] for message in transcript.messages[-1:]] == [answer["id"]])
             messages = transcript.messages[:-1]
@@ -95,6 +112,7 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
             messages = _with_missed_answers(messages, kept)
             _require_kept(messages, kept)
         answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
+    require_capacity(messages, transcript.all_versions)
     metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
     return [*messages, {**answer, "metadata": metadata}]
 
@@ -187,12 +205,13 @@ def _is_replayable(part: Part) -> bool:
 def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]) -> Message | None:
     """Return the message to store for a page's message, or None if the page has made it up, such as a greeting."""
     stored = transcript.find(sent["id"])
-    if transcript.is_revoked(sent):
+    question = _resolve_question(transcript, sent) if sent["role"] == "user" else None
+    if transcript.is_revoked(question or sent):
         raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
     if stored is not None and stored["role"] != sent["role"]:
         raise RequestError(f"the role of message {sent['id']!r} must be {stored['role']!r}")
-    if sent["role"] == "user":
-        return stored if is_same(sent, stored) else repair_surrogates(sent)
+    if question is not None:
+        return question
     if stored is None and _response_id(sent) is not None:  # The chat has been deleted or has expired.
         raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
     if stored is None or _response_id(sent) != _response_id(stored):
@@ -201,6 +220,39 @@ def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]
     for part, answer in _pending_calls(message, sent):
         _merge_answer(part, answer, client_tools)
     return message
+
+
+def _resolve_question(transcript: Transcript, sent: Message) -> Message:
+    """Return the message to store for a page's question. An echo of a stored version keeps all of its fields."""
+    question = repair_surrogates(_to_allowed_question(sent))
+    for version in transcript.find_versions(sent["id"]):
+        if is_same(_to_allowed_question(version), question):
+            return version
+    return question
+
+
+def _to_allowed_question(message: Message) -> Message:
+    parts = list(map(_to_allowed_part, message["parts"]))
+    return {"id": message["id"], "role": message["role"], "parts": parts, **pick_metadata(message)}
+
+
+def _to_allowed_part(part: Part) -> Part:
+    if part["type"] == "text":
+        return pick_allowed(part, ("type", "text"))
+    if part["type"] == "file":
+        return pick_allowed(part, ("type", "mediaType", "filename", "url"))
+    return pick_allowed(part, ("type", "id"), ("data",))
+
+
+def _end_used_approvals(transcript: Transcript, answer: Message, client_tools: Container[str]) -> Message:
+    """End each call of a backend tool that an earlier response may have executed without storing its result."""
+    stored = transcript.find_versions(answer["id"])[0]
+    parts = list(answer["parts"])
+    for index, part in enumerate(stored["parts"]):
+        is_backend_call = is_tool(part) and not part.get("providerExecuted") and tool_name(part) not in client_tools
+        if is_backend_call and transcript.has_used_approval(stored, part):
+            parts[index] = {**part, "state": "output-error", "errorText": INTERRUPTED_TOOL_TEXT}
+    return {**answer, "parts": parts}
 
 
 def _find_first_replaced(transcript: Transcript, body: Chunk) -> int:
@@ -213,7 +265,7 @@ def _find_first_replaced(transcript: Transcript, body: Chunk) -> int:
     if last["id"] not in ids:
         return len(stored)
     last_index = ids.index(last["id"])
-    if last["role"] == "user" and not transcript.has_stored(repair_surrogates(last)):
+    if last["role"] == "user" and not transcript.has_stored(_resolve_question(transcript, last)):
         return last_index
     # `regenerate()` names no message, and means the last answer.
     precedes_last_answer = last_index == len(stored) - 2 and stored[-1]["role"] == "assistant"
@@ -296,7 +348,7 @@ def _merge_answer(part: Part, answer: Part, client_tools: Container[str]) -> Non
     if answer.get("state") == "output-available":
         part.update(state="output-available", output=answer.get("output"))
     elif answer.get("state") == "output-error":
-        part.update(state="output-error", errorText=str(answer.get("errorText", "")))
+        part.update(state="output-error", errorText=get_text(answer, "errorText"))
 
 
 def copy_messages(messages: list[Message]) -> list[Message]:

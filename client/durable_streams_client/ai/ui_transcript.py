@@ -19,7 +19,8 @@ import re
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
-from durable_streams_client.ai.ui_interruptions import Message
+from durable_streams_client.ai.providers.fields import get_object, get_text
+from durable_streams_client.ai.ui_interruptions import Message, Part
 
 _CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
 
@@ -42,8 +43,10 @@ class Transcript:
         """The versions that were removed or replaced, by ID."""
         self._revoked_ids: set[str] = set()
         """The IDs of the messages that the backend has removed."""
-        self._revoked_versions: dict[str, list[Message]] = {}
-        """The versions that preceded a replacement by the backend, by ID."""
+        self._revoked_counts: dict[str, int] = {}
+        """How many of the removed versions preceded a replacement by the backend, by ID."""
+        self._used_approvals: dict[str, set[str]] = {}
+        """The IDs of the approvals that the last response to each message has received."""
         self._changes: list[_Change] = []
         self.result: Message | None = None
         """The last message, with what the newest response has written so far. It is None after an update."""
@@ -64,8 +67,19 @@ class Transcript:
     def removed_messages(self) -> list[Message]:
         """The messages and versions that are no longer in the conversation."""
         current = {message["id"]: message for message in self.messages}
-        versions = (message for removed in self._removed.values() for message in removed)
-        return [message for message in versions if not is_same(message, current.get(message["id"]))]
+        removed = []
+        for message_id, versions in self._removed.items():
+            seen = [current.get(message_id)]
+            for message in versions:
+                if not any(is_same(message, other) for other in seen):
+                    seen.append(message)
+                    removed.append(message)
+        return removed
+
+    @property
+    def all_versions(self) -> list[Message]:
+        """All versions of all messages, oldest first. It can have duplicates."""
+        return [version for message_id in self._logged for version in reversed(self.find_versions(message_id))]
 
     @property
     def newest_id(self) -> str:
@@ -105,8 +119,16 @@ class Transcript:
 
     def has_stored(self, message: Message) -> bool:
         """Return whether the conversation has ever had this version of a user's message."""
-        versions = [self.find(message["id"]), *self._removed.get(message["id"], ())]
-        return any(is_same(message, version) for version in versions)
+        return any(is_same(message, version) for version in self.find_versions(message["id"]))
+
+    def find_versions(self, message_id: str) -> list[Message]:
+        """Return the versions of a message, newest first."""
+        newest = self.find(message_id)
+        return [] if newest is None else [newest, *reversed(self._removed.get(message_id, []))]
+
+    def has_used_approval(self, message: Message, call: Part) -> bool:
+        """Return whether a call still has no result, although a response has received its approval."""
+        return _is_approved(call) and get_text(call["approval"], "id") in self._used_approvals.get(message["id"], ())
 
     def find(self, message_id: str) -> Message | None:
         """Return the newest version of a message, even if it is not in the conversation."""
@@ -118,7 +140,8 @@ class Transcript:
         """Return whether the backend has removed a message, or has replaced this version of it."""
         if message["id"] in self._revoked_ids:
             return True
-        return message != self.find(message["id"]) and message in self._revoked_versions.get(message["id"], ())
+        revoked = self._removed.get(message["id"], [])[: self._revoked_counts.get(message["id"], 0)]
+        return message != self.find(message["id"]) and message in revoked
 
     def encode(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> bytes:
         """Return the record that makes ``messages`` the conversation."""
@@ -165,6 +188,9 @@ class Transcript:
         self.retained_ids = record["retained"]
         self.response_ids.append(record["responseId"])
         self.extended_message = None if record["isUpdate"] else self._logged[self._ids[-1]]
+        if self.extended_message is not None:
+            approved = filter(_is_approved, self.extended_message["parts"])
+            self._used_approvals[self.extended_message["id"]] = {get_text(part["approval"], "id") for part in approved}
         self._changes.append(_Change(record["keep"], [message["id"] for message in old_messages]))
 
     def _store(self, message: Message) -> None:
@@ -184,12 +210,16 @@ class Transcript:
             if not (is_removed or is_replaced):
                 continue
             versions = self._removed.setdefault(message_id, [])
-            if not any(is_same(old, version) for version in versions):
+            if not versions or versions[-1] is not old:
                 versions.append(old)
             if is_update and is_removed:
                 self._revoked_ids.add(message_id)
             if is_update:
-                self._revoked_versions[message_id] = versions.copy()
+                self._revoked_counts[message_id] = len(versions)
+
+
+def _is_approved(part: Part) -> bool:
+    return part.get("state") == "approval-responded" and get_object(part, "approval").get("approved") is True
 
 
 def encode_compaction(request: Chunk, initial: Message, result: Message, terminal: Chunk) -> bytes:

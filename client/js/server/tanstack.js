@@ -6,6 +6,7 @@ import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
 import { createId } from "./chats/store.js";
 import { ClusterError } from "./cluster.js";
 import { COMPACTED, customEvent, customName, MESSAGES_REPLACED, STOPPED } from "./tanstack/events.js";
+import { resolveResume } from "./tanstack/input.js";
 import { ChatLog, isTrimmed } from "./tanstack/log.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
@@ -141,8 +142,11 @@ export function createChatHandler(options) {
     const parsed = parseRequest(body);
     const log = await ChatLog.read(backend, chat);
     const check = createCheck({ user, chatId: chat.id, body, request });
+    /** @type {RunAgentResumeItem[]} */
+    let resume = [];
     async function plan() {
       const events = planRequest(log.transcript, parsed, clientTools);
+      resume = resolveResume(log.transcript, parsed.resume);
       await check(findNewMessages(events));
       return events;
     }
@@ -165,7 +169,7 @@ export function createChatHandler(options) {
       const abortController = new AbortController();
       signal.addEventListener("abort", () => abortController.abort());
       const messages = toUIMessages(toPrompt(start.messages));
-      const continuation = parsed.resume.length > 0 ? { resume: parsed.resume, parentRunId: previousResponseId } : {};
+      const continuation = resume.length > 0 ? { resume, parentRunId: previousResponseId } : {};
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
       return options.generate({ params, user, chatId: chat.id, body, request });
     });

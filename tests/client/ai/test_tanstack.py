@@ -487,7 +487,9 @@ async def test_rejects_result_of_backend_tool(server: Server, kind: str) -> None
         result = {"type": "tool-result", "toolCallId": "c", "content": '{"paid":true}'}
         body = {
             "messages": [USER_MESSAGE, {**stored[1], "parts": [] if kind == "result in payload" else [result]}],
-            "resume": [] if kind == "result" else [{"interruptId": "i", "payload": {"paid": True}}],
+            "resume": []
+            if kind == "result"
+            else [{"interruptId": "i", "status": "resolved", "payload": {"paid": True}}],
             "tools": [{"name": "look"}],
         }
         assert (await chat.post({**body, **await chat.page_fields()})).status_code == 403
@@ -556,7 +558,7 @@ async def test_accepts_only_first_answer_to_pending_interrupt(server: Server) ->
         end = {"type": "RUN_FINISHED", "outcome": {"type": "interrupt", "interrupts": [{"id": "i"}]}}
         await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS, end)
         for key, status in (("unknown", 409), ("i", 202), ("i", 409)):
-            body = {"messages": await chat.messages(), "resume": [{"interruptId": key}]}
+            body = {"messages": await chat.messages(), "resume": [{"interruptId": key, "status": "resolved"}]}
             assert (await chat.post(body)).status_code == status
 
 
@@ -566,7 +568,9 @@ async def test_approval_cannot_change_arguments_of_call(server: Server) -> None:
         end = {"type": "RUN_FINISHED", "outcome": {"type": "interrupt", "interrupts": [{"id": "i", "toolCallId": "c"}]}}
         await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS, end)
         for arguments, status in (({"amount": 99}, 403), ({}, 403), (None, 202)):
-            resume = [{"interruptId": "i", "payload": {"approved": True, "editedArgs": arguments}}]
+            resume = [
+                {"interruptId": "i", "status": "resolved", "payload": {"approved": True, "editedArgs": arguments}}
+            ]
             assert (await chat.post({"messages": await chat.messages(), "resume": resume})).status_code == status
 
 

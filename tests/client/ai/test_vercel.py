@@ -427,6 +427,7 @@ async def test_application_data_passes_through_and_does_not_disturb_helper(serve
     part = {"type": "data-x", "data": None, "state": "input-available", "toolCallId": "call", "text": ""}
     reserved = {"responseId": "resp_1", "responseStatus": "stopped"}
     question = {"id": "a", "role": "user", "parts": [part], "metadata": reserved, "createdAt": 0}
+    stored = {"id": "a", "role": "user", "parts": [{"type": "data-x", "data": None}], "metadata": reserved}
     metadata = {"type": "message-metadata", "messageMetadata": {**reserved, "cost": None}}
     async with open_chat(server) as chat:
         page = await chat.complete([question], part, metadata)
@@ -434,7 +435,7 @@ async def test_application_data_passes_through_and_does_not_disturb_helper(serve
         assert page[1]["metadata"] == {"responseId": response_id, "responseStatus": "finished", "cost": None}
         assert b"data-x" in (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
         await chat.complete([*page, user("b")])
-        assert (chat.prompt[0], chat.prompt[1]["parts"]) == (question, [part])
+        assert (chat.prompt[0], chat.prompt[1]["parts"]) == (stored, [part])
         for data in (0, False):
             page = await chat.complete([question | {"parts": [part | {"data": data}]}])
             assert page[0]["parts"][0]["data"] is data

@@ -5,8 +5,10 @@
 // remove any message if its `lastResponseId` proves that the page has shown the whole chat. Without that field, it may
 // remove only the message that it edits or regenerates, and the later ones.
 import { RequestError } from "../chats/errors.js";
+import { pickAllowed, pickMetadata, requireCapacity, validateMessageCount } from "../chats/input.js";
 import {
   copyJson,
+  createMatcher,
   exceedsDepth,
   isObject,
   isSame,
@@ -15,7 +17,7 @@ import {
   validateMessages,
 } from "../chats/json.js";
 import { createId } from "../chats/store.js";
-import { isPendingTool, isTool, repairUIMessages } from "./interruptions.js";
+import { INTERRUPTED_TOOL_TEXT, isPendingTool, isTool, repairUIMessages } from "./interruptions.js";
 import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
 /** @import { Message, Part } from "./messages.js" */
@@ -42,6 +44,7 @@ export function parseRequest(body) {
   /** @type {any} */
   const request = "message" in body ? { messages: [body.message], ...body } : body;
   validateMessages(request.messages, isMessage);
+  validateMessageCount(request.messages);
   for (const name of ["messageId", "answerId", "lastResponseId"]) {
     if (typeof (request[name] ?? "") !== "string") throw new RequestError(`"${name}" must be a string`);
   }
@@ -86,6 +89,7 @@ export function applyRequest(transcript, request, responseId, clientTools) {
   if (request.messages.at(-1)?.role === "assistant" && !isRegeneration) {
     validateContinuation(transcript, request, clientTools);
     answer = /** @type {Message} */ (messages.pop());
+    answer = endUsedApprovals(transcript, answer, clientTools);
     if (!hasProof) {
       requireCurrent(transcript.messages.at(-1)?.id === answer.id);
       messages = transcript.messages.slice(0, -1);
@@ -95,6 +99,7 @@ export function applyRequest(transcript, request, responseId, clientTools) {
     messages = withMissedAnswers(messages, kept);
     requireKept(messages, kept);
   }
+  requireCapacity(messages, transcript.allVersions);
   return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
 }
 
@@ -138,28 +143,70 @@ function findMessagesBefore(transcript, id) {
  */
 function resolve(transcript, sent, clientTools) {
   const stored = transcript.find(sent.id);
-  if (transcript.isRevoked(sent)) throw new RequestError(REVOKED_TEXT, 409);
+  const question = sent.role === "user" ? resolveQuestion(transcript, sent) : undefined;
+  if (transcript.isRevoked(question ?? sent)) throw new RequestError(REVOKED_TEXT, 409);
   if (stored && stored.role !== sent.role) {
     throw new RequestError(`the role of message "${sent.id}" must be "${stored.role}"`);
   }
-  if (sent.role === "user") return sent;
+  if (question) return question;
   // The chat has been deleted or has expired.
   if (!stored && responseIdOf(sent) !== undefined) throw new RequestError(REVOKED_TEXT, 409);
   if (!stored || responseIdOf(sent) !== responseIdOf(stored)) return stored;
+  const answers = indexCalls(sent);
   const parts = stored.parts.map((part) =>
-    isPendingTool(part) ? withAnswer(part, findAnswer(sent, part), clientTools) : part,
+    isPendingTool(part) ? withAnswer(part, answers.get(part.toolCallId) ?? {}, clientTools) : part,
   );
   return { ...stored, parts };
 }
 
 /**
- * Return the page's copy of a tool call, or an empty object.
+ * Return the message to store for a page's question. An echo of a stored version keeps all fields of that version.
+ * @param {Transcript} transcript
  * @param {Message} sent
- * @param {Part} call
- * @returns {Part}
  */
-function findAnswer(sent, call) {
-  return sent.parts.filter((part) => isTool(part) && part.toolCallId === call.toolCallId).at(-1) ?? {};
+function resolveQuestion(transcript, sent) {
+  const question = toAllowedQuestion(sent);
+  const isEcho = createMatcher(question);
+  return transcript.findVersions(sent.id).find((version) => isEcho(toAllowedQuestion(version))) ?? question;
+}
+
+/**
+ * @param {Message} message
+ * @returns {Message}
+ */
+function toAllowedQuestion(message) {
+  return { id: message.id, role: message.role, parts: message.parts.map(toAllowedPart), ...pickMetadata(message) };
+}
+
+/** @param {Part} part */
+function toAllowedPart(part) {
+  if (part.type === "text") return pickAllowed(part, ["type", "text"]);
+  if (part.type === "file") return pickAllowed(part, ["type", "mediaType", "filename", "url"]);
+  return pickAllowed(part, ["type", "id"], ["data"]);
+}
+
+/**
+ * End each call of a backend tool that an earlier response may have executed without storing its result.
+ * @param {Transcript} transcript
+ * @param {Message} answer The stored message, with the page's answers.
+ * @param {string[]} clientTools
+ */
+function endUsedApprovals(transcript, answer, clientTools) {
+  const stored = /** @type {Message} */ (transcript.find(answer.id));
+  const parts = answer.parts.map((part, index) => {
+    const isBackendCall = isTool(part) && !part.providerExecuted && !clientTools.includes(toolNameOf(part));
+    if (!isBackendCall || !transcript.hasUsedApproval(stored, stored.parts[index])) return part;
+    return { ...part, state: "output-error", errorText: INTERRUPTED_TOOL_TEXT };
+  });
+  return { ...answer, parts };
+}
+
+/**
+ * Return the tool calls of a message by their IDs. If a model reuses an ID, the last call has it.
+ * @param {Message} message
+ */
+function indexCalls({ parts }) {
+  return new Map(parts.filter(isTool).map((part) => [part.toolCallId, part]));
 }
 
 /**
@@ -195,7 +242,7 @@ function findFirstReplaced(transcript, request) {
   const last = request.messages[request.messages.length - 1];
   const lastIndex = stored.findIndex(({ id }) => id === last.id);
   if (lastIndex < 0) return stored.length;
-  if (last.role === "user" && !transcript.hasStored(last)) return lastIndex;
+  if (last.role === "user" && !transcript.hasStored(resolveQuestion(transcript, last))) return lastIndex;
   // `regenerate()` names no message, and means the last answer.
   const precedesLastAnswer = lastIndex === stored.length - 2 && stored[lastIndex + 1].role === "assistant";
   return precedesLastAnswer && !request.messageId ? lastIndex + 1 : stored.length;
@@ -253,8 +300,9 @@ function validateContinuation(transcript, request, clientTools) {
   const stored = transcript.find(sent.id);
   if (!stored || responseIdOf(sent) !== responseIdOf(stored)) throw new RequestError(STALE_TEXT, 409);
   requireCurrent(stored.metadata.responseStatus !== "streaming");
+  const answers = indexCalls(sent);
   for (const part of stored.parts.filter(isPendingTool)) {
-    const hasResult = ["output-available", "output-error"].includes(findAnswer(sent, part).state);
+    const hasResult = ["output-available", "output-error"].includes(answers.get(part.toolCallId)?.state);
     if (hasResult && !clientTools.includes(toolNameOf(part))) {
       throw new RequestError(`a page cannot supply the result of "${toolNameOf(part)}", which is not in clientTools`);
     }

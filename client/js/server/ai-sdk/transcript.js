@@ -1,8 +1,8 @@
 // The messages of an AI SDK chat, and the log records that change them, without I/O.
-import { isSame } from "../chats/json.js";
+import { createMatcher, isSame } from "../chats/json.js";
 import { encodeUtf8 } from "../encoding.js";
 
-/** @import { Chunk, Message } from "./messages.js" */
+/** @import { Chunk, Message, Part } from "./messages.js" */
 
 /**
  * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
@@ -30,12 +30,14 @@ export class Transcript {
   #conversation = [];
   /** @type {Map<string, Message>} The newest version of each message that the log has ever had, by ID. */
   #logged = new Map();
-  /** @type {Map<string, Message[]>} The versions that were removed or replaced, by ID. */
+  /** @type {Map<string, Set<Message>>} The versions that were removed or replaced, by ID. */
   #removed = new Map();
   /** @type {Set<string>} The IDs of the messages that the backend has removed. */
   #revokedIds = new Set();
-  /** @type {Map<string, Message[]>} The versions that preceded a replacement by the backend, by ID. */
-  #revokedVersions = new Map();
+  /** @type {Map<string, number>} How many of the removed versions preceded a replacement by the backend, by ID. */
+  #revokedCounts = new Map();
+  /** @type {Map<string, Set<string>>} The IDs of the approvals that the last response to each message has received. */
+  #usedApprovals = new Map();
   /** @type {{keep: number, oldIds: string[]}[]} For each record, how many messages it has kept, and the others' IDs. */
   #changes = [];
   /** @type {Message | undefined} The message that the newest response extends, as it was at the start. */
@@ -56,7 +58,7 @@ export class Transcript {
 
   /** The conversation. */
   get messages() {
-    return this.result ? [...this.#conversation.slice(0, -1), this.result] : this.#conversation;
+    return this.result ? [...this.#conversation.slice(0, -1), this.result] : [...this.#conversation];
   }
 
   /** The size that `result` would add to the log. */
@@ -68,7 +70,15 @@ export class Transcript {
   /** The messages and versions that are no longer in the conversation. */
   get removedMessages() {
     const current = new Map(this.messages.map((message) => [message.id, message]));
-    return [...this.#removed.values()].flat().filter((message) => !isSame(message, current.get(message.id)));
+    return [...this.#removed].flatMap(([id, removed]) => {
+      const versions = [current.get(id), ...removed];
+      return [...removed].filter((message, index) => versions.findIndex(createMatcher(message)) === index + 1);
+    });
+  }
+
+  /** All versions of all messages. It can have duplicates. */
+  get allVersions() {
+    return [...this.#logged.keys()].flatMap((id) => this.findVersions(id));
   }
 
   /**
@@ -99,8 +109,25 @@ export class Transcript {
    * @param {Message} message
    */
   hasStored(message) {
-    const versions = [this.find(message.id), ...(this.#removed.get(message.id) ?? [])];
-    return versions.some((version) => isSame(message, version));
+    return this.findVersions(message.id).some(createMatcher(message));
+  }
+
+  /**
+   * Return the versions of a message, newest first.
+   * @param {string} id
+   */
+  findVersions(id) {
+    const newest = this.find(id);
+    return newest ? [...(this.#removed.get(id) ?? []), newest].reverse() : [];
+  }
+
+  /**
+   * Return whether a call still has no result, although a response has received its approval.
+   * @param {Message} message
+   * @param {Part} call
+   */
+  hasUsedApproval(message, call) {
+    return isApproved(call) && Boolean(this.#usedApprovals.get(message.id)?.has(call.approval.id));
   }
 
   /**
@@ -117,8 +144,8 @@ export class Transcript {
    */
   isRevoked(message) {
     if (this.#revokedIds.has(message.id)) return true;
-    const wasReplaced = this.#revokedVersions.get(message.id)?.some((version) => isSame(message, version));
-    return Boolean(wasReplaced) && !isSame(message, this.find(message.id));
+    const revoked = [...(this.#removed.get(message.id) ?? [])].slice(0, this.#revokedCounts.get(message.id) ?? 0);
+    return revoked.some(createMatcher(message)) && !isSame(message, this.find(message.id));
   }
 
   /**
@@ -163,17 +190,23 @@ export class Transcript {
       return;
     }
     const result = this.retainsResult(record) ? this.result : record.result;
-    this.result = result ? this.#store(result) : undefined;
-    const old = this.messages;
+    if (result) this.#conversation[this.#conversation.length - 1] = this.#store(result);
     this.result = undefined;
+    const old = this.#conversation.splice(record.keep);
     for (const message of record.messages) this.#store(message);
-    const rest = record.ids.map((id) => /** @type {Message} */ (this.#logged.get(id)));
-    this.#conversation = [...old.slice(0, record.keep), ...rest];
-    this.#trackRemovals(old.slice(record.keep), record);
+    for (const id of record.ids) this.#conversation.push(/** @type {Message} */ (this.#logged.get(id)));
+    this.#trackRemovals(old, record);
     this.extendedMessage = record.isUpdate ? undefined : this.#conversation.at(-1);
+    if (this.extendedMessage) this.#trackApprovals(this.extendedMessage);
     this.retainedIds = record.retained;
     this.responseIds.push(record.responseId);
-    this.#changes.push({ keep: record.keep, oldIds: old.slice(record.keep).map(({ id }) => id) });
+    this.#changes.push({ keep: record.keep, oldIds: old.map(({ id }) => id) });
+  }
+
+  /** @param {Message} extendedMessage */
+  #trackApprovals({ id, parts }) {
+    const approvalIds = parts.filter(isApproved).map(({ approval }) => approval.id);
+    this.#usedApprovals.set(id, new Set(approvalIds));
   }
 
   /** @param {Message} compressed */
@@ -196,13 +229,18 @@ export class Transcript {
       // A request only adds to an assistant message, so the older version has nothing to recover.
       const isReplaced = this.#logged.get(old.id) !== old && (isUpdate || old.role === "user");
       if (!isRemoved && !isReplaced) continue;
-      const versions = this.#removed.get(old.id) ?? [];
-      if (!versions.some((version) => isSame(old, version))) versions.push(old);
+      const versions = this.#removed.get(old.id) ?? new Set();
+      versions.add(old);
       this.#removed.set(old.id, versions);
       if (isUpdate && isRemoved) this.#revokedIds.add(old.id);
-      if (isUpdate) this.#revokedVersions.set(old.id, [...versions]);
+      if (isUpdate) this.#revokedCounts.set(old.id, versions.size);
     }
   }
+}
+
+/** @param {Part} part */
+function isApproved(part) {
+  return part.state === "approval-responded" && part.approval?.approved === true;
 }
 
 /**

@@ -5,6 +5,7 @@ import { NO_STORE, RequestError } from "./errors.js";
 export const MAX_CHAT_BYTES = 64 * 2 ** 20;
 /** The maximum nesting of a request. A much deeper message would overflow the stack whenever it is read. */
 export const MAX_DEPTH = 100;
+const MAX_REQUEST_VALUES = 1_000_000;
 
 /**
  * Return a response that no cache may store. Without a value, its status is 204.
@@ -42,14 +43,42 @@ export async function readJsonObject(request) {
       controller.enqueue(chunk);
     },
   });
-  const body = await new Response(request.body?.pipeThrough(limit)).json().catch((error) => {
-    throw error instanceof RequestError ? error : new RequestError(`the request is not valid JSON: ${error.message}`);
-  });
+  let body;
+  try {
+    const text = await new Response(request.body?.pipeThrough(limit)).text();
+    validateValueCount(text);
+    body = JSON.parse(text);
+  } catch (error) {
+    if (error instanceof RequestError) throw error;
+    throw new RequestError(`the request is not valid JSON: ${/** @type {Error} */ (error).message}`);
+  }
   if (!isObject(body)) throw new RequestError("the request must be a JSON object");
   if (exceedsDepth(body, MAX_DEPTH)) {
     throw new RequestError(`the request must not be nested more than ${MAX_DEPTH} levels deep`);
   }
   return body;
+}
+
+/**
+ * Throw a `RequestError` if JSON text has too many values, without parsing it. An empty array or object counts twice.
+ * @param {string} text
+ */
+export function validateValueCount(text) {
+  let count = 1;
+  let isInString = false;
+  for (let index = 0; index < text.length; index++) {
+    const character = text[index];
+    if (character === "\\") {
+      index++;
+    } else if (character === '"') {
+      isInString = !isInString;
+    } else if (!isInString && (character === "," || character === "[" || character === "{")) {
+      count++;
+    }
+    if (count > MAX_REQUEST_VALUES) {
+      throw new RequestError(`The request exceeds ${MAX_REQUEST_VALUES} JSON values.`, 413);
+    }
+  }
 }
 
 /**
@@ -87,19 +116,46 @@ export function isObject(value) {
 
 /**
  * Return whether two JSON values are equal, regardless of the order of their keys.
- * @param {any} first
- * @param {any} second
- * @returns {boolean}
+ * @param {unknown} first
+ * @param {unknown} second
  */
 export function isSame(first, second) {
+  return compare(first, second, (object) => Object.keys(object).length);
+}
+
+/**
+ * Return a function that compares JSON values with `expected`. Unlike `isSame`, it lists the keys of `expected` only
+ * once, so a search takes linear time.
+ * @param {unknown} expected
+ * @returns {(value: unknown) => boolean}
+ */
+export function createMatcher(expected) {
+  /** @type {Map<object, number>} */
+  const keyCounts = new Map();
+  /** @param {object} object */
+  function countKeys(object) {
+    const count = keyCounts.get(object) ?? Object.keys(object).length;
+    keyCounts.set(object, count);
+    return count;
+  }
+  return (value) => compare(value, expected, countKeys);
+}
+
+/**
+ * @param {unknown} first
+ * @param {unknown} second
+ * @param {(object: object) => number} countKeys Counts the keys of an object in `second`.
+ * @returns {boolean}
+ */
+function compare(first, second, countKeys) {
   if (first === second) return true;
   if (Array.isArray(first) && Array.isArray(second)) {
-    return first.length === second.length && first.every((item, index) => isSame(item, second[index]));
+    return first.length === second.length && first.every((item, index) => compare(item, second[index], countKeys));
   }
   if (!isObject(first) || !isObject(second)) return false;
   const keys = Object.keys(first);
-  if (keys.length !== Object.keys(second).length) return false;
-  return keys.every((key) => Object.hasOwn(second, key) && isSame(first[key], second[key]));
+  if (keys.length !== countKeys(second)) return false;
+  return keys.every((key) => Object.hasOwn(second, key) && compare(first[key], second[key], countKeys));
 }
 
 /**

@@ -1,14 +1,19 @@
 // The events with which a page or the backend changes a chat. docs/reference/tanstack-ai.md has the rules.
 import { RequestError } from "../chats/errors.js";
-import { copyJson, isObject, isSame, validateMessages } from "../chats/json.js";
+import { requireCapacity, validateMessageCount } from "../chats/input.js";
+import { copyJson, createMatcher, isObject, isSame, validateMessages } from "../chats/json.js";
 import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
+import { resolveQuestion, toAllowedResult } from "./input.js";
 import { UNANSWERED_CALL_ERROR } from "./prompt.js";
-import { findParts, findUnansweredCalls, indexById } from "./transcript.js";
+import { findAnswerStart, findParts, findUnansweredCalls, indexById } from "./transcript.js";
 
 /** @import { Event } from "./events.js" */
 /** @import { Message, Transcript } from "./transcript.js" */
 
-/** @typedef {{interruptId: string, status: "resolved" | "cancelled", payload?: any}} Resolution */
+/**
+ * @typedef {{interruptId: string, status: "resolved" | "cancelled", payload?: any,
+ *   metadata?: {tanstack?: {state?: string}}}} Resolution
+ */
 
 /**
  * @typedef {object} PageRequest
@@ -37,6 +42,7 @@ const MAX_APPENDED_MESSAGES = 10;
 export function parseRequest({ messages, data, lastResponseId, removedIds, resume = [], runId = "", after }) {
   // The content of other messages is not stored, so it cannot make a request invalid.
   validateMessages(messages, (message) => isMessage(message) && (message.role !== "user" || hasValidParts(message)));
+  validateMessageCount(messages);
   if (removedIds !== undefined && !(Array.isArray(removedIds) && removedIds.every(isText))) {
     throw new RequestError('"removedIds" must be an array of message IDs');
   }
@@ -45,6 +51,9 @@ export function parseRequest({ messages, data, lastResponseId, removedIds, resum
   }
   if (!Array.isArray(resume) || !resume.every(isResolution)) {
     throw new RequestError('"resume" must be an array of objects, each with "interruptId" and "status"');
+  }
+  if (new Set(resume.map(({ interruptId }) => interruptId)).size < resume.length) {
+    throw new RequestError('"resume" must answer each interrupt only once');
   }
   // Only pages send `data`. Any other caller has seen no response, so it can only add messages.
   const defaultResponseId = data === undefined ? "" : undefined;
@@ -69,17 +78,22 @@ export function parseRequest({ messages, data, lastResponseId, removedIds, resum
  */
 export function planRequest(transcript, request, clientTools) {
   const { sent, resume } = request;
+  const allVersions = [...transcript.removed, ...transcript.messages];
   const isProven = hasShownAllTurns(transcript, request);
   const last = sent[sent.length - 1];
   if (last.role === "user" && resume.length === 0) {
     const messages = isProven ? followPage(transcript, request, last.id) : applyQuestion(transcript, request);
     // The backend has removed the question.
     if (messages.at(-1)?.id !== last.id) throw new RequestError(CONFLICT_TEXT, 409);
+    requireCapacity(messages, allVersions);
     return [...encodeChange(transcript, messages, []), ...encodeInterruptions(messages, new Map())];
   }
   const messages = isProven ? followPage(transcript, request) : transcript.messages;
   const results = acceptResults(transcript, messages, request, clientTools);
-  const decisions = resume.filter(({ payload }) => typeof (payload?.approved ?? payload) === "boolean");
+  requireSameLastTurn(transcript.messages, messages);
+  requireCapacity(messages, allVersions);
+  const resolved = resume.filter(({ status }) => status === "resolved");
+  const decisions = resolved.filter(({ payload }) => typeof (payload?.approved ?? payload) === "boolean");
   const approvals = decisions.map(({ interruptId, payload }) => [interruptId, payload.approved ?? payload]);
   const interruptions = encodeInterruptions(messages, transcript.pendingCalls);
   return [...encodeChange(transcript, messages, approvals), ...results.map(encodeResult), ...interruptions];
@@ -155,13 +169,16 @@ function followPage(transcript, { sent, removedIds }, askedId) {
  * @param {Transcript} transcript
  * @param {Message[]} sent
  */
-function resolveMessages({ versions, overrides }, sent) {
+function resolveMessages(transcript, sent) {
+  const { versions, overrides } = transcript;
   return sent.flatMap((message) => {
     const override = overrides.get(message.id);
     if (override && !override.replacement) return [];
     if (message.role !== "user") return versions.get(message.id) ?? [];
-    const isWithdrawn = override?.withdrawnParts.some((parts) => isSame(parts, message.parts));
-    return toVersion(isWithdrawn && override?.replacement ? override.replacement : message, versions);
+    const newest = versions.get(message.id);
+    const question = resolveQuestion(message, newest ? [newest, ...transcript.findRemoved(message.id)] : []);
+    const isWithdrawn = override?.withdrawnParts.some(createMatcher(question.parts));
+    return toVersion(isWithdrawn && override?.replacement ? override.replacement : question, versions);
   });
 }
 
@@ -210,6 +227,22 @@ function hasChanged(kept, seen, sent, removedIds) {
 }
 
 /**
+ * Reject a continuation that moves a message into or out of the last turn. A response stores results only in that
+ * turn, so an approved call elsewhere would run again. A call from another branch may have run already.
+ * @param {Message[]} stored
+ * @param {Message[]} messages
+ */
+function requireSameLastTurn(stored, messages) {
+  const answers = indexById(stored.slice(findAnswerStart(stored)));
+  const start = findAnswerStart(messages);
+  const hasLeft = messages.slice(0, start).some(({ id }) => answers.has(id));
+  const hasEntered = messages.slice(start).some(({ id }) => !answers.has(id));
+  if (hasLeft || hasEntered) {
+    throw new RequestError("tool results and approvals can continue only the answer to the last question", 409);
+  }
+}
+
+/**
  * Return the new tool results of a request that continues the latest response.
  * @param {Transcript} transcript
  * @param {Message[]} messages
@@ -222,7 +255,8 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
   const isPending = (callId) => pendingCalls.has(callId) && unanswered.has(callId);
   /** @param {string} callId */
   const isClientCall = (callId) => isPending(callId) && clientTools.includes(unanswered.get(callId).name);
-  const sentResults = findParts(sent, "tool-result").filter(({ toolCallId }) => isPending(toolCallId));
+  const lastResults = new Map(findParts(sent, "tool-result").map((part) => [part.toolCallId, part]));
+  const sentResults = [...lastResults.values()].filter(({ toolCallId }) => isPending(toolCallId));
   if (sentResults.length + resume.length === 0 || !resume.every(({ interruptId }) => interrupts.has(interruptId))) {
     throw new RequestError("the chat is not waiting for these tool results or approvals", 409);
   }
@@ -230,7 +264,7 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
   const results = sentResults.filter((part) => isClientCall(part.toolCallId) || !(resume[0] && part.state === "error"));
   const answered = results.map(({ toolCallId }) => ({ toolCallId, name: unanswered.get(toolCallId).name }));
   for (const { interruptId, payload } of resume) {
-    const { toolCallId, metadata } = interrupts.get(interruptId);
+    const { toolCallId, metadata, responseSchema } = interrupts.get(interruptId);
     // The backend would execute these arguments, while the chat shows the model's.
     if (payload?.editedArgs != null && !isClientCall(toolCallId)) {
       throw new RequestError(
@@ -238,8 +272,10 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
         403,
       );
     }
-    // The payload of this kind of interrupt is also a result.
-    if (metadata?.kind === "client_tool") answered.push({ toolCallId, name: metadata.toolName });
+    // TanStack AI makes the payload of a denial the tool's result, even if the tool has no schema for it.
+    const hasDenialPayload = metadata?.kind === "approval" && payload?.approved === false && payload.payload != null;
+    const isResult = metadata?.kind === "client_tool" || (hasDenialPayload && !declaresDenialPayload(responseSchema));
+    if (isResult) answered.push({ toolCallId, name: metadata.toolName });
   }
   const forbidden = answered.find(({ name }) => !clientTools.includes(name));
   if (forbidden) {
@@ -247,6 +283,12 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
     throw new RequestError(text, 403);
   }
   return results;
+}
+
+/** @param {{oneOf?: {properties?: {approved?: {const?: boolean}, payload?: object}}[]}} [responseSchema] */
+function declaresDenialPayload(responseSchema) {
+  const decisions = responseSchema?.oneOf ?? [];
+  return decisions.some(({ properties }) => properties?.approved?.const === false && "payload" in properties);
 }
 
 /**
@@ -299,13 +341,10 @@ function encodeInterruptions(messages, pendingCalls) {
  * @param {Record<string, any>} part
  * @returns {Event}
  */
-function encodeResult({ toolCallId, state, error, content = "", metadata }) {
+function encodeResult({ toolCallId, state, error, content, metadata }) {
   const event = { type: "TOOL_CALL_RESULT", messageId: `${toolCallId}-result`, toolCallId, role: "tool" };
   if (state === "error") return { ...event, state: "output-error", content: JSON.stringify({ error }) };
-  // TanStack AI reserves the other keys of a result's metadata for the backend.
-  const fields = isObject(metadata?.tanstack) ? { metadata: { tanstack: metadata.tanstack } } : {};
-  const text = typeof content === "string" ? content : JSON.stringify(content);
-  return limitResultDepth({ ...event, ...fields, content: text });
+  return limitResultDepth({ ...event, ...toAllowedResult({ content, metadata }) });
 }
 
 /**

@@ -31,6 +31,8 @@ export class Transcript {
   messages = [];
   /** @type {Message[]} The messages and versions that have left the conversation. Some may have returned since. */
   removed = [];
+  /** @type {Map<string, Message[]>} The entries of `removed` by their IDs, without consecutive duplicates. */
+  #removedById = new Map();
   /** @type {Map<string, Override>} */
   overrides = new Map();
   /** @type {Map<string, Start>} */
@@ -66,6 +68,14 @@ export class Transcript {
     return indexById([...this.removed, ...this.messages]);
   }
 
+  /**
+   * Return the removed versions of a message, newest first.
+   * @param {string} id
+   */
+  findRemoved(id) {
+    return [...(this.#removedById.get(id) ?? [])].reverse();
+  }
+
   /** @returns {Map<string, any>} The interrupts that wait for a page, by their IDs. */
   get interrupts() {
     return indexById(this.#terminal?.outcome?.interrupts ?? []);
@@ -90,7 +100,7 @@ export class Transcript {
   countUnchanged(messages, after) {
     const known = this.starts.get(after)?.messages ?? [];
     // That response may have changed the messages after its question.
-    const limit = known.map(({ role }) => role).lastIndexOf("user") + 1;
+    const limit = findAnswerStart(known);
     let count = 0;
     while (count < limit && isSame(known[count], messages[count])) count++;
     return count;
@@ -125,7 +135,7 @@ export class Transcript {
       this.turn = 0;
       this.#terminal = undefined;
       // A response changes only the messages after the last question.
-      this.#load(messages, messages.map(({ role }) => role).lastIndexOf("user") + 1);
+      this.#load(messages, findAnswerStart(messages));
     } else if (name === RESPONSE_ENDED) {
       if (event.value !== this.activeId) return;
       this.activeId = "";
@@ -149,21 +159,34 @@ export class Transcript {
   /** @param {{keep: number, add: (Message | string)[], approvals?: [string, boolean][], byBackend?: boolean}} change */
   #replace({ keep, add, approvals = [], byBackend }) {
     const old = this.#collect();
-    const versions = indexById([...this.removed, ...old]);
-    const added = add.flatMap((item) => (typeof item === "string" ? (versions.get(item) ?? []) : item));
+    const replaced = indexById(old.slice(keep));
+    const added = add.flatMap((item) => {
+      if (typeof item !== "string") return item;
+      return replaced.get(item) ?? this.#removedById.get(item)?.at(-1) ?? [];
+    });
     const messages = [...old.slice(0, keep), ...added];
-    const current = indexById(messages);
-    const removed = old.filter((message) => current.get(message.id) !== message);
-    this.removed = this.removed.concat(removed);
-    this.#load(messages);
+    const current = indexById(added);
+    const removed = old.slice(keep).filter((message) => current.get(message.id) !== message);
+    for (const message of removed) this.#trackRemoval(message);
+    // If a model reuses an ID, a call in an earlier turn would stay approved, and would approve each later call.
+    this.#load(messages, findAnswerStart(messages));
     for (const [id, isApproved] of approvals) this.#processor.addToolApprovalResponse(id, isApproved);
+    this.#load(this.#collect());
     if (!byBackend) return;
     // The backend may have restored a message.
     for (const [id, override] of this.overrides) override.replacement ??= current.get(id);
     for (const { id } of removed) {
-      const withdrawnParts = this.removed.filter((version) => version.id === id).map(({ parts }) => parts);
+      const withdrawnParts = this.findRemoved(id).map(({ parts }) => parts);
       this.overrides.set(id, { withdrawnParts, replacement: current.get(id) });
     }
+  }
+
+  /** @param {Message} message */
+  #trackRemoval(message) {
+    this.removed.push(message);
+    const versions = this.#removedById.get(message.id) ?? [];
+    if (versions.at(-1) !== message) versions.push(message);
+    this.#removedById.set(message.id, versions);
   }
 
   /**
@@ -179,6 +202,16 @@ export class Transcript {
   #collect() {
     return [...this.#earlier, ...this.#processor.getMessages().map(withoutCreatedAt)];
   }
+}
+
+/**
+ * Return the index after the last question, or 0 if there is none.
+ * @param {Message[]} messages
+ */
+export function findAnswerStart(messages) {
+  let index = messages.length;
+  while (index > 0 && messages[index - 1].role !== "user") index--;
+  return index;
 }
 
 /**

@@ -1,0 +1,119 @@
+// The allow lists for the questions, tool results and interrupt answers of a TanStack AI page.
+import { genericInterruptContinuationFromDescriptor, wrapGenericInterruptContinuation } from "@tanstack/ai/client";
+import { RequestError } from "../chats/errors.js";
+import { pickAllowed, pickMetadata } from "../chats/input.js";
+import { createMatcher, isSame, validateValueCount } from "../chats/json.js";
+
+/** @import { Resolution } from "./requests.js" */
+/** @import { Message, Part, Transcript } from "./transcript.js" */
+
+const MEDIA_TYPES = ["image", "audio", "video", "document"];
+/** A source of type `file` names a file in the application's account at the provider, which may be another user's. */
+const SOURCE_TYPES = ["data", "url"];
+
+/**
+ * Return the message to store for a page's question. An echo of a stored version keeps all fields of that version.
+ * @param {Message} sent
+ * @param {Message[]} versions The stored versions of the message, newest first.
+ * @returns {Message}
+ * @throws {RequestError} The question has the ID of an answer, or a part that only the backend may supply.
+ */
+export function resolveQuestion(sent, versions) {
+  if (versions.length > 0 && versions[0].role !== "user") {
+    throw new RequestError(`the role of message "${sent.id}" must be "${versions[0].role}"`);
+  }
+  const parts = sent.parts.map(toAllowedPart);
+  const hasSameParts = createMatcher(parts);
+  const stored = versions.find((version) => version.role === "user" && hasSameParts(version.parts.map(toAllowedPart)));
+  if (!stored) requireAllowedTypes(parts);
+  if (stored && isSame(pickMetadata(stored), pickMetadata(sent))) return stored;
+  return { id: sent.id, role: "user", parts: stored?.parts ?? parts, ...pickMetadata(sent) };
+}
+
+/**
+ * Return the `content` and the `metadata` to store for the result of a client tool.
+ * @param {Partial<Part>} result
+ */
+export function toAllowedResult({ content = "", metadata }) {
+  const text = typeof content === "string" ? content : JSON.stringify(content);
+  if (metadata?.tanstack?.toolResultKind === "text") {
+    return { content: text, metadata: { tanstack: { toolResultKind: "text" } } };
+  }
+  validateValueCount(text);
+  let output;
+  try {
+    output = JSON.parse(text);
+  } catch {
+    return { content: text };
+  }
+  return { content: isContent(output) ? JSON.stringify(toAllowedContent(output)) : text };
+}
+
+/**
+ * Return the `resume` option of `chat()`. The description of each interrupt comes from the store.
+ * @param {Transcript} transcript
+ * @param {Resolution[]} resume The answers of a request that `planRequest` has accepted.
+ * @returns {Resolution[]}
+ */
+export function resolveResume({ interrupts }, resume) {
+  return resume.map(({ interruptId, status, payload, metadata }) => {
+    /** @type {Resolution} */
+    const resolution = { interruptId, status };
+    if (payload !== undefined) resolution.payload = isContent(payload) ? toAllowedContent(payload) : payload;
+    const interrupt = interrupts.get(interruptId);
+    const continuation = genericInterruptContinuationFromDescriptor(interrupt);
+    if (continuation) {
+      resolution.metadata = wrapGenericInterruptContinuation(continuation);
+    } else if (interrupt.metadata?.kind === "client_tool" && metadata?.tanstack?.state === "output-error") {
+      resolution.metadata = { tanstack: { state: "output-error" } };
+    }
+    return resolution;
+  });
+}
+
+/**
+ * Return whether TanStack AI may pass a tool's output to the provider as parts, instead of as JSON text.
+ * @param {unknown} output
+ */
+function isContent(output) {
+  return Array.isArray(output) && output.every((part) => isText(part) || isMedia(part));
+}
+
+/** @param {Part[]} parts */
+function toAllowedContent(parts) {
+  requireAllowedTypes(parts);
+  return parts.map(toAllowedPart);
+}
+
+/** @param {Part[]} parts */
+function requireAllowedTypes(parts) {
+  for (const part of parts) {
+    if (isText(part) || part.type.startsWith("data-")) continue;
+    if (isMedia(part) && SOURCE_TYPES.includes(part.source.type)) continue;
+    throw new RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source');
+  }
+}
+
+/**
+ * @param {Part} part
+ * @returns {Part}
+ */
+function toAllowedPart(part) {
+  const { type } = part;
+  if (isText(part)) return { type, content: part.content };
+  if (!isMedia(part)) return { type, ...pickAllowed(part, ["id"], ["data"]) };
+  const source = pickAllowed(part.source, ["type", "value", "mimeType"]);
+  // The metadata of a part holds the provider's options.
+  const filename = part.metadata?.filename;
+  return typeof filename === "string" ? { type, source, metadata: { filename } } : { type, source };
+}
+
+/** @param {Part} part */
+function isText(part) {
+  return part?.type === "text" && typeof part.content === "string";
+}
+
+/** @param {Part} part */
+function isMedia(part) {
+  return MEDIA_TYPES.includes(part?.type) && typeof part.source?.value === "string";
+}
