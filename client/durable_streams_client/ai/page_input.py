@@ -30,7 +30,7 @@ def validate_message_count(messages: Sized) -> None:
 
 
 def require_capacity(conversation: Sequence[Chunk], stored: Iterable[Chunk]) -> None:
-    """Raise ``RequestError`` unless a chat has room for the conversation of a request.
+    """Raise ``RequestError`` unless the conversation of a request fits within the limits of a chat.
 
     Args:
         conversation: The messages after the request.

@@ -44,7 +44,7 @@ class Transcript:
         self._revoked_ids: set[str] = set()
         """The IDs of the messages that the backend has removed."""
         self._revoked_counts: dict[str, int] = {}
-        """How many of the removed versions preceded a replacement by the backend, by ID."""
+        """The number of removed versions that preceded a replacement by the backend, by ID."""
         self._used_approvals: dict[str, set[str]] = {}
         """The IDs of the approvals that the last response to each message has received."""
         self._changes: list[_Change] = []

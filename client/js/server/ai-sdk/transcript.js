@@ -34,7 +34,7 @@ export class Transcript {
   #removed = new Map();
   /** @type {Set<string>} The IDs of the messages that the backend has removed. */
   #revokedIds = new Set();
-  /** @type {Map<string, number>} How many of the removed versions preceded a replacement by the backend, by ID. */
+  /** @type {Map<string, number>} The number of removed versions that preceded a replacement by the backend, by ID. */
   #revokedCounts = new Map();
   /** @type {Map<string, Set<string>>} The IDs of the approvals that the last response to each message has received. */
   #usedApprovals = new Map();

@@ -19,7 +19,7 @@ export function validateMessageCount(messages) {
 }
 
 /**
- * Throw a `RequestError` unless a chat has room for the conversation of a request.
+ * Throw a `RequestError` unless the conversation of a request fits within the limits of a chat.
  * @param {{role: string}[]} conversation An unchanged user message is the same object as in `stored`.
  * @param {{role: string}[]} stored All stored messages, including the removed versions.
  */

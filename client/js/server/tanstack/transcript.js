@@ -19,6 +19,12 @@ import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from 
 /** @typedef {{messages: Message[], status: "finished" | "stopped" | "failed"}} Ending */
 
 /**
+ * The end of a linked list of messages. The conversations of all responses share their unchanged messages in this form,
+ * because a copy for each response would take quadratic time and memory.
+ * @typedef {{message: Message, previous: Link | undefined, length: number}} Link
+ */
+
+/**
  * The backend's decision on a message that it has replaced or removed.
  * @typedef {object} Override
  * @property {Part[][]} withdrawnParts The parts of each earlier version, which no page may bring back.
@@ -37,7 +43,7 @@ export class Transcript {
   overrides = new Map();
   /** @type {Map<string, Start>} */
   starts = new Map();
-  /** @type {Map<string, Ending>} The conversation at the end of each response. */
+  /** @type {Map<string, {end: Link | undefined, status: Ending["status"]}>} The conversation at the end of each response. */
   #endings = new Map();
   /** The ID of the latest response, or an empty string. */
   latestId = "";
@@ -47,14 +53,14 @@ export class Transcript {
   turn = 0;
   /** @type {Event | undefined} The latest end of a run in the latest response. */
   #terminal;
-  /** @type {Message[]} The messages before those of the processor, which copies its whole list for each event. */
-  #earlier = [];
+  /** @type {Link | undefined} The messages before those of the processor, which copies its whole list for each event. */
+  #earlier;
   #processor = new StreamProcessor();
 
   /** @param {Event[]} events */
   extend(events) {
     for (const event of events) this.#apply(event);
-    this.messages = this.#collect();
+    this.messages = toArray(this.#collect());
   }
 
   /** The text of the first user message. */
@@ -115,7 +121,8 @@ export class Transcript {
     const ending = this.#endings.get(responseId);
     if (!ending) return undefined;
     const before = indexById(this.starts.get(responseId)?.messages ?? []);
-    return { ...ending, messages: ending.messages.filter((message) => !isSame(message, before.get(message.id))) };
+    const messages = toArray(ending.end).filter((message) => !isSame(message, before.get(message.id)));
+    return { messages, status: ending.status };
   }
 
   /** @returns {Ending["status"]} */
@@ -128,26 +135,32 @@ export class Transcript {
   #apply(event) {
     const name = customName(event);
     if (name === RESPONSE_STARTED) {
-      const messages = this.#collect();
-      this.starts.set(event.value, { messages, appendOffset: event.appendOffset, requestId: event.requestId ?? "" });
+      const end = this.#collect();
+      this.starts.set(event.value, {
+        get messages() {
+          return toArray(end);
+        },
+        appendOffset: event.appendOffset,
+        requestId: event.requestId ?? "",
+      });
       this.latestId = event.value;
       this.activeId = event.value;
       this.turn = 0;
       this.#terminal = undefined;
-      // A response changes only the messages after the last question.
-      this.#load(messages, findAnswerStart(messages));
+      this.#loadLastTurn(end);
     } else if (name === RESPONSE_ENDED) {
       if (event.value !== this.activeId) return;
       this.activeId = "";
       if (event.error) this.#terminal = { type: "RUN_ERROR", message: event.error };
-      const messages = this.#collect();
-      this.#endings.set(event.value, { messages, status: this.#status });
-      this.#load(messages);
+      const end = this.#collect();
+      this.#endings.set(event.value, { end, status: this.#status });
+      this.#loadLastTurn(end);
     } else if (name === MESSAGES_REPLACED) {
       this.#replace(event.value);
     } else {
       if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") this.#terminal = event;
       if (event.type === "RUN_FINISHED") this.turn++;
+      if (event.type === "TOOL_CALL_RESULT" && !this.activeId) this.#loadCall(event.toolCallId);
       try {
         this.#processor.processChunk(restoreInboundChunk(/** @type {any} */ ({ ...event })));
       } catch {
@@ -158,23 +171,26 @@ export class Transcript {
 
   /** @param {{keep: number, add: (Message | string)[], approvals?: [string, boolean][], byBackend?: boolean}} change */
   #replace({ keep, add, approvals = [], byBackend }) {
-    const old = this.#collect();
-    const replaced = indexById(old.slice(keep));
+    const end = this.#collect();
+    const kept = findLink(end, ({ length }) => length <= keep);
+    const old = toArray(end, kept);
+    const replaced = indexById(old);
     const added = add.flatMap((item) => {
       if (typeof item !== "string") return item;
       return replaced.get(item) ?? this.#removedById.get(item)?.at(-1) ?? [];
     });
-    const messages = [...old.slice(0, keep), ...added];
     const current = indexById(added);
-    const removed = old.slice(keep).filter((message) => current.get(message.id) !== message);
+    const removed = old.filter((message) => current.get(message.id) !== message);
     for (const message of removed) this.#trackRemoval(message);
     // If a model reuses an ID, a call in an earlier turn would stay approved, and would approve each later call.
-    this.#load(messages, findAnswerStart(messages));
+    this.#loadLastTurn(append(kept, added));
     for (const [id, isApproved] of approvals) this.#processor.addToolApprovalResponse(id, isApproved);
-    this.#load(this.#collect());
     if (!byBackend) return;
     // The backend may have restored a message.
-    for (const [id, override] of this.overrides) override.replacement ??= current.get(id);
+    for (const message of added) {
+      const override = this.overrides.get(message.id);
+      if (override) override.replacement ??= message;
+    }
     for (const { id } of removed) {
       const withdrawnParts = this.findRemoved(id).map(({ parts }) => parts);
       this.overrides.set(id, { withdrawnParts, replacement: current.get(id) });
@@ -190,18 +206,67 @@ export class Transcript {
   }
 
   /**
-   * @param {Message[]} messages
-   * @param {number} [firstIndex] The first message that the following events can change.
+   * Give the processor the messages after the last question. A response changes only those.
+   * @param {Link | undefined} end
    */
-  #load(messages, firstIndex = 0) {
-    this.#earlier = messages.slice(0, firstIndex);
-    this.#processor = new StreamProcessor({ initialMessages: /** @type {any[]} */ (messages.slice(firstIndex)) });
+  #loadLastTurn(end) {
+    const question = findLink(end, ({ message }) => message.role === "user");
+    this.#load(end, question);
   }
 
-  /** @returns {Message[]} */
-  #collect() {
-    return [...this.#earlier, ...this.#processor.getMessages().map(withoutCreatedAt)];
+  /**
+   * Give the processor the messages from the last call with an ID onwards. A request can end a call of any turn.
+   * @param {string} callId
+   */
+  #loadCall(callId) {
+    const end = this.#collect();
+    const owner = findLink(end, ({ message }) => findParts([message], "tool-call").some(({ id }) => id === callId));
+    if (owner) this.#load(end, owner.previous);
   }
+
+  /**
+   * @param {Link | undefined} end
+   * @param {Link | undefined} earlier The messages that the following events cannot change.
+   */
+  #load(end, earlier) {
+    this.#earlier = earlier;
+    this.#processor = new StreamProcessor({ initialMessages: /** @type {any[]} */ (toArray(end, earlier)) });
+  }
+
+  #collect() {
+    return append(this.#earlier, this.#processor.getMessages().map(withoutCreatedAt));
+  }
+}
+
+/**
+ * @param {Link | undefined} end
+ * @param {Message[]} messages
+ */
+function append(end, messages) {
+  let link = end;
+  for (const message of messages) link = { message, previous: link, length: (link?.length ?? 0) + 1 };
+  return link;
+}
+
+/**
+ * Return the last link that matches.
+ * @param {Link | undefined} end
+ * @param {(link: Link) => boolean} matches
+ */
+function findLink(end, matches) {
+  let link = end;
+  while (link && !matches(link)) link = link.previous;
+  return link;
+}
+
+/**
+ * @param {Link | undefined} end
+ * @param {Link} [earlier] The messages to omit.
+ */
+function toArray(end, earlier) {
+  const messages = [];
+  for (let link = end; link && link !== earlier; link = link.previous) messages.push(link.message);
+  return messages.reverse();
 }
 
 /**
