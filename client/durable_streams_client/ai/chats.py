@@ -95,6 +95,17 @@ def exceeds_depth(value: Any, depth: int) -> bool:
     return depth == 0 or any(exceeds_depth(child, depth - 1) for child in children)
 
 
+def to_refusal(result: object) -> Response | None:
+    """Return the response with which ``before_send`` has refused a request, or None if it has accepted the request.
+
+    Raises:
+        TypeError: The result is neither. A framework would send a value such as False with status 200.
+    """
+    if result is None or isinstance(result, Response):
+        return result
+    raise TypeError(f"before_send must return a Response to refuse, or None to accept; got {type(result).__name__}")
+
+
 def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[Any, Any, Response]]:
     """Decorate a handler, so that the errors that a user can cause become 4xx responses."""
 

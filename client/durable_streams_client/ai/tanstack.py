@@ -36,6 +36,7 @@ from durable_streams_client.ai.chats import (
     Generate,
     RequestError,
     route,
+    to_refusal,
     validate_client_tools,
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
@@ -375,7 +376,8 @@ class _SendCheck:
         unchecked = [message for message in messages if message != self._checked.get(message["id"])]
         if self._has_run and not unchecked:
             return
-        response = await resolve(self._before_send(await asyncio.to_thread(deepcopy, unchecked)))
+        copies = await asyncio.to_thread(deepcopy, unchecked)
+        response = to_refusal(await resolve(self._before_send(copies)))
         if response is not None:
             raise _RefusalError(response)
         self._has_run = True

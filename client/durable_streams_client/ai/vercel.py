@@ -22,6 +22,7 @@ from durable_streams_client.ai.chats import (
     RequestError,
     exceeds_depth,
     route,
+    to_refusal,
     validate_client_tools,
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
@@ -165,7 +166,7 @@ class UIMessageStreams(ChatBackend):
         if before_send is not None:
             conversation = await asyncio.to_thread(change, chat.transcript, uuid4().hex)
             new_messages = await asyncio.to_thread(find_new_messages, chat.transcript, conversation)
-            refusal = await resolve(before_send(new_messages))
+            refusal = to_refusal(await resolve(before_send(new_messages)))
             if refusal is not None:
                 return refusal
         response, message, _ = await self._start_response(chat, change, generate, on_finish)

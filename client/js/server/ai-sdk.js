@@ -8,7 +8,7 @@ import { ResponseMeter } from "./ai-sdk/progress.js";
 import { applyRequest, applyUpdate, findNewMessages, parseRequest, toPrompt } from "./ai-sdk/requests.js";
 import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
 import { ChatBackend } from "./chats/backend.js";
-import { ignoreMissing, RequestError } from "./chats/errors.js";
+import { ignoreMissing, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
 import { childPath, createId } from "./chats/store.js";
 import { sleep } from "./cluster.js";
@@ -109,7 +109,7 @@ export function createChatHandler(options) {
     if (beforeSend) {
       const conversation = applyRequest(log.transcript, parsed, createId(), clientTools);
       const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
-      const refusal = await beforeSend({ newMessages, user, chatId: chat.id, body, request });
+      const refusal = toRefusal(await beforeSend({ newMessages, user, chatId: chat.id, body, request }));
       if (refusal) return refusal;
     }
     const { messages: stored, lease } = await log.commit(

@@ -177,7 +177,7 @@ export class Cluster {
    */
   #moveTo(root, url) {
     if (url.href.startsWith(root)) return url;
-    // The admin API is beside the stream root.
+    // The admin API is a sibling of the stream root.
     for (const directory of ["./", "../"]) {
       const bases = this.#roots.map((other) => new URL(directory, other).href);
       const base = bases.find((prefix) => url.href.startsWith(prefix));

@@ -1,6 +1,6 @@
 // A chat backend for TanStack AI. docs/reference/tanstack-ai.md specifies its routes. SPDX-License-Identifier: Apache-2.0
 import { ChatBackend } from "./chats/backend.js";
-import { ignoreMissing, NO_STORE, RequestError } from "./chats/errors.js";
+import { ignoreMissing, NO_STORE, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
 import { createId } from "./chats/store.js";
 import { ClusterError } from "./cluster.js";
@@ -107,7 +107,8 @@ export function createChatHandler(options) {
     return async (messages) => {
       const unchecked = messages.filter((message) => !isSame(message, checked?.get(message.id)));
       if (checked && unchecked.length === 0) return;
-      const response = await options.beforeSend?.({ ...context, newMessages: toUIMessages(copyJson(unchecked)) });
+      const newMessages = toUIMessages(copyJson(unchecked));
+      const response = toRefusal(await options.beforeSend?.({ ...context, newMessages }));
       if (response) throw new Refusal(response);
       checked ??= new Map();
       for (const message of unchecked) checked.set(message.id, message);

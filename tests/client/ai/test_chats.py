@@ -7,6 +7,12 @@ import pytest
 from durable_streams_client.ai import chats
 
 
+@pytest.mark.parametrize("result", [False, True, {"rowCount": 1}])
+def test_rejects_ambiguous_result_of_before_send(result: object) -> None:
+    with pytest.raises(TypeError, match="must return a Response"):
+        chats.to_refusal(result)
+
+
 def test_validation_encodes_one_message_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     encoded: list[Any] = []
     monkeypatch.setattr(chats, "encode_chunk", encoded.append)

@@ -117,6 +117,14 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     assert.deepEqual(await app.listPaths(), []);
   });
 
+  it("stores nothing if the result of beforeSend is ambiguous", async () => {
+    for (const result of [false, true, { rowCount: 1 }]) {
+      const app = new Application({ beforeSend: () => result });
+      await assert.rejects(app.start("c"), /must return a Response/);
+      assert.deepEqual(await app.listPaths(), []);
+    }
+  });
+
   it("continues an answer through the next URL when a node becomes unreachable", async () => {
     const first = "http://first.invalid/v1/stream/";
     let isReachable = true;

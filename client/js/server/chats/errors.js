@@ -18,6 +18,18 @@ export class RequestError extends Error {
 }
 
 /**
+ * Return the response with which `beforeSend` has refused a request, or undefined if it has accepted the request.
+ * @param {unknown} result
+ * @throws {TypeError} The result is neither. A value such as `false` must not accept a message by accident.
+ */
+export function toRefusal(result) {
+  if (result === undefined || result === null) return undefined;
+  // Some servers replace the global `Response`, so `instanceof` would reject valid responses.
+  if (typeof result === "object" && "arrayBuffer" in result) return /** @type {Response} */ (result);
+  throw new TypeError(`beforeSend must return a Response to refuse, or nothing to accept; got ${typeof result}`);
+}
+
+/**
  * Return whether the cluster has rejected a request because the stream does not exist.
  * @param {unknown} error
  */
