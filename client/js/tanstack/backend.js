@@ -1,7 +1,7 @@
 // The HTTP requests of a TanStack AI page.
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 import { connect, ReadError } from "../durable-streams.js";
-import { COMPACTED, customName, isTrimmedRead, MESSAGES_REPLACED } from "./events.js";
+import { COMPACTED, customName, MESSAGES_REPLACED } from "./events.js";
 
 /** @import { Options } from "../durable-streams.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
@@ -182,8 +182,8 @@ export function isTemporary(error) {
  * @returns {Promise<ChatEvent[]>}
  */
 async function parseEvents(page) {
-  if (isTrimmedRead(page)) {
-    // This event makes the page load the history.
+  if (page.status === 410) {
+    // A compaction has removed the offset, or the chat was created again. This event makes the page load the history.
     await page.body?.cancel();
     return [{ type: "CUSTOM", name: MESSAGES_REPLACED }];
   }

@@ -36,15 +36,6 @@ export function customName(event) {
 }
 
 /**
- * Return whether a read has failed because a compaction has removed its offset. A chat that was deleted and created
- * again gives the same status, but starts at position 0.
- * @param {{status: number, headers: Headers}} response
- */
-export function isTrimmedRead({ status, headers }) {
-  return status === 410 && /_0*[1-9]/.test(headers.get("stream-first-offset") ?? "");
-}
-
-/**
  * Return a run that fails without a message.
  * @param {string} runId
  * @param {string} message

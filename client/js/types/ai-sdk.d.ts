@@ -6,9 +6,14 @@ export type ConnectionState = "loading" | "connected" | "reconnecting" | "denied
 export type TransportOptions = Omit<HttpChatTransportInitOptions<UIMessage>, "prepareReconnectToStreamRequest">;
 export type SyncOptions = {
     /**
-     * The chat ID.
+     * The chat ID. It is required unless `shareId` is given.
      */
-    id: string;
+    id?: string;
+    /**
+     * Makes the chat a read-only view of a shared chat. It then ignores `id`, `onToolCall` and
+     * `sendAutomaticallyWhen`.
+     */
+    shareId?: string;
     /**
      * Receives each failure that is being retried. By default, it is logged.
      */
@@ -35,7 +40,9 @@ export type Connectable = {
  */
 /**
  * @typedef {object} SyncOptions
- * @property {string} id The chat ID.
+ * @property {string} [id] The chat ID. It is required unless `shareId` is given.
+ * @property {string} [shareId] Makes the chat a read-only view of a shared chat. It then ignores `id`, `onToolCall` and
+ *   `sendAutomaticallyWhen`.
  * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
  */
 /**
@@ -52,9 +59,14 @@ export type Connectable = {
  * waits for the history, and `stop()` stops the answer on the server.
  * @template {new (init: never) => object} ChatClass
  * @param {ChatClass} Chat Your framework's class, such as `Chat` from `@ai-sdk/react`.
- * @param {Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions} options The options
- *   of that class, with those of the transport in place of `transport`.
+ * @param {Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions
+ *   & ({id: string} | {shareId: string})} options The options of that class, with those of the transport in place of
+ *   `transport`.
  * @returns {InstanceType<ChatClass> & Connectable}
  * @throws {TypeError} An argument is invalid.
  */
-export declare function createChat<ChatClass extends new (init: never) => object>(Chat: ChatClass, options: Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions): InstanceType<ChatClass> & Connectable;
+export declare function createChat<ChatClass extends new (init: never) => object>(Chat: ChatClass, options: Omit<ConstructorParameters<ChatClass>[0], "transport"> & TransportOptions & SyncOptions & ({
+    id: string;
+} | {
+    shareId: string;
+})): InstanceType<ChatClass> & Connectable;

@@ -141,9 +141,18 @@ export class ChatBackend {
    * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
    */
   runInBackground(work, stop) {
+    const task = this.#track(work, stop);
+    this.#options.waitUntil?.(task);
+  }
+
+  /**
+   * @param {Promise<unknown>} work
+   * @param {() => Promise<unknown>} [stop]
+   */
+  #track(work, stop) {
     const task = work.catch(this.onError).finally(() => this.#tasks.delete(task));
     this.#tasks.set(task, stop);
-    this.#options.waitUntil?.(task);
+    return task;
   }
 
   /** Throw a `RequestError` if a shutdown has begun. */
@@ -257,7 +266,10 @@ export class ChatBackend {
     this.#isClosing = true;
     for (const poll of this.#polls) poll.abort();
     await this.#waitForTasks(timeoutMs);
-    for (const stop of this.#tasks.values()) stop?.().catch(this.onError);
+    // A fenced writer can end before its stop has been stored.
+    for (const stop of this.#tasks.values()) {
+      if (stop) this.#track(stop());
+    }
     await this.#waitForTasks(STOP_TIMEOUT_MS);
   }
 

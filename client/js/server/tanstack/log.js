@@ -1,6 +1,5 @@
 // The stream of a TanStack AI chat. A request is stored with the start of its response in one conditional append, so
 // requests are serialized across processes. Each response has a producer, whose ID is the response ID.
-import { isTrimmedRead } from "../../tanstack/events.js";
 import { hasEnded } from "../answer-writer.js";
 import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
@@ -34,11 +33,13 @@ const RECENT_REQUEST_COUNT = 10;
 const MIN_DISCARDED_BYTES = 64 * 1024;
 
 /**
- * Return whether a read has failed because a compaction has removed its offset.
+ * Return whether a read has failed because a compaction has removed its offset. A chat that was deleted and created
+ * again gives the same status, but starts at position 0.
  * @param {unknown} error
  */
 export function isTrimmed(error) {
-  return error instanceof ClusterError && isTrimmedRead(error);
+  if (!(error instanceof ClusterError && error.status === 410)) return false;
+  return /_0*[1-9]/.test(error.headers.get("stream-first-offset") ?? "");
 }
 
 /**

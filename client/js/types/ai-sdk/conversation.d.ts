@@ -1,8 +1,6 @@
 import type { UIMessage } from "ai";
 import type { History } from "./routes.js";
 export type RequestValidity = "applicable" | "obsolete" | "conflicting";
-/** @import { UIMessage } from "ai" */
-/** @import { History } from "./routes.js" */
 /**
  * The effect of a change from elsewhere on a request that has not been stored.
  * - `applicable`: The request only adds a question or tool answers, and can follow the change.

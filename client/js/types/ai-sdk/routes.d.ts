@@ -77,3 +77,13 @@ export declare class ChatRoutes {
     /** @param {string} responseId */
     stop(responseId: string): Promise<void>;
 }
+/** The routes of a shared chat, which only read. */
+export declare class SharedChatRoutes extends ChatRoutes {
+    /** @param {TransportOptions & {id: string}} options `id` is the share ID. */
+    constructor(options: TransportOptions & {
+        id: string;
+    });
+    /** @returns {Promise<never>} */
+    send(): Promise<never>;
+    stop(): Promise<void>;
+}

@@ -116,6 +116,7 @@ export type MessageMethods = {
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
 /** @import { ChatContext } from "./chats/backend.js" */
+/** @import { Event } from "./tanstack/events.js" */
 /** @import { Message } from "./tanstack/transcript.js" */
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */

@@ -75,5 +75,17 @@ export declare class Backend {
      */
     retry<T>(operation: () => Promise<T>, signal?: AbortSignal): Promise<T>;
 }
+/** The client of a shared chat's routes, which only reads. */
+export declare class SharedBackend extends Backend {
+    /**
+     * @param {string} api The handler's URL.
+     * @param {string} shareId
+     * @param {Partial<Options>} options
+     */
+    constructor(api: string, shareId: string, options: Partial<Options>);
+    /** @returns {Promise<never>} */
+    send(): Promise<never>;
+    stop(): Promise<void>;
+}
 /** @param {unknown} error */
 export declare function isTemporary(error: unknown): boolean;

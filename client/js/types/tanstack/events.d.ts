@@ -82,15 +82,6 @@ export declare const CANCELLED: {
 /** @param {ChatEvent} event */
 export declare function customName(event: ChatEvent): string | undefined;
 /**
- * Return whether a read has failed because a compaction has removed its offset. A chat that was deleted and created
- * again gives the same status, but starts at position 0.
- * @param {{status: number, headers: Headers}} response
- */
-export declare function isTrimmedRead({ status, headers }: {
-    status: number;
-    headers: Headers;
-}): boolean;
-/**
  * Return a run that fails without a message.
  * @param {string} runId
  * @param {string} message

@@ -1,4 +1,4 @@
-import type { Chunk, Message } from "./messages.js";
+import type { Chunk, Message, Part } from "./messages.js";
 export type LogRecord = {
     /**
      * The record's ID. The response to a request extends the last message.
@@ -33,7 +33,7 @@ export type CompactionRecord = {
     result: Message;
     terminal: Chunk;
 };
-/** @import { Chunk, Message } from "./messages.js" */
+/** @import { Chunk, Message, Part } from "./messages.js" */
 /**
  * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
  * previous version has the same part at that position.
@@ -73,6 +73,8 @@ export declare class Transcript {
     get resultBytes(): number;
     /** The messages and versions that are no longer in the conversation. */
     get removedMessages(): Message[];
+    /** All versions of all messages. It can have duplicates. */
+    get allVersions(): Message[];
     /**
      * Return what has changed since a page's previous load. An unknown cursor gets the whole conversation.
      * @param {string} after The cursor of that load: the ID of the newest record, and the number of complete messages.
@@ -89,6 +91,17 @@ export declare class Transcript {
      * @param {Message} message
      */
     hasStored(message: Message): boolean;
+    /**
+     * Return the versions of a message, newest first.
+     * @param {string} id
+     */
+    findVersions(id: string): Message[];
+    /**
+     * Return whether a call still has no result, although a response has received its approval.
+     * @param {Message} message
+     * @param {Part} call
+     */
+    hasUsedApproval(message: Message, call: Part): boolean;
     /**
      * Return the newest version of a message, even if it is not in the conversation.
      * @param {string} id

@@ -19,6 +19,11 @@ export type ChatOptions = {
      */
     clientTools?: string[];
     /**
+     * Enables sharing, and signs the share IDs. It is a random string of at least 32
+     * characters, and the same in every process.
+     */
+    shareSecret?: string;
+    /**
      * A new chat expires after this long without a read or a write. By default, it never
      * does.
      */
@@ -92,6 +97,8 @@ export type Routes = Record<string, (context: ChatContext) => Promise<Response>>
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
+ * @property {string} [shareSecret] Enables sharing, and signs the share IDs. It is a random string of at least 32
+ *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
@@ -121,7 +128,7 @@ export type Routes = Record<string, (context: ChatContext) => Promise<Response>>
  */
 /**
  * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others
- * a `UserContext`. Every `GET` route with `:id` also serves the holders of a share ID, without authentication.
+ * a `UserContext`. If sharing is enabled, visitors can use each `GET /:id` route under `/shared/:shareId`.
  * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
  */
 /** The state of one chat handler. Any process of the application can serve any request. */

@@ -12,6 +12,12 @@ export declare class RequestError extends Error {
     constructor(message: string, status?: number);
 }
 /**
+ * Return the response with which `beforeSend` has refused a request, or undefined if it has accepted the request.
+ * @param {unknown} result
+ * @throws {TypeError} The result is neither. A value such as `false` must not accept a message by accident.
+ */
+export declare function toRefusal(result: unknown): Response | undefined;
+/**
  * Return whether the cluster has rejected a request because the stream does not exist.
  * @param {unknown} error
  */

@@ -20,6 +20,11 @@ export declare function requireJsonContentType(request: Request): void;
  */
 export declare function readJsonObject(request: Request): Promise<Record<string, any>>;
 /**
+ * Throw a `RequestError` if JSON text has too many values, without parsing it. An empty array or object counts twice.
+ * @param {string} text
+ */
+export declare function validateValueCount(text: string): void;
+/**
  * Throw a `RequestError` unless a value is a non-empty array of messages with distinct IDs.
  * @param {unknown} messages
  * @param {(message: any) => boolean} isMessage
@@ -39,11 +44,17 @@ export declare function exceedsDepth(value: unknown, depth: number): boolean;
 export declare function isObject(value: unknown): value is Record<string, any>;
 /**
  * Return whether two JSON values are equal, regardless of the order of their keys.
- * @param {any} first
- * @param {any} second
- * @returns {boolean}
+ * @param {unknown} first
+ * @param {unknown} second
  */
-export declare function isSame(first: any, second: any): boolean;
+export declare function isSame(first: unknown, second: unknown): boolean;
+/**
+ * Return a function that compares JSON values with `expected`. Unlike `isSame`, it lists the keys of `expected` only
+ * once, so a search takes linear time.
+ * @param {unknown} expected
+ * @returns {(value: unknown) => boolean}
+ */
+export declare function createMatcher(expected: unknown): (value: unknown) => boolean;
 /**
  * Return a value as it would be after storing it and reading it again.
  * @template T

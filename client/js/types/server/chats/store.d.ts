@@ -12,9 +12,20 @@ export type Chat = {
      */
     path: string;
     /**
-     * Whether the request has named the chat by its share ID.
+     * Whether the request is from a visitor with a share ID.
      */
     isShared: boolean;
+};
+export type Share = {
+    chat: Chat;
+    /**
+     * The random `shareNonce` in the chat's metadata. A recreated chat gets another one.
+     */
+    nonce: string;
+    /**
+     * The metadata version of the marker. A recreated marker gets another one.
+     */
+    version: string;
 };
 export type Page = {
     items: any[];
@@ -28,7 +39,14 @@ export type Page = {
  * @property {string} user The owner.
  * @property {string} id
  * @property {string} path The path of the chat's own stream.
- * @property {boolean} isShared Whether the request has named the chat by its share ID.
+ * @property {boolean} isShared Whether the request is from a visitor with a share ID.
+ */
+/**
+ * The permission for visitors to read a chat, from its creation until its revocation.
+ * @typedef {object} Share
+ * @property {Chat} chat
+ * @property {string} nonce The random `shareNonce` in the chat's metadata. A recreated chat gets another one.
+ * @property {string} version The metadata version of the marker. A recreated marker gets another one.
  */
 /**
  * One response of a read.
@@ -36,8 +54,6 @@ export type Page = {
  */
 /** Return 32 random hexadecimal digits. */
 export declare function createId(): string;
-/** @param {unknown} id */
-export declare function isShareId(id: unknown): boolean;
 /** The chats of all users, for one frontend. */
 export declare class ChatStore {
     #private;
@@ -58,16 +74,9 @@ export declare class ChatStore {
      * @param {string} user
      * @param {unknown} id
      * @returns {Chat}
-     * @throws {RequestError} The ID is invalid, or is a share ID.
+     * @throws {RequestError} The ID is invalid.
      */
     open(user: string, id: unknown): Chat;
-    /**
-     * Return the chat that a share ID names.
-     * @param {string} shareId
-     * @returns {Promise<Chat>}
-     * @throws {RequestError} The ID is forged or revoked, or the chat no longer exists.
-     */
-    openShared(shareId: string): Promise<Chat>;
     /**
      * Return the prefix of all streams of a user's chats.
      * @param {string} user
@@ -118,15 +127,21 @@ export declare class ChatStore {
      */
     setCustomTitle(chat: Chat, title: string): Promise<void>;
     /**
-     * Return a chat's share ID, and create it if necessary.
+     * Return a chat's share, and create it if necessary.
      * @param {Chat} chat
+     * @returns {Promise<Share>}
      */
-    share(chat: Chat): Promise<string>;
+    share(chat: Chat): Promise<Share>;
     /**
-     * Revoke a chat's share ID, if it has one.
+     * Revoke a chat's share, if it has one.
      * @param {Chat} chat
      */
     unshare(chat: Chat): Promise<void>;
+    /**
+     * Return whether both the marker and the chat of a share still exist.
+     * @param {Share} share
+     */
+    isShareActive({ chat, nonce, version }: Share): Promise<boolean>;
     /**
      * Delete all streams of a chat, which also ends its response in flight.
      * @param {Chat} chat
@@ -135,9 +150,11 @@ export declare class ChatStore {
     /**
      * Return the chats of a user that have messages, starting with the one that changed last.
      * @param {string} user
-     * @returns {Promise<ChatSummary[]>}
+     * @returns {Promise<(ChatSummary & {share?: Share})[]>}
      */
-    list(user: string): Promise<ChatSummary[]>;
+    list(user: string): Promise<(ChatSummary & {
+        share?: Share;
+    })[]>;
     /**
      * @param {string} prefix
      * @returns {Promise<ListedStream[]>}

@@ -4,6 +4,11 @@ export type Resolution = {
     interruptId: string;
     status: "resolved" | "cancelled";
     payload?: any;
+    metadata?: {
+        tanstack?: {
+            state?: string;
+        };
+    };
 };
 export type PageRequest = {
     sent: Message[];

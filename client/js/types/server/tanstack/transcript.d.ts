@@ -28,6 +28,11 @@ export type Ending = {
     messages: Message[];
     status: "finished" | "stopped" | "failed";
 };
+export type Link = {
+    message: Message;
+    previous: Link | undefined;
+    length: number;
+};
 export type Override = {
     /**
      * The parts of each earlier version, which no page may bring back.
@@ -49,6 +54,11 @@ export type Override = {
  * @property {string} requestId The page's ID for its request, or an empty string.
  */
 /** @typedef {{messages: Message[], status: "finished" | "stopped" | "failed"}} Ending */
+/**
+ * The end of a linked list of messages. The conversations of all responses share their unchanged messages in this form,
+ * because a copy for each response would take quadratic time and memory.
+ * @typedef {{message: Message, previous: Link | undefined, length: number}} Link
+ */
 /**
  * The backend's decision on a message that it has replaced or removed.
  * @typedef {object} Override
@@ -78,6 +88,11 @@ export declare class Transcript {
     get title(): string;
     /** The latest version of each message by its ID, including the messages that have been removed. */
     get versions(): Map<string, Message>;
+    /**
+     * Return the removed versions of a message, newest first.
+     * @param {string} id
+     */
+    findRemoved(id: string): Message[];
     /** @returns {Map<string, any>} The interrupts that wait for a page, by their IDs. */
     get interrupts(): Map<string, any>;
     /** The tool calls that wait for a page, by their IDs. */
@@ -97,6 +112,11 @@ export declare class Transcript {
      */
     findAnswer(responseId: string): Ending | undefined;
 }
+/**
+ * Return the index after the last question, or 0 if there is none.
+ * @param {Message[]} messages
+ */
+export declare function findAnswerStart(messages: Message[]): number;
 /**
  * @template {{id: string}} T
  * @param {T[]} items

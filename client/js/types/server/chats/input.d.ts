@@ -1,0 +1,33 @@
+/**
+ * Throw a `RequestError` if a request or a conversation has too many messages.
+ * @param {unknown[]} messages
+ */
+export declare function validateMessageCount(messages: unknown[]): void;
+/**
+ * Throw a `RequestError` unless the conversation of a request fits within the limits of a chat.
+ * @param {{role: string}[]} conversation An unchanged user message is the same object as in `stored`.
+ * @param {{role: string}[]} stored All stored messages, including the removed versions.
+ */
+export declare function requireCapacity(conversation: {
+    role: string;
+}[], stored: {
+    role: string;
+}[]): void;
+/**
+ * Return the allowed fields of an object. They keep their order, because pages compare serialized parts.
+ * @param {object} source
+ * @param {string[]} textNames The fields that are allowed if they are strings.
+ * @param {string[]} [dataNames] The fields that can have any value.
+ * @returns {Record<string, unknown>}
+ */
+export declare function pickAllowed(source: object, textNames: string[], dataNames?: string[]): Record<string, unknown>;
+/**
+ * Return an object with the application's own `metadata` of a message, or an empty object if there is none.
+ * @param {{metadata?: unknown}} message
+ * @returns {{metadata?: unknown}}
+ */
+export declare function pickMetadata({ metadata }: {
+    metadata?: unknown;
+}): {
+    metadata?: unknown;
+};

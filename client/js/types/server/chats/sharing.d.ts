@@ -1,0 +1,24 @@
+import type { Chat, ChatStore, Share } from "./store.js";
+/** The issuer and verifier of one handler's share IDs. */
+export declare class ShareAuthority {
+    #private;
+    /**
+     * @param {ChatStore} store
+     * @param {string} secret
+     * @param {string} prefix The handler's prefix. No other handler accepts its share IDs.
+     * @throws {TypeError} The secret is too short.
+     */
+    constructor(store: ChatStore, secret: string, prefix: string);
+    /**
+     * Return the ID of a share.
+     * @param {Share} share
+     */
+    encode({ chat, nonce, version }: Share): Promise<string>;
+    /**
+     * Serve a visitor's read, if the share is active both before and after it.
+     * @param {string} shareId
+     * @param {(chat: Chat) => Promise<Response>} read
+     * @throws {RequestError} The ID is forged or revoked, its chat no longer exists, or there are too many lookups.
+     */
+    serve(shareId: string, read: (chat: Chat) => Promise<Response>): Promise<Response>;
+}
