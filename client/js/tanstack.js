@@ -36,6 +36,6 @@ export function chatConnection({ api, shareId, ...options }) {
     send: (messages, data, _signal, run) => session.send(messages, data, run),
     cancelRun: () => session.stop(),
     stop: () => session.stop(),
-    currentError: ({ error }) => (session.isErrorOutdated ? undefined : error),
+    currentError: ({ error }) => (error && session.isOutdated(error) ? undefined : error),
   };
 }

@@ -22,6 +22,17 @@ export class ClientState {
   #runIds = new Set();
   /** @type {Set<string>} */
   #activityIds = new Set();
+  /** @type {string | undefined} The error of the last failed answer. */
+  #failureText;
+
+  /**
+   * Return whether the chat has recovered from the client's error.
+   * @param {Error} error
+   */
+  isOutdated(error) {
+    // TanStack AI clears its error before `onResponse`, so an answer's failure from that interval outlasts the request.
+    return this.error.kind === "outdated" || (this.error.kind === "none" && error.message === this.#failureText);
+  }
 
   get isRunning() {
     return this.#runIds.size > 0;
@@ -35,7 +46,8 @@ export class ClientState {
   }
 
   /** @param {ChatEvent} event */
-  observe({ type, runId, messageId, role }) {
+  observe({ type, runId, messageId, role, message }) {
+    if (type === "RUN_ERROR") this.#failureText = message;
     if (MESSAGE_START_TYPES.includes(type)) this.#isWaitingForAnswer = role === "user";
     if (type === "MESSAGES_SNAPSHOT") this.#isWaitingForAnswer = this.isRunning;
     if (type === "RUN_STARTED") this.#runIds.add(runId);

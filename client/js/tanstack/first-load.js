@@ -9,18 +9,24 @@ export class FirstLoad {
   /** @type {((error: unknown) => void)[]} */
   #waiters = [];
   #failureCount = 0;
+  #isLoaded = false;
 
   /**
    * @param {Backend} backend
    * @param {AbortSignal} signal
    */
   constructor(backend, signal) {
-    const load = () =>
-      backend.loadHistory(signal).catch((error) => {
+    const load = async () => {
+      try {
+        const history = await backend.loadHistory(signal);
+        this.#isLoaded = true;
+        return history;
+      } catch (error) {
         this.#failureCount++;
         if (this.#failureCount >= MAX_FAILURES) this.rejectWaiters(error);
         throw error;
-      });
+      }
+    };
     /** It has no result if the page has unsubscribed. */
     this.history = backend.retry(load, signal).catch((error) => {
       if (!signal.aborted) throw error;
@@ -33,6 +39,7 @@ export class FirstLoad {
    * @returns {Promise<unknown>}
    */
   wait() {
+    if (this.#isLoaded) return Promise.resolve(undefined);
     return new Promise((resolve) => {
       this.history.then(() => resolve(undefined), resolve);
       this.#waiters.push(resolve);

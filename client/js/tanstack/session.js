@@ -72,8 +72,9 @@ export class Session {
     this.#backend = backend;
   }
 
-  get isErrorOutdated() {
-    return this.#client.error.kind === "outdated";
+  /** @param {Error} error */
+  isOutdated(error) {
+    return this.#client.isOutdated(error);
   }
 
   /** @param {AbortSignal} signal */

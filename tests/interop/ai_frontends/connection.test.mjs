@@ -127,6 +127,16 @@ test("a history that arrives during onResponse does not count as removed", async
   assert.deepEqual(textOf(await app.messages()), [...texts, "text", "An answer"]);
 });
 
+test("an earlier failure that arrives during onResponse does not outlast the next answer", async (t) => {
+  const app = new Application(t);
+  await (await app.open()).sendMessage("failure");
+  const page = app.createPage({ onResponse: () => eventually(() => assert.ok(page.currentError())) });
+  page.subscribe();
+  await page.sendMessage("text");
+  await waitForText([page], ["failure", "An ", "text", "An answer"]);
+  assert.equal(page.currentError(), undefined);
+});
+
 test("an interrupting question keeps the answer that its page has not received", async (t) => {
   const app = new Application(t);
   const network = new Network();

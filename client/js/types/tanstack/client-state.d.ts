@@ -16,11 +16,16 @@ export declare class ClientState {
     requestId: string;
     /** @type {ErrorState} */
     error: ErrorState;
+    /**
+     * Return whether the chat has recovered from the client's error.
+     * @param {Error} error
+     */
+    isOutdated(error: Error): boolean;
     get isRunning(): boolean;
     /** @param {string} requestId */
     startRequest(requestId: string): void;
     /** @param {ChatEvent} event */
-    observe({ type, runId, messageId, role }: ChatEvent): void;
+    observe({ type, runId, messageId, role, message }: ChatEvent): void;
     /**
      * Mark the error as outdated, unless it reports the latest response or a request that has not been stored.
      * @param {string} responseId The chat's latest response.

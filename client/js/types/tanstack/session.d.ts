@@ -21,7 +21,8 @@ export declare class Session {
     #private;
     /** @param {Backend} backend */
     constructor(backend: Backend);
-    get isErrorOutdated(): boolean;
+    /** @param {Error} error */
+    isOutdated(error: Error): boolean;
     /** @param {AbortSignal} signal */
     subscribe(signal: AbortSignal): AsyncGenerator<ChatEvent, void, unknown>;
     /**
