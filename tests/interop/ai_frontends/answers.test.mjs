@@ -53,9 +53,9 @@ test("a live page gets all drafts, and pages that miss the compaction can approv
   const live = app.createPage({ onCustomEvent: (name) => names.push(name) });
   const network = new EventEmitter();
   const online = once(network, "online");
-  const lagging = [undefined, url].map((readUrl) => {
+  const lagging = [undefined, cluster.urlOf("")].map((readUrl) => {
     async function fetchLate(target, init) {
-      if (String(target).includes("long-poll")) await online;
+      if (String(target).includes("live=")) await online;
       return String(target).startsWith(API) ? app.chats(new Request(target, init)) : fetch(target, init);
     }
     const connection = chatConnection({ api: `${API}/chat`, url: readUrl, fetch: fetchLate, onRetry() {} });
