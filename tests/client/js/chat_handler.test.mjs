@@ -363,7 +363,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
   });
 });
 
-// These tests block the event loop, so they must not run beside those with short leases and TTLs.
+// These tests run separately, because they block the event loop long enough for short leases and TTLs to expire.
 describe("createChatHandler with large or invalid input", { timeout: 240_000 }, () => {
   it("continues a chat after answers that exceed the size of an append", async () => {
     const deltas = Array(20).fill("x".repeat(100_000));

@@ -28,7 +28,7 @@ const LOCAL_TOOLS = {
       yield "sunny";
     },
   },
-  book: { inputSchema, needsApproval: true, execute: () => assert.fail("nobody has approved the call") },
+  book: { inputSchema, needsApproval: true, execute: () => assert.fail("the tool ran without an approval") },
 };
 
 /** Call a model that sends the responses. Return its requests, and the UI message chunks before any error. */
