@@ -168,10 +168,10 @@ nightly-browser: node $(VENV)/.nightly ## Example applications, the Python tutor
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
 	$(NIGHTLY)
 
-nightly-ai-frontends: node $(VENV)/.nightly ## The AI SDK and TanStack AI in Node.js, with generated sequences of user actions
+nightly-ai-frontends: node ## The AI SDK and TanStack AI in Node.js, with generated sequences of user actions
 	$(NIGHTLY)
 
-nightly-ai-typescript: node $(VENV)/.nightly ## The same sequences of user actions against the TypeScript chat backends
+nightly-ai-typescript: node ## The same sequences of user actions against the TypeScript chat backends
 	$(NIGHTLY)
 
 nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing; time limits of task queues
