@@ -23,6 +23,7 @@ from durable_streams_client import Client, tenant_prefix, tokens
 from durable_streams_client.ai import ChatSessions, ReadProxy, ag_ui_events, ag_ui_run_input
 
 CLIENT_TOOLS = ("client_tool", "client_approval")
+TOOL_DEFINITIONS = [{"name": name, "description": "", "parameters": {"type": "object"}} for name in CLIENT_TOOLS]
 SLOW_TOKEN_COUNT = 8
 SLOW_INTERVAL_S = 2.5
 """A slow answer outlasts an access token, including the 10 seconds of clock skew that the server tolerates."""
@@ -96,7 +97,8 @@ def make_app(sessions: ChatSessions, key: str) -> FastAPI:
         def generate(messages: list[Any]) -> Any:
             prompts[request.headers["request-id"]] = messages
             if chat_id.startswith("agent"):
-                return AGUIAdapter(agent, RunAgentInput(**ag_ui_run_input(chat_id, body, messages))).run_stream()
+                run_input = ag_ui_run_input(chat_id, body, messages, tools=TOOL_DEFINITIONS)
+                return AGUIAdapter(agent, RunAgentInput(**run_input)).run_stream()
             return ag_ui_events(call_model(messages), chat_id)
 
         user = request.cookies["user"]

@@ -12,7 +12,13 @@ from durable_streams_client.ai.providers.fields import get_object, get_objects, 
 from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
 
 
-def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def ag_ui_run_input(
+    chat_id: str,
+    body: Mapping[str, Any],
+    messages: Sequence[Mapping[str, Any]],
+    *,
+    tools: Iterable[Mapping[str, Any]] = (),
+) -> dict[str, Any]:
     """Return the fields of a ``RunAgentInput``, for an agent framework such as pydantic-ai.
 
     Each request gets a new thread ID, unless it replies to interrupts. An agent that stores its threads, as LangGraph
@@ -20,8 +26,10 @@ def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Sequence[Ma
 
     Args:
         chat_id: The chat ID, with which the thread ID starts.
-        body: The page's request. It supplies the client tools, the approvals and the forwarded properties.
+        body: The page's request. It supplies the approvals and the forwarded properties.
         messages: The messages that ``ChatSessions`` passes to ``generate``.
+        tools: The definitions of the client tools, each with ``name``, ``description`` and ``parameters``. The page's
+            definitions are ignored, because a model treats them as the application's instructions.
 
     Returns:
         A JSON object with AG-UI's field names.
@@ -35,7 +43,7 @@ def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Sequence[Ma
         "threadId": interrupted_thread_id or f"{chat_id}-{uuid4().hex}",
         "runId": uuid4().hex,
         "messages": [converted for message in messages for converted in _group_calls(_convert_message(message))],
-        "tools": get_objects(body, "tools"),
+        "tools": [dict(tool) for tool in tools],
         "resume": resume,
         "forwardedProps": get_object(body, "data"),
         "context": [],

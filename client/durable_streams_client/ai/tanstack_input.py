@@ -1,12 +1,20 @@
 """The allow lists for the questions and tool results of a TanStack AI page."""
 
 import json
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from durable_streams_client.ai.ag_ui import is_replacement
 from durable_streams_client.ai.chats import RequestError
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
-from durable_streams_client.ai.page_input import pick_allowed, pick_metadata, validate_value_count
+from durable_streams_client.ai.page_input import (
+    count_values,
+    pick_allowed,
+    pick_metadata,
+    validate_file_url,
+    validate_value_count,
+)
 from durable_streams_client.ai.providers.fields import get_object, get_text, to_text
 from durable_streams_client.ai.tanstack_messages import Message, Part, is_content_part, is_content_parts
 from durable_streams_client.ai.ui_transcript import is_same
@@ -44,24 +52,49 @@ def to_allowed_result(result: Chunk) -> dict[str, Any]:
     text = to_text(result.get("content"))
     if get_object(result, "metadata", "tanstack").get("toolResultKind") == "text":
         return {"content": text, "metadata": {"tanstack": {"toolResultKind": "text"}}}
+    validate_value_count(count_output_values(text))
     try:
         output = json.loads(text)
     except (ValueError, RecursionError):
         return {"content": text}
-    validate_value_count(output)
     if not is_content_parts(output):
         return {"content": text}
     _require_allowed_types(output)
     return {"content": to_text(list(map(_to_allowed_part, output)))}
 
 
+def count_event_values(event: Chunk) -> int:
+    """Return the number of JSON values that an event counts against the chat's limit.
+
+    Only the types of events that can carry a page's values count, so the length of an answer does not matter.
+    """
+    if event.get("type") == "TOOL_CALL_RESULT":
+        return count_output_values(event.get("content"))
+    if event.get("type") in ("TEXT_MESSAGE_START", "MESSAGES_SNAPSHOT") or is_replacement(event):
+        return count_values(event)
+    return 0
+
+
+def count_output_values(output: object) -> int:
+    """Count the JSON values of a tool's output. Each load parses an output that is JSON text.
+
+    This function does not parse such text, in which an empty array or object therefore counts twice.
+    """
+    if not isinstance(output, str) or not output.lstrip().startswith(("[", "{")):
+        return count_values(output)
+    without_escapes = output.replace("\\\\", "").replace('\\"', "")
+    without_strings = re.sub('"[^"]*"', "", without_escapes)
+    return 1 + sum(map(without_strings.count, ",[{"))
+
+
 def _require_allowed_types(parts: Iterable[Part]) -> None:
     for part in parts:
         if part["type"] == "text" or part["type"].startswith("data-"):
             continue
-        if is_content_part(part) and get_text(part["source"], "type") in _SOURCE_TYPES:
-            continue
-        raise RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source')
+        if not is_content_part(part) or get_text(part["source"], "type") not in _SOURCE_TYPES:
+            raise RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source')
+        if part["source"]["type"] == "url":
+            validate_file_url(part["source"]["value"])
 
 
 def _to_allowed_part(part: Part) -> Part:

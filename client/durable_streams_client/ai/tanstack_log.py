@@ -20,11 +20,23 @@ from durable_streams_client.ai.ag_ui import (
 from durable_streams_client.ai.ag_ui_compaction import select_retained
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.page_input import require_capacity, validate_message_count, validate_value_count
+from durable_streams_client.ai.page_input import (
+    count_values,
+    require_capacity,
+    validate_chat_value_count,
+    validate_message_count,
+    validate_value_count,
+)
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
-from durable_streams_client.ai.tanstack_input import resolve_question, to_allowed_result
+from durable_streams_client.ai.tanstack_input import (
+    count_event_values,
+    count_output_values,
+    resolve_question,
+    to_allowed_result,
+)
 from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, needs_library
 from durable_streams_client.ai.tanstack_prompt import UNANSWERED_CALL_ERROR, is_hosted_call
+from durable_streams_client.ai.versions import select_removed
 from durable_streams_client.types import START, Offset
 
 Status = Literal["finished", "stopped", "failed"]
@@ -74,6 +86,8 @@ class ChatLog:
         self._events: list[Chunk] = []
         self.size_bytes = 0
         """The number of bytes that have been read from the stream."""
+        self._value_count = 0
+        """The number of JSON values that count against the chat's limit."""
         self._compacted_count = 0
         """The number of events before the latest compaction. Pages cannot rely on their offsets."""
         self._builder = MessageBuilder()
@@ -129,6 +143,9 @@ class ChatLog:
     def _apply(self, event: Chunk, count: int) -> None:
         """Apply an event that ends ``count`` events after ``tail``."""
         self._events.append(event)
+        # An agent can repeat all messages in each response, which would soon fill an ordinary chat.
+        if not (self.open_items.response_id and event.get("type") == "MESSAGES_SNAPSHOT"):
+            self._value_count += count_event_values(event)
         if is_replacement(event):
             self._apply_replacement(event)
         else:
@@ -211,15 +228,14 @@ class ChatLog:
         self._library_start = None  # A page cannot replay this event.
         if not event["value"].get("byBackend"):
             return
-        current = _index(self._builder.messages)
-        for key, override in self._overrides.items():
-            if override.replacement is None and key in current:  # The backend has restored the message.
-                self._overrides[key] = override._replace(replacement=current[key])
-        changed = {key: _Override([], current.get(key)) for key in _index(self._builder.removed[old_count:])}
-        for version in self._builder.removed:
-            if version["id"] in changed:
-                changed[version["id"]].withdrawn_parts.append(version["parts"])
-        self._overrides |= changed
+        for item in event["value"]["add"]:
+            key = item if isinstance(item, str) else item["id"]
+            override = self._overrides.get(key)
+            if override is not None and override.replacement is None:  # The backend has restored the message.
+                self._overrides[key] = override._replace(replacement=self._builder.find(key))
+        for key in _index(self._builder.removed[old_count:]):
+            withdrawn_parts = [version["parts"] for version in self._builder.removed_by_id[key]]
+            self._overrides[key] = _Override(withdrawn_parts, self._builder.find(key))
 
     def build_messages(self, checkpoint: Checkpoint | None = None) -> list[Message]:
         """Return a copy of the messages at a checkpoint, or by default at the tail."""
@@ -233,14 +249,7 @@ class ChatLog:
 
     def build_removed_messages(self) -> list[Message]:
         """Return a copy of each message and version that is no longer in the conversation, oldest first."""
-        seen = {message["id"]: [message] for message in self._builder.messages}
-        removed = []
-        for message in self._builder.removed:
-            versions = seen.setdefault(message["id"], [])
-            if message not in versions:
-                versions.append(message)
-                removed.append(repair_surrogates(message))
-        return removed
+        return list(map(repair_surrogates, select_removed(self._builder.removed, self._builder.messages)))
 
     def find_checkpoint(self) -> Checkpoint:
         """Return the latest position from which a new page reaches the same state as the open pages.
@@ -318,7 +327,11 @@ class ChatLog:
         require_capacity(messages, [*self._builder.removed, *stored])
         interrupted_ids = [call_id for call_id in _find_unanswered_calls(messages) if call_id not in pending]
         events = self._encode_change(stored, messages, body)
-        return [*events, *map(_encode_result, results), *_encode_interruptions(interrupted_ids)]
+        events += [*map(_encode_result, results), *_encode_interruptions(interrupted_ids)]
+        # The response can store a payload as the result of a tool.
+        payload_count = sum(count_output_values(entry.get("payload")) for entry in get_objects(body, "resume"))
+        validate_chat_value_count(self._value_count + sum(map(count_event_values, events)) + payload_count)
+        return events
 
     def _restore_answer_id(self, sent: list[Message]) -> None:
         """Give the stored ID to an answer that a page has sent before the response named it.
@@ -480,7 +493,7 @@ def parse_request(body: Any) -> Chunk:
     Raises:
         RequestError: The request is invalid.
     """
-    validate_value_count(body)
+    validate_value_count(count_values(body))
     if isinstance(body, dict) and isinstance(body.get("messages"), list):
         body = {**body, "messages": list(map(_drop_stored_content, body["messages"]))}
     validate_messages(body, _is_valid_message)

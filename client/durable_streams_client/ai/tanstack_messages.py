@@ -42,7 +42,7 @@ def _is_conversation_message(message: Chunk) -> bool:
     return message.get("role") != "activity" and "subagentRunId" not in message
 
 
-@dataclass
+@dataclass(eq=False)
 class _Draft:
     """A message, and the state for adding deltas to it."""
 
@@ -53,6 +53,14 @@ class _Draft:
     thinking: Part | None = None
     is_structured: bool = False
     """Whether text deltas belong to the structured output."""
+    is_removed: bool = False
+
+    def reset(self) -> None:
+        """Forget the state for adding deltas."""
+        self.text = None
+        self.is_after_tool_call = False
+        self.thinking = None
+        self.is_structured = False
 
 
 class MessageBuilder:
@@ -64,17 +72,22 @@ class MessageBuilder:
         self._run_count = 0
         self.removed: list[Message] = []
         """The messages and versions that have left the conversation, oldest first. Some may have returned since."""
-        self._load([])
+        self.removed_by_id: dict[str, list[Message]] = {}
+        """The entries of ``removed`` by their IDs, without consecutive duplicates."""
+        self._drafts: list[_Draft] = []
+        self._by_id: dict[str, _Draft] = {}
+        self._calls: dict[str, tuple[Message, Part]] = {}
+        """The last call with each ID."""
+        self._call_stacks: dict[str, list[tuple[_Draft, Part]]] = {}
+        """All calls with each ID, because a model can reuse one."""
+        self._changed_drafts: set[_Draft] = set()
+        """The messages that have had events since the latest replacement."""
+        self._reset_deltas()
 
-    def _load(self, messages: Iterable[Message]) -> None:
-        self._drafts: list[_Draft] = [_Draft(message) for message in messages]
-        self._by_id = {draft.message["id"]: draft for draft in self._drafts}
-        self._calls: dict[str, tuple[Message, Part]] = {
-            part["id"]: (draft.message, part)
-            for draft in self._drafts
-            for part in draft.message["parts"]
-            if part.get("type") == "tool-call"
-        }
+    def _reset_deltas(self) -> None:
+        for draft in self._changed_drafts:
+            draft.reset()
+        self._changed_drafts.clear()
         self._thinking_by_id: dict[str, Part] = {}
         self._run_drafts: list[_Draft] = []
         """The assistant messages of the current run."""
@@ -84,10 +97,52 @@ class MessageBuilder:
         """The state of each subagent that has had events, and the builder of its messages."""
         self._subagent_ids_by_call: dict[str, str] = {}
 
-    def _replace(self, messages: list[Message]) -> None:
-        new_by_id = {message["id"]: message for message in messages}
-        self.removed += [old for old in self.messages if new_by_id.get(old["id"]) != old]
-        self._load(messages)
+    def _replace(self, keep: int, added: list[Message]) -> None:
+        """Replace the messages after the first ``keep``, without visiting the kept ones."""
+        new_by_id = {message["id"]: message for message in added}
+        for draft in self._drafts[keep:]:
+            self._unindex(draft)
+            if new_by_id.get(draft.message["id"]) != draft.message:
+                self._track_removal(draft.message)
+        del self._drafts[keep:]
+        self._reset_deltas()
+        for message in added:
+            draft = _Draft(message)
+            self._drafts.append(draft)
+            self._by_id[message["id"]] = draft
+            for call in _find_calls(message):
+                self._index_call(draft, call)
+
+    def _track_removal(self, message: Message) -> None:
+        self.removed.append(message)
+        versions = self.removed_by_id.setdefault(message["id"], [])
+        if not versions or versions[-1] is not message:
+            versions.append(message)
+
+    def _index_call(self, draft: _Draft, call: Part) -> None:
+        self._calls[call["id"]] = draft.message, call
+        self._call_stacks.setdefault(call["id"], []).append((draft, call))
+
+    def _unindex(self, draft: _Draft) -> None:
+        draft.is_removed = True
+        self._by_id.pop(draft.message["id"], None)
+        for call in _find_calls(draft.message):
+            stack = self._call_stacks[call["id"]]
+            while stack and stack[-1][0].is_removed:
+                stack.pop()
+            if stack:
+                owner, earlier_call = stack[-1]
+                self._calls[call["id"]] = owner.message, earlier_call
+            else:
+                self._calls.pop(call["id"], None)
+
+    def find(self, message_id: str) -> Message | None:
+        """Return the message with this ID, if it is in the conversation."""
+        draft = self._by_id.get(message_id)
+        return None if draft is None else draft.message
+
+    def _find_latest(self, message_id: str) -> Message:
+        return self.find(message_id) or self.removed_by_id[message_id][-1]
 
     @property
     def messages(self) -> list[Message]:
@@ -118,7 +173,7 @@ class MessageBuilder:
             if (found := _find_subagent(self.messages, run_id)) is None:
                 return
             builder = MessageBuilder()
-            builder._load(found["messages"])
+            builder._replace(0, found["messages"])
             self._subagents[run_id] = found, builder
         subagent, builder = self._subagents[run_id]
         if event["type"] == "SUBAGENT_STARTED" and event["subagentRunId"] == run_id:
@@ -164,11 +219,10 @@ class MessageBuilder:
                 subagent |= {name: event[name] for name in names if name in event}
                 self._draft(None).message["parts"].append({"type": "subagent", "subagent": subagent})
             case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
-                self._replace(_convert_snapshot(messages, self._by_id, self._calls))
+                self._replace(0, _convert_snapshot(messages, self._by_id, self._calls))
             case {"value": {"keep": keep, "add": items}} if is_replacement(event):
-                versions = self.index_versions()
-                added = [versions[item] if isinstance(item, str) else _convert_message(item) for item in items]
-                self._replace([*self.messages[:keep], *added])
+                added = [self._find_latest(item) if isinstance(item, str) else _convert_message(item) for item in items]
+                self._replace(keep, added)
             case {"type": "CUSTOM", "name": "structured-output.start", "value": dict(value)}:
                 self._structured_draft(value).is_structured = True
             case {"type": "CUSTOM", "name": "structured-output.complete", "value": dict(value)}:
@@ -193,8 +247,9 @@ class MessageBuilder:
             self._by_id[draft.message["id"]] = draft
             if message_id is None:
                 self._unnamed = draft
-        if draft.message["role"] == "assistant" and not any(other is draft for other in self._run_drafts):
+        if draft.message["role"] == "assistant" and draft not in self._run_drafts:
             self._run_drafts.append(draft)
+        self._changed_drafts.add(draft)
         return draft
 
     def _structured_draft(self, value: Chunk) -> _Draft:
@@ -265,7 +320,7 @@ class MessageBuilder:
             call["state"] = "awaiting-input"
             _merge_metadata(call, event.get("metadata"))
             draft.message["parts"].append(call)
-            self._calls[call_id] = draft.message, call
+            self._index_call(draft, call)
 
     def _apply_reasoning(self, event: Chunk) -> None:
         if event["type"] == "REASONING_MESSAGE_START":
@@ -324,11 +379,18 @@ class MessageBuilder:
             last = self._run_drafts[-1]
             parts = last.message["parts"]
             if parts and all(part.get("type") == "text" and not part["content"].strip() for part in parts):
-                self._drafts = [draft for draft in self._drafts if draft is not last]
-                del self._by_id[last.message["id"]]
+                index = next(index for index in reversed(range(len(self._drafts))) if self._drafts[index] is last)
+                del self._drafts[index]
+                self._unindex(last)
         self._run_drafts = []
         self._unnamed = None
         self._thinking_by_id = {}
+
+
+def _find_calls(message: Message) -> list[Part]:
+    if message["role"] == "user":  # A page can repeatedly move a question that has very many parts.
+        return []
+    return [part for part in message["parts"] if part.get("type") == "tool-call"]
 
 
 def _get_final_text(message: Message) -> str:

@@ -16,9 +16,12 @@ from uuid import uuid4
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.page_input import (
+    count_values,
     pick_allowed,
     pick_metadata,
     require_capacity,
+    validate_chat_value_count,
+    validate_file_url,
     validate_message_count,
     validate_value_count,
 )
@@ -48,7 +51,7 @@ def parse_request(body: Any) -> Chunk:
     Raises:
         RequestError: The request is invalid.
     """
-    validate_value_count(body)
+    validate_value_count(count_values(body))
     if isinstance(body, dict) and "message" in body:
         body = {"messages": [body["message"]], **body}
     validate_messages(body, _is_message)
@@ -113,6 +116,7 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
             _require_kept(messages, kept)
         answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
     require_capacity(messages, transcript.all_versions)
+    validate_chat_value_count(transcript.count_values_with([*messages, answer]))
     metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
     return [*messages, {**answer, "metadata": metadata}]
 
@@ -228,6 +232,9 @@ def _resolve_question(transcript: Transcript, sent: Message) -> Message:
     for version in transcript.find_versions(sent["id"]):
         if is_same(_to_allowed_question(version), question):
             return version
+    for part in question["parts"]:
+        if part["type"] == "file":
+            validate_file_url(part["url"])
     return question
 
 

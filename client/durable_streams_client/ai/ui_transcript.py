@@ -19,8 +19,10 @@ import re
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
+from durable_streams_client.ai.page_input import count_values
 from durable_streams_client.ai.providers.fields import get_object, get_text
 from durable_streams_client.ai.ui_interruptions import Message, Part
+from durable_streams_client.ai.versions import select_removed
 
 _CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
 
@@ -48,6 +50,8 @@ class Transcript:
         self._used_approvals: dict[str, set[str]] = {}
         """The IDs of the approvals that the last response to each message has received."""
         self._changes: list[_Change] = []
+        self._stored: list[Chunk] = []
+        """The records and the retained results. Only a request needs to count their values."""
         self.result: Message | None = None
         """The last message, with what the newest response has written so far. It is None after an update."""
         self.response_ids: list[str] = []
@@ -66,15 +70,8 @@ class Transcript:
     @property
     def removed_messages(self) -> list[Message]:
         """The messages and versions that are no longer in the conversation."""
-        current = {message["id"]: message for message in self.messages}
-        removed = []
-        for message_id, versions in self._removed.items():
-            seen = [current.get(message_id)]
-            for message in versions:
-                if not any(is_same(message, other) for other in seen):
-                    seen.append(message)
-                    removed.append(message)
-        return removed
+        removed = [message for versions in self._removed.values() for message in versions]
+        return select_removed(removed, self.messages)
 
     @property
     def all_versions(self) -> list[Message]:
@@ -145,6 +142,13 @@ class Transcript:
 
     def encode(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> bytes:
         """Return the record that makes ``messages`` the conversation."""
+        return encode_chunk(self._to_record(messages, response_id, is_update=is_update, retains_result=retains_result))
+
+    def count_values_with(self, messages: list[Message]) -> int:
+        """Return the number of JSON values that the chat would store with ``messages`` as its conversation."""
+        return count_values([*self._stored, self._to_record(messages, "", is_update=False, retains_result=False)])
+
+    def _to_record(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> Chunk:
         keep = 0
         for old, new in zip(self.messages, messages, strict=False):
             if not is_same(old, new):
@@ -164,7 +168,7 @@ class Transcript:
             record["retained"] = [*self.retained_ids, self.response_ids[-1]]
         elif self.result is not None:
             record["result"] = _compress(self.result, self._logged[self.result["id"]])
-        return encode_chunk(record)
+        return record
 
     def retains_result(self, record: Chunk) -> bool:
         """Return whether ``result`` must be read to the end of its response before ``record`` is applied."""
@@ -172,11 +176,14 @@ class Transcript:
 
     def apply(self, record: Chunk) -> None:
         """Apply the next record of the log."""
+        self._stored.append(record)
         if "terminal" in record:
             self._store(record["result"])
             self.result = self._logged[record["result"]["id"]]
             self.compacted[record["responseId"]] = record["terminal"]
             return
+        if self.result is not None and self.retains_result(record):
+            self._stored.append(_compress(self.result, self._logged[self.result["id"]]))
         if result := self.result if self.retains_result(record) else record["result"]:
             self._store(result)
         self.result = None

@@ -5,7 +5,14 @@
 // remove any message if its `lastResponseId` proves that the page has shown the whole chat. Without that field, it may
 // remove only the message that it edits or regenerates, and the later ones.
 import { RequestError } from "../chats/errors.js";
-import { pickAllowed, pickMetadata, requireCapacity, validateMessageCount } from "../chats/input.js";
+import {
+  pickAllowed,
+  pickMetadata,
+  requireCapacity,
+  validateChatValueCount,
+  validateFileUrl,
+  validateMessageCount,
+} from "../chats/input.js";
 import {
   copyJson,
   createMatcher,
@@ -100,6 +107,7 @@ export function applyRequest(transcript, request, responseId, clientTools) {
     requireKept(messages, kept);
   }
   requireCapacity(messages, transcript.allVersions);
+  validateChatValueCount(transcript.countValuesWith([...messages, answer]));
   return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
 }
 
@@ -167,7 +175,12 @@ function resolve(transcript, sent, clientTools) {
 function resolveQuestion(transcript, sent) {
   const question = toAllowedQuestion(sent);
   const isEcho = createMatcher(question);
-  return transcript.findVersions(sent.id).find((version) => isEcho(toAllowedQuestion(version))) ?? question;
+  const stored = transcript.findVersions(sent.id).find((version) => isEcho(toAllowedQuestion(version)));
+  if (stored) return stored;
+  for (const part of question.parts) {
+    if (part.type === "file") validateFileUrl(part.url);
+  }
+  return question;
 }
 
 /**

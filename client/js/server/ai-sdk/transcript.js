@@ -1,5 +1,8 @@
 // The messages of an AI SDK chat, and the log records that change them, without I/O.
+
+import { countValues } from "../chats/input.js";
 import { createMatcher, isSame } from "../chats/json.js";
+import { selectRemoved } from "../chats/versions.js";
 import { encodeUtf8 } from "../encoding.js";
 
 /** @import { Chunk, Message, Part } from "./messages.js" */
@@ -40,6 +43,8 @@ export class Transcript {
   #usedApprovals = new Map();
   /** @type {{keep: number, oldIds: string[]}[]} For each record, how many messages it has kept, and the others' IDs. */
   #changes = [];
+  /** The number of JSON values in the records and the retained results. */
+  #valueCount = 0;
   /** @type {Message | undefined} The message that the newest response extends, as it was at the start. */
   extendedMessage;
   /** @type {Message | undefined} The last message, with what the newest response has written so far. */
@@ -69,11 +74,8 @@ export class Transcript {
 
   /** The messages and versions that are no longer in the conversation. */
   get removedMessages() {
-    const current = new Map(this.messages.map((message) => [message.id, message]));
-    return [...this.#removed].flatMap(([id, removed]) => {
-      const versions = [current.get(id), ...removed];
-      return [...removed].filter((message, index) => versions.findIndex(createMatcher(message)) === index + 1);
-    });
+    const removed = [...this.#removed.values()].flatMap((versions) => [...versions]);
+    return selectRemoved(removed, this.messages);
   }
 
   /** All versions of all messages. It can have duplicates. */
@@ -172,6 +174,15 @@ export class Transcript {
   }
 
   /**
+   * Return the number of JSON values that the chat would store with `messages` as its conversation.
+   * @param {Message[]} messages
+   */
+  countValuesWith(messages) {
+    const record = this.toRecord(messages, { responseId: "", isUpdate: false, retainsResult: false });
+    return this.#valueCount + countValues(record);
+  }
+
+  /**
    * Return whether `result` must be read to the end of its response before a record is applied.
    * @param {LogRecord} record
    */
@@ -184,10 +195,14 @@ export class Transcript {
    * @param {LogRecord | CompactionRecord} record
    */
   apply(record) {
+    this.#valueCount += countValues(record);
     if ("terminal" in record) {
       this.result = this.#store(record.result);
       this.compacted.set(record.responseId, record.terminal);
       return;
+    }
+    if (this.result && this.retainsResult(record)) {
+      this.#valueCount += countValues(compress(this.result, this.#logged.get(this.result.id)));
     }
     const result = this.retainsResult(record) ? this.result : record.result;
     if (result) this.#conversation[this.#conversation.length - 1] = this.#store(result);

@@ -5,6 +5,9 @@ import { isObject } from "./json.js";
 const MAX_MESSAGES = 10_000;
 /** The maximum number of JSON values in all versions of a chat's user messages. */
 const MAX_QUESTION_VALUES = 250_000;
+const MAX_CHAT_VALUES = 1_000_000;
+/** A provider reads other schemes, such as `s3:` and `gs:`, with the application's credentials. */
+const ALLOWED_FILE_URL = /^(data:|https?:\/\/)/i;
 /** The keys of a message's metadata that frameworks interpret. All others belong to the application. */
 const RESERVED_METADATA_KEYS = ["tanstack", "pydantic_ai"];
 
@@ -32,8 +35,29 @@ export function requireCapacity(conversation, stored) {
   }
 }
 
+/**
+ * Throw a `RequestError` if a chat would store too many JSON values. Each load holds all of them in memory.
+ * @param {number} count
+ */
+export function validateChatValueCount(count) {
+  if (count > MAX_CHAT_VALUES) {
+    const limit = `${MAX_CHAT_VALUES} JSON values`;
+    throw new RequestError(`The chat would exceed ${limit}. Send a smaller message, or start a new chat.`, 413);
+  }
+}
+
+/**
+ * Throw a `RequestError` unless a page may supply this URL for a file.
+ * @param {string} url
+ */
+export function validateFileUrl(url) {
+  if (!ALLOWED_FILE_URL.test(url)) {
+    throw new RequestError('the URL of a file must start with "data:", "http://" or "https://"');
+  }
+}
+
 /** @param {unknown} value */
-function countValues(value) {
+export function countValues(value) {
   let count = 1;
   if (typeof value !== "object" || value === null) return count;
   for (const child of Object.values(value)) count += countValues(child);
