@@ -307,6 +307,13 @@ bench-scale: node $(VENV)/.bench ## Scale to a million streams, 11,000 readers, 
 	@$(REQUIRE) wrk=wrk
 	$(BIN)/python -m benchmarks.scale $(ARGS)
 
+bench-chat-cost: node ## Compare a Node.js chat backend's CPU time per token with resumable-stream and Redis; three minutes
+	@$(REQUIRE) redis-server=redis-server
+	$(BIN)/python -m benchmarks.chat_backends.cost $(ARGS)
+
+bench-chat-isolation: node ## Measure the time to first token next to 2,000 idle tabs and attackers (ARGS="--backends python-ai-sdk")
+	$(BIN)/python -m benchmarks.chat_backends.isolation $(ARGS)
+
 bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; ARGS="--scenario tenants" for 10,000 tenants
 	@$(REQUIRE) $(POSTGRES)
 	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)

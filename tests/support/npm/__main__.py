@@ -1,4 +1,4 @@
-"""Update the lock file of every npm project in ``client/``, ``tests/`` and ``tools/``."""
+"""Update the lock file of every npm project in ``benchmarks/``, ``client/``, ``tests/`` and ``tools/``."""
 
 import subprocess
 
@@ -9,7 +9,9 @@ OPTIONS = ["--package-lock-only", "--omit-lockfile-registry-resolved", "--no-aud
 
 
 def main() -> None:
-    manifests = [JS_PACKAGE / "package.json", *ROOT.glob("tests/**/package.json"), *ROOT.glob("tools/**/package.json")]
+    manifests = [JS_PACKAGE / "package.json"]
+    for directory in ("benchmarks", "tests", "tools"):
+        manifests += ROOT.glob(f"{directory}/**/package.json")
     for manifest in sorted(manifests):
         if "node_modules" not in manifest.parts:
             print(manifest.relative_to(ROOT), flush=True)

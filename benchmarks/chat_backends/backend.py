@@ -1,0 +1,127 @@
+"""The Python backends of ``isolation.py``, which write over gRPC. The header ``User`` stands in for a login."""
+
+import argparse
+import asyncio
+import os
+import socket
+import uuid
+from collections.abc import AsyncIterator
+
+import uvicorn
+import uvloop
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Mount, Route
+
+from durable_streams_client import Client, Tls, tenant_prefix, tokens
+from durable_streams_client.ai import ChatSessions, ReadProxy, UIMessageStreams
+from tests.support.server_process import LOOPBACK
+
+LONG_ANSWER_TOKENS = 1000
+TOKEN_INTERVAL_S = 0.02
+KEEP_ALIVE_S = 3600
+TOKEN_TTL_S = 24 * 3600
+
+
+async def generate_tokens(chat_id: str) -> AsyncIterator[str]:
+    """Yield the first token at once. More follow only if the chat's ID starts with "long"."""
+    yield "<first>"
+    if not chat_id.startswith("long"):
+        return
+    for _ in range(LONG_ANSWER_TOKENS):
+        await asyncio.sleep(TOKEN_INTERVAL_S)
+        yield " word"
+
+
+async def generate_chunks(chat_id: str) -> AsyncIterator[dict[str, str]]:
+    yield {"type": "text-start", "id": "text"}
+    async for delta in generate_tokens(chat_id):
+        yield {"type": "text-delta", "id": "text", "delta": delta}
+    yield {"type": "text-end", "id": "text"}
+    yield {"type": "finish"}
+
+
+async def generate_events(chat_id: str) -> AsyncIterator[dict[str, str]]:
+    run = {"threadId": chat_id, "runId": uuid.uuid4().hex}
+    message_id = uuid.uuid4().hex
+    yield {"type": "RUN_STARTED", **run}
+    yield {"type": "TEXT_MESSAGE_START", "messageId": message_id, "role": "assistant"}
+    async for delta in generate_tokens(chat_id):
+        yield {"type": "TEXT_MESSAGE_CONTENT", "messageId": message_id, "delta": delta}
+    yield {"type": "TEXT_MESSAGE_END", "messageId": message_id}
+    yield {"type": "RUN_FINISHED", **run}
+
+
+def create_ai_sdk_routes(chats: UIMessageStreams) -> list[BaseRoute]:
+    async def send(request: Request) -> Response:
+        body = await request.json()
+        chat_id = body["id"]
+        user = request.headers["user"]
+        return await chats.send_response(chat_id, body, lambda _: generate_chunks(chat_id), tenant=user)
+
+    async def load(request: Request) -> Response:
+        return await chats.history_response(request.path_params["id"], tenant=request.headers["user"])
+
+    async def resume(request: Request) -> Response:
+        return await chats.resume_response(request.path_params["id"], tenant=request.headers["user"])
+
+    async def poll(request: Request) -> Response:
+        after = request.query_params["after"]
+        return await chats.changes_response(request.path_params["id"], after, tenant=request.headers["user"])
+
+    return [
+        Route("/api/chat", send, methods=["POST"]),
+        Route("/api/chat/{id}", load),
+        Route("/api/chat/{id}/stream", resume),
+        Route("/api/chat/{id}/changes", poll),
+    ]
+
+
+def create_tanstack_routes(sessions: ChatSessions, proxy: ReadProxy) -> list[BaseRoute]:
+    async def send(request: Request) -> Response:
+        body = await request.json()
+        chat_id = request.path_params["id"]
+        user = request.headers["user"]
+        return await sessions.send_response(chat_id, body, lambda _: generate_events(chat_id), tenant=user)
+
+    async def load(request: Request) -> Response:
+        return await sessions.history_response(request.path_params["id"], tenant=request.headers["user"])
+
+    return [Route("/api/chat/{id}", send, methods=["POST"]), Route("/api/chat/{id}", load), Mount("/streams", proxy)]
+
+
+def is_allowed(request: Request, path: str) -> bool:
+    user = request.headers.get("user")
+    return user is not None and path.startswith(tenant_prefix(user))
+
+
+async def serve(routes: list[BaseRoute], port: int) -> None:
+    config = uvicorn.Config(Starlette(routes=routes), log_level="warning", timeout_keep_alive=KEEP_ALIVE_S)
+    with socket.create_server((LOOPBACK, port)) as listener:
+        print("ready to serve", flush=True)
+        await uvicorn.Server(config).serve([listener])
+
+
+async def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("frontend", choices=["ai-sdk", "tanstack"])
+    parser.add_argument("port", type=int)
+    parser.add_argument("node_url")
+    parser.add_argument("grpc_target")
+    parser.add_argument("ca_file")
+    options = parser.parse_args()
+    token = tokens.mint(os.environ["SIGNING_KEY"], all="*", subject="backend", ttl_s=TOKEN_TTL_S)
+    tls = Tls(options.ca_file)
+    async with Client(options.grpc_target, token=token, tls=tls) as client:
+        if options.frontend == "ai-sdk":
+            async with UIMessageStreams(client) as chats:
+                await serve(create_ai_sdk_routes(chats), options.port)
+        else:
+            proxy = ReadProxy(options.node_url, is_allowed, token=token, tls=tls)
+            async with ChatSessions(client) as sessions:
+                await serve(create_tanstack_routes(sessions, proxy), options.port)
+
+
+if __name__ == "__main__":
+    uvloop.run(main())
