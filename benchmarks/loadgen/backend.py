@@ -31,7 +31,7 @@ async def open_helper(targets: list[str]) -> AsyncIterator[StartResponse]:
 
         async def start(chat_id: str, deltas: Deltas) -> str:
             body = {"messages": [{"id": "question", "role": "user", "parts": [{"type": "text", "text": "Hello"}]}]}
-            response = await chats.send_response(chat_id, body, lambda _: deltas, tenant="benchmark", read_url="")
+            response = await chats.send_response(chat_id, body, lambda _: deltas, tenant=chat_id, read_url="")
             return response.headers["location"].removeprefix("/")
 
         yield start

@@ -10,7 +10,9 @@ from typing import Any, ParamSpec, TypedDict
 
 from starlette.responses import PlainTextResponse, Response
 
+from durable_streams_client.ai.chat_limits import WRITE_COST_S, ChatLimits
 from durable_streams_client.ai.chunks import JSON_TYPE, encode_chunk, repair_surrogates
+from durable_streams_client.ai.user_limits import UserLimitError
 from durable_streams_client.ai.writer import (
     DRAIN_TIMEOUT_S,
     FLUSH_INTERVAL_S,
@@ -115,6 +117,8 @@ def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[An
             return await handler(*args, **kwargs)
         except RequestError as error:
             return PlainTextResponse(str(error), error.status, NO_STORE)
+        except UserLimitError as error:
+            return PlainTextResponse(str(error), 429, {**NO_STORE, "Retry-After": "1"})
         except StreamNotFoundError:
             return PlainTextResponse("The chat was deleted.", 409, NO_STORE)
         except (TooLargeError, ResultTooLargeError, StreamFullError):
@@ -164,6 +168,7 @@ class ChatBackend(ResponseWriter, ABC):
         self._client = client
         self._prefix = prefix or self._default_prefix
         self._ttl_s = ttl_s
+        self._limits = ChatLimits()
 
     @abstractmethod
     async def send_response(
@@ -210,7 +215,8 @@ class ChatBackend(ResponseWriter, ABC):
         Raises:
             DurableStreamError: A stream could not be deleted. Repeat the call to delete the rest.
         """
-        await self.delete_chat(chat_id, tenant=tenant)
+        async with self._limits.admit(tenant, WRITE_COST_S):
+            await self.delete_chat(chat_id, tenant=tenant)
         return Response(None, 204, NO_STORE)
 
     async def delete_chat(self, chat_id: str, *, tenant: str) -> None:

@@ -21,7 +21,7 @@ from durable_streams_client._internal.encoding import resolve_token, validate_to
 from durable_streams_client._internal.tenants import find_tenant
 from durable_streams_client.ai.chunks import JSON_TYPE
 from durable_streams_client.ai.multiplex_filter import FORWARDED_PARAMS, MultiplexFilter, decode_request, is_valid_path
-from durable_streams_client.ai.user_limits import SMALL_BUFFER_BYTES, BufferMeter, Usage, UserLimitError, UserLimits
+from durable_streams_client.ai.user_limits import BufferMeter, Usage, UserLimitError, UserLimits, send_in_parts
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.ca_reloader import create_ca_hooks
 from durable_streams_client.transport.http.bodies import is_close_delimited
@@ -356,10 +356,8 @@ class _Relay:
                 self._meter.clear()
 
     async def _send_body(self, data: bytes) -> None:
-        """Send data in parts, because the ASGI server buffers a whole part for a browser that does not read."""
-        for start in range(0, len(data), SMALL_BUFFER_BYTES):
-            part = data[start : start + SMALL_BUFFER_BYTES]
-            await self._send({"type": "http.response.body", "body": part, "more_body": True})
+        if data:
+            await send_in_parts(self._send, {"type": "http.response.body", "body": data, "more_body": True})
 
     async def finish(self) -> None:
         """End the response normally."""

@@ -30,6 +30,7 @@ from durable_streams_client.ai.ag_ui import (
     validate_event,
 )
 from durable_streams_client.ai.ag_ui_compaction import is_discardable
+from durable_streams_client.ai.chat_limits import READ_COST_S, WRITE_COST_S, Meter, MeteredResponse, RequestMeter
 from durable_streams_client.ai.chats import (
     WRITE_TIMEOUT_S,
     ChatBackend,
@@ -87,6 +88,8 @@ class ChatSessions(ChatBackend):
             return await sessions.send_response(chat_id, body, generate, tenant=user)
 
     Use the instance as an async context manager for the lifetime of the application.
+
+    Each tenant has separate limits for the methods that return a response. A request over a limit waits or gets 429.
     """
 
     _default_prefix = "sessions"
@@ -129,16 +132,42 @@ class ChatSessions(ChatBackend):
             DurableStreamError: The chat could not be read or written.
         """
         validate_client_tools(client_tools)
-        request = await asyncio.to_thread(parse_request, body)
-        stream = self._chat_stream(chat_id, tenant)
-        log = await _read_log(stream, chat_id)
-        check = _SendCheck(before_send)
+        async with self._limits.admit(tenant, WRITE_COST_S) as meter:
+            meter.reserve_answer()
+            await meter.charge_upload(body)
+            request = await meter.to_thread(parse_request, body)
+            stream = self._chat_stream(chat_id, tenant)
+            return await self._send(
+                stream,
+                chat_id,
+                request,
+                generate,
+                meter,
+                client_tools=client_tools,
+                before_send=before_send,
+                on_finish=on_finish,
+            )
+
+    async def _send(
+        self,
+        stream: Stream,
+        chat_id: str,
+        request: Chunk,
+        generate: Generate,
+        meter: RequestMeter,
+        *,
+        client_tools: Collection[str],
+        before_send: BeforeSend | None,
+        on_finish: OnFinish | None,
+    ) -> Response:
+        log = await _read_log(stream, chat_id, meter)
+        check = _SendCheck(before_send, meter)
         if before_send is not None:
             try:
-                await check.run(log, await asyncio.to_thread(log.plan_request, request, client_tools))
+                await check.run(log, await meter.to_thread(log.plan_request, request, client_tools))
             except _RefusalError as refusal:
                 return refusal.response
-        await self._create_if_missing(stream, log)
+        await self._create_if_missing(stream, log, meter)
         old_title = log.title
         report_failure = partial(self._report_failure, stream.path)
         sink = _AgUiSink(
@@ -151,16 +180,16 @@ class ChatSessions(ChatBackend):
         )
 
         async def plan() -> list[Chunk]:
-            events = await asyncio.to_thread(log.plan_request, request, client_tools)
+            events = await meter.to_thread(log.plan_request, request, client_tools)
             await check.run(log, events)
             # Only chatConnection sends `runId`.
             return [*events, {**marker(RESPONSE_STARTED, sink.producer.id), "requestId": get_text(request, "runId")}]
 
         try:
             await sink.acquire_lease()
-            previous_id = await self._commit(stream, log, plan, sink.producer.id)
-            messages = await asyncio.to_thread(lambda: to_prompt(log.build_messages()))
-            has_discarded_events = await asyncio.to_thread(log.has_discarded_events)
+            previous_id = await self._commit(stream, log, plan, sink.producer.id, meter)
+            messages = await meter.to_thread(lambda: to_prompt(log.build_messages()))
+            has_discarded_events = await meter.to_thread(log.has_discarded_events)
             sink.set_context(log.messages_before_answer, follows_question=request["messages"][-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
@@ -176,13 +205,14 @@ class ChatSessions(ChatBackend):
 
         async def finalize() -> None:
             if on_finish is not None or has_discarded_events or sink.has_discardable_events:
-                await _finalize(stream, chat_id, sink.producer.id, on_finish)
+                await _finalize(stream, chat_id, sink.producer.id, on_finish, meter.for_background())
 
-        self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink, finalize)
+        writing = self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink, finalize)
+        meter.hold_until_done(writing)
         if log.title != old_title:
             await self._set_title(stream, log.title)
         after = get_text(request, "after")
-        return await _encode_history(stream, log, after, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
+        return await _encode_history(stream, log, meter, after, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
 
     @route
     async def history_response(self, chat_id: str, *, tenant: str, after: str = "") -> Response:
@@ -204,7 +234,9 @@ class ChatSessions(ChatBackend):
             DurableStreamError: The chat could not be read or created.
         """
         stream = self._chat_stream(chat_id, tenant)
-        return await _encode_history(stream, await self._open_log(stream, chat_id), after, HTTPStatus.OK)
+        async with self._limits.admit(tenant, READ_COST_S) as meter:
+            log = await self._open_log(stream, chat_id, meter)
+            return await _encode_history(stream, log, meter, after, HTTPStatus.OK)
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat's messages, including the stored part of a response in flight.
@@ -220,7 +252,7 @@ class ChatSessions(ChatBackend):
             ValueError: The chat ID or the tenant is invalid.
             DurableStreamError: The chat could not be read.
         """
-        log = await _read_log(self._chat_stream(chat_id, tenant), chat_id)
+        log = await _read_log(self._chat_stream(chat_id, tenant), chat_id, Meter())
         return await asyncio.to_thread(log.build_messages)
 
     async def update_messages(
@@ -242,7 +274,8 @@ class ChatSessions(ChatBackend):
             DurableStreamError: The chat could not be read or written.
         """
         stream = self._chat_stream(chat_id, tenant)
-        log = await self._open_log(stream, chat_id)
+        meter = Meter()
+        log = await self._open_log(stream, chat_id, meter)
         old_title = log.title
         update_id = uuid4().hex
 
@@ -256,7 +289,7 @@ class ChatSessions(ChatBackend):
             # The empty response makes a page stale until it has read the update.
             return [*events, marker(RESPONSE_STARTED, update_id), marker(RESPONSE_ENDED, update_id)]
 
-        await self._commit(stream, log, plan, update_id)
+        await self._commit(stream, log, plan, update_id, meter)
         if log.title != old_title:
             await self._set_title(stream, log.title)
 
@@ -274,7 +307,7 @@ class ChatSessions(ChatBackend):
             ValueError: The chat ID or the tenant is invalid.
             DurableStreamError: The chat could not be read.
         """
-        log = await _read_log(self._chat_stream(chat_id, tenant), chat_id)
+        log = await _read_log(self._chat_stream(chat_id, tenant), chat_id, Meter())
         return await asyncio.to_thread(log.build_removed_messages)
 
     @route
@@ -293,23 +326,25 @@ class ChatSessions(ChatBackend):
             DurableStreamError: The chat could not be read, or the end events could not be stored.
         """
         stream = self._chat_stream(chat_id, tenant)
-        log = await _read_log(stream, chat_id)
-        if response_id and response_id == log.open_items.response_id:
-            await self._stop(stream, log)
+        async with self._limits.admit(tenant, WRITE_COST_S) as meter:
+            await meter.begin_write(0)  # A stop frees memory, so the memory limit must not reject it.
+            log = await _read_log(stream, chat_id, meter)
+            if response_id and response_id == log.open_items.response_id:
+                await self._stop(stream, log, meter)
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
-    async def _open_log(self, stream: Stream, chat_id: str) -> ChatLog:
-        log = await _read_log(stream, chat_id)
-        await self._create_if_missing(stream, log)
+    async def _open_log(self, stream: Stream, chat_id: str, meter: Meter) -> ChatLog:
+        log = await _read_log(stream, chat_id, meter)
+        await self._create_if_missing(stream, log, meter)
         return log
 
-    async def _create_if_missing(self, stream: Stream, log: ChatLog) -> None:
+    async def _create_if_missing(self, stream: Stream, log: ChatLog, meter: Meter) -> None:
         if log.tail == START:
             await self._create_chat(stream)
-            await _catch_up(stream, log)
+            await _catch_up(stream, log, meter)
 
     async def _commit(
-        self, stream: Stream, log: ChatLog, plan: Callable[[], Awaitable[list[Chunk]]], response_id: str
+        self, stream: Stream, log: ChatLog, plan: Callable[[], Awaitable[list[Chunk]]], response_id: str, meter: Meter
     ) -> str:
         """Append the planned events, which start ``response_id``, and apply them to ``log``.
 
@@ -321,20 +356,21 @@ class ChatSessions(ChatBackend):
             events = await plan()  # This comes first, because a request that is rejected must not stop a response.
             if not events:
                 return previous_id
+            data = await meter.to_thread(encode_chunks, events)
+            await meter.begin_write(len(data))
             if log.open_items.response_id:
-                await self._stop(stream, log)
+                await self._stop(stream, log, meter)
             else:
-                data = await asyncio.to_thread(encode_chunks, events)
                 with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
                     result = await stream.append(data, if_match=log.tail, timeout_s=WRITE_TIMEOUT_S)
-                    await asyncio.to_thread(log.extend, events, result.next_offset)
+                    await meter.to_thread(log.extend, events, result.next_offset)
                     return previous_id
-            await _catch_up(stream, log)
+            await _catch_up(stream, log, meter)
             if response_id in log.starts:  # An append whose outcome was unknown has been committed.
                 return previous_id
         raise RequestError("other requests keep changing the chat; try again", HTTPStatus.CONFLICT)
 
-    async def _stop(self, stream: Stream, log: ChatLog) -> None:
+    async def _stop(self, stream: Stream, log: ChatLog, meter: Meter) -> None:
         """Take over the lease of the response in flight, and then end what its writer has left open."""
         response_id = log.open_items.response_id
         lease = WriterLease(self._lease_duration_s, encode_chunks(log.open_items.stop_events()))
@@ -342,7 +378,7 @@ class ChatSessions(ChatBackend):
         try:
             # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
             async with stream.producer(response_id, epoch=STOP_EPOCH, config=config, lease=lease) as producer:
-                await _catch_up(stream, log)  # The writer could append until it was fenced.
+                await _catch_up(stream, log, meter)  # The writer could append until it was fenced.
                 if log.open_items.response_id == response_id:
                     await producer.release_lease(*map(encode_chunk, log.open_items.stop_events()))
         except LeaseExpiredError:
@@ -364,7 +400,8 @@ class _RefusalError(Exception):
 class _SendCheck:
     """The caller of ``before_send``. After a concurrent change, it calls it again only for unchecked messages."""
 
-    def __init__(self, before_send: BeforeSend | None) -> None:
+    def __init__(self, before_send: BeforeSend | None, meter: Meter) -> None:
+        self._meter = meter
         self._before_send = before_send
         self._has_run = False
         self._checked: dict[str, Message] = {}
@@ -372,11 +409,11 @@ class _SendCheck:
     async def run(self, log: ChatLog, events: list[Chunk]) -> None:
         if self._before_send is None:
             return
-        messages = await asyncio.to_thread(log.find_new_messages, events)
+        messages = await self._meter.to_thread(log.find_new_messages, events)
         unchecked = [message for message in messages if message != self._checked.get(message["id"])]
         if self._has_run and not unchecked:
             return
-        copies = await asyncio.to_thread(deepcopy, unchecked)
+        copies = await self._meter.to_thread(deepcopy, unchecked)
         response = to_refusal(await resolve(self._before_send(copies)))
         if response is not None:
             raise _RefusalError(response)
@@ -384,29 +421,29 @@ class _SendCheck:
         self._checked |= {message["id"]: message for message in unchecked}
 
 
-async def _finalize(stream: Stream, chat_id: str, response_id: str, on_finish: OnFinish | None) -> None:
+async def _finalize(stream: Stream, chat_id: str, response_id: str, on_finish: OnFinish | None, meter: Meter) -> None:
     """Wait until a response has ended in the store, pass it to the application, and compact the chat."""
-    log = await _read_log(stream, chat_id)
+    log = await _read_log(stream, chat_id, meter)
     while log.open_items.response_id == response_id:
         # A stop request may still hold the lease. Otherwise, its expiry appends the error.
         with contextlib.suppress(StreamNotFoundError, RetentionGoneError):
             async with stream.consume(log.tail) as consumer:
                 await anext(aiter(consumer), None)
-        log = await _read_log(stream, chat_id)
+        log = await _read_log(stream, chat_id, meter)
     if response_id not in log.starts:  # The chat was deleted.
         return
-    compaction = asyncio.create_task(_compact(stream, log))
+    compaction = asyncio.create_task(_compact(stream, log, meter))
     try:
         if on_finish is not None:
-            messages, status = await asyncio.to_thread(log.build_answer, response_id)
+            messages, status = await meter.to_thread(log.build_answer, response_id)
             await resolve(on_finish(messages, response_id, status))
     finally:
         await compaction
 
 
-async def _compact(stream: Stream, log: ChatLog) -> None:
+async def _compact(stream: Stream, log: ChatLog, meter: Meter) -> None:
     """Append a copy of the retained events, and trim the originals. If the chat has changed, its next response does."""
-    data = await asyncio.to_thread(log.plan_compaction)
+    data = await meter.to_thread(log.plan_compaction)
     if data is None:
         return
     with contextlib.suppress(OffsetMismatchError, StreamNotFoundError):
@@ -417,12 +454,12 @@ async def _compact(stream: Stream, log: ChatLog) -> None:
             await stream.trim(before=log.tail, timeout_s=WRITE_TIMEOUT_S)
 
 
-async def _read_log(stream: Stream, chat_id: str) -> ChatLog:
+async def _read_log(stream: Stream, chat_id: str, meter: Meter) -> ChatLog:
     """Read a chat without creating it."""
     while True:
         log = ChatLog(chat_id)
         try:
-            await _catch_up(stream, log)
+            await _catch_up(stream, log, meter)
         except StreamNotFoundError:
             return ChatLog(chat_id)
         except RetentionGoneError:  # A compaction has trimmed the stream during the read.
@@ -430,27 +467,29 @@ async def _read_log(stream: Stream, chat_id: str) -> ChatLog:
         return log
 
 
-async def _catch_up(stream: Stream, log: ChatLog) -> None:
+async def _catch_up(stream: Stream, log: ChatLog, meter: Meter) -> None:
     while True:
-        page = await stream.read(log.tail, limit=MAX_READ_COUNT)
-        events = await asyncio.to_thread(page.json)
+        page = await meter.read(stream, log.tail, limit=MAX_READ_COUNT)
+        events = await meter.to_thread(page.json)
         if log.tail == START and not page.up_to_date:
             # Skip the events that wait for their trim.
-            last_page = await stream.read(tail=1)
-            last_events = await asyncio.to_thread(last_page.json)
+            last_page = await meter.read(stream, tail=1)
+            last_events = await meter.to_thread(last_page.json)
             if last_events and is_compaction(last_events[0]):
                 page = last_page
                 events = last_events
-        await asyncio.to_thread(log.extend, events, page.next_offset)
+        await meter.to_thread(log.extend, events, page.next_offset)
         log.size_bytes += sum(map(len, page.bodies))
         if page.up_to_date:
             return
 
 
-async def _encode_history(stream: Stream, log: ChatLog, after: str, status: int, **fields: str) -> Response:
+async def _encode_history(
+    stream: Stream, log: ChatLog, meter: RequestMeter, after: str, status: int, **fields: str
+) -> Response:
     checkpoint = log.find_checkpoint()
     offset = checkpoint.offset
-    replay = await asyncio.to_thread(log.find_replay, checkpoint)
+    replay = await meter.to_thread(log.find_replay, checkpoint)
     if replay:
         offset = log.tail
     elif checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
@@ -475,7 +514,7 @@ async def _encode_history(stream: Stream, log: ChatLog, after: str, status: int,
         events = b'"events":%b,' % encode_chunks(replay) if replay else b""
         return b'{"keep":%d,"messages":%b,%b%b' % (keep, changed, events, encode_chunk(history).removeprefix(b"{"))
 
-    return Response(await asyncio.to_thread(encode), status, NO_STORE, JSON_TYPE)
+    return MeteredResponse(meter, await meter.to_thread(encode), status, NO_STORE, JSON_TYPE)
 
 
 class _AgUiSink:

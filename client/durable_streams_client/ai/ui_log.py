@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 from durable_streams_client._internal.retry import RequestKind
+from durable_streams_client.ai.chat_limits import Meter
 from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, RequestError
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunks
 from durable_streams_client.ai.ui_interruptions import Message
@@ -32,7 +33,6 @@ from durable_streams_client.errors import (
     StreamFullError,
     StreamNotFoundError,
 )
-from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
@@ -53,7 +53,7 @@ class Compactor:
     def __init__(self) -> None:
         self._deletions: set[asyncio.Task[None]] = set()
 
-    async def compact(self, log: Stream, response: Stream, builder: UIMessageBuilder) -> None:
+    async def compact(self, log: Stream, response: Stream, builder: UIMessageBuilder, meter: Meter) -> None:
         """Try to compact a response that ``builder`` has read from its start.
 
         Every reader that reaches the end calls this, because the writer may have crashed. The append is conditional, so
@@ -63,13 +63,11 @@ class Compactor:
             return
         with contextlib.suppress(DurableStreamError):
             page = await log.read(tail=1, timeout_s=WRITE_TIMEOUT_S)
-            records = await asyncio.to_thread(page.json)
+            records = await meter.to_thread(page.json)
             last = records[-1] if records else {}
             if last.get("responseId") != builder.initial["metadata"]["responseId"] or "terminal" in last:
                 return
-            record = await asyncio.to_thread(
-                encode_compaction, last, builder.initial, builder.message, builder.terminal
-            )
+            record = await meter.to_thread(encode_compaction, last, builder.initial, builder.message, builder.terminal)
             await log.append(record, if_match=page.next_offset, timeout_s=WRITE_TIMEOUT_S)
             deletion = asyncio.create_task(self._delete_later(response))
             self._deletions.add(deletion)
@@ -90,13 +88,14 @@ class Compactor:
 class UIChatLog:
     """One request's view of a stored chat. It is empty until ``refresh`` is called."""
 
-    def __init__(self, client: Client, stream: Stream, compactor: Compactor) -> None:
+    def __init__(self, client: Client, stream: Stream, compactor: Compactor, meter: Meter) -> None:
         self._client = client
         self._compactor = compactor
         self._tail = START
         self._logged_bytes = 0
         """The size of the log and of the retained results."""
         self.stream = stream
+        self.meter = meter
         self.was_created = False
         """Whether this request has created the log."""
         self.transcript = Transcript()
@@ -131,7 +130,7 @@ class UIChatLog:
             if builder is not None:
                 if builder.terminal is None or not builder.has_progress:
                     return
-                await self._compactor.compact(self.stream, self.response(newest_id), builder)
+                await self._compactor.compact(self.stream, self.response(newest_id), builder, self.meter)
             # A new record has the result of a response that was compacted or deleted.
             if not await self._read_records():
                 return
@@ -221,11 +220,11 @@ class UIChatLog:
         """Apply the new records, and return whether there were any."""
         previous_tail = self._tail
         with contextlib.suppress(StreamNotFoundError):
-            async for page in read_pages(self.stream, self._tail):
-                for record in await asyncio.to_thread(page.json):
+            async for page in self.meter.read_pages(self.stream, self._tail):
+                for record in await self.meter.to_thread(page.json):
                     if self.transcript.retains_result(record):
                         await self._read_response()
-                        self._logged_bytes += await asyncio.to_thread(self.transcript.measure_result)
+                        self._logged_bytes += await self.meter.to_thread(self.transcript.measure_result)
                     self.transcript.apply(record)
                 self._logged_bytes += sum(map(len, page.bodies))
                 self._tail = page.next_offset
@@ -241,8 +240,8 @@ class UIChatLog:
 
         exists = True
         try:
-            async for page in read_pages(self.response(self.transcript.response_ids[-1]), START):
-                await asyncio.to_thread(feed, page)
+            async for page in self.meter.read_pages(self.response(self.transcript.response_ids[-1]), START):
+                await self.meter.to_thread(feed, page)
         except StreamNotFoundError:
             builder.feed([], is_last=True)
             exists = False

@@ -1,12 +1,15 @@
 """The limits on what one user of a ``ReadProxy`` holds in the proxy's process.
 
 There is no limit for all users together, so no user can make the proxy reject or delay the read of another.
+``chat_limits`` has the limits of the chat backends.
 """
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from weakref import WeakValueDictionary
+
+from starlette.types import Message, Send
 
 MAX_REQUEST_BYTES = 32 * 1024 * 1024
 """The memory that the multiplexed requests of one user may take."""
@@ -18,6 +21,18 @@ MAX_LARGE_BUFFERS = 8
 
 class UserLimitError(Exception):
     """A user has reached a limit. The browser receives the message."""
+
+
+async def send_in_parts(send: Send, message: Message) -> None:
+    """Send an ASGI message, but split a large body. The server buffers a whole part if the browser does not read."""
+    body = message.get("body", b"")
+    if len(body) <= SMALL_BUFFER_BYTES:
+        await send(message)
+        return
+    for start in range(0, len(body), SMALL_BUFFER_BYTES):
+        end = start + SMALL_BUFFER_BYTES
+        more_body = end < len(body) or message.get("more_body", False)
+        await send({**message, "body": body[start:end], "more_body": more_body})
 
 
 class Usage:

@@ -14,6 +14,7 @@ from uuid import UUID, uuid4, uuid5
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from durable_streams_client.ai.chat_limits import READ_COST_S, WRITE_COST_S, Meter, MeteredResponse, RequestMeter
 from durable_streams_client.ai.chats import (
     MAX_DEPTH,
     WRITE_TIMEOUT_S,
@@ -27,6 +28,7 @@ from durable_streams_client.ai.chats import (
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks, repair_surrogates
+from durable_streams_client.ai.ui_changes import ChangePoller
 from durable_streams_client.ai.ui_interruptions import Message, is_pending_tool
 from durable_streams_client.ai.ui_log import MAX_COPIED_BYTES, Compactor, UIChatLog
 from durable_streams_client.ai.ui_messages import (
@@ -51,12 +53,13 @@ from durable_streams_client.ai.ui_requests import (
     parse_request,
 )
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
+from durable_streams_client.ai.user_limits import send_in_parts
 from durable_streams_client.ai.writer import NO_STORE, OpenSource, resolve
 from durable_streams_client.errors import DurableStreamError, ModelError, StreamNotFoundError
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import NOW, Offset, WriterLease
+from durable_streams_client.types import Offset, WriterLease
 
 log = logging.getLogger(__name__)
 
@@ -68,11 +71,10 @@ SSE_HEADERS = {
 }
 KEEP_ALIVE_INTERVAL_S = 5.0
 """The longest silence on a connection to a page. ``createChat`` assumes a dead network after 13 seconds."""
-MISSING_CHAT_POLL_S = 1.0
 MAX_SEND_ATTEMPTS = 20
 REPLAY_TTL_S = 600
 RESPONSE_TTL_MARGIN_S = 60
-"""The time by which a response outlives its chat's log. A long poll renews only the log while it waits."""
+"""The time by which a response outlives its chat's log. The two are not renewed at the same moment."""
 MAX_TTL_S = 10 * 365 * 24 * 3600
 """The longest TTL that the cluster accepts."""
 MAX_CHUNK_DEPTH = MAX_DEPTH - 10
@@ -102,6 +104,8 @@ class UIMessageStreams(ChatBackend):
     The metadata of each assistant message has a ``responseId`` and a ``responseStatus``, which is ``streaming``,
     ``finished``, ``stopped`` or ``failed``. Use the instance as an async context manager for the lifetime of the
     application. Each handler responds with status 400 to invalid input, and with 413 to an exhausted quota.
+
+    Each tenant has separate limits for the methods that return a response. A request over a limit waits or gets 429.
     """
 
     _default_prefix = "chats"
@@ -110,11 +114,16 @@ class UIMessageStreams(ChatBackend):
     def _compactor(self) -> Compactor:
         return Compactor()
 
+    @cached_property
+    def _poller(self) -> ChangePoller:
+        return ChangePoller(self._client)
+
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await super().__aexit__(exc_type, exc, traceback)
         await self._compactor.close()
+        await self._poller.close()
 
     @route
     async def send_response(
@@ -157,22 +166,25 @@ class UIMessageStreams(ChatBackend):
             DurableStreamError: The chat could not be read or written.
         """
         validate_client_tools(client_tools)
-        request = await asyncio.to_thread(parse_request, body)
+        async with self._limits.admit(tenant, WRITE_COST_S) as meter:
+            meter.reserve_answer()
+            await meter.charge_upload(body)
+            request = await meter.to_thread(parse_request, body)
 
-        def change(transcript: Transcript, response_id: str) -> list[Message]:
-            return apply_request(transcript, request, response_id, client_tools)
+            def change(transcript: Transcript, response_id: str) -> list[Message]:
+                return apply_request(transcript, request, response_id, client_tools)
 
-        chat = await self._read_chat(chat_id, tenant)
-        if before_send is not None:
-            conversation = await asyncio.to_thread(change, chat.transcript, uuid4().hex)
-            new_messages = await asyncio.to_thread(find_new_messages, chat.transcript, conversation)
-            refusal = to_refusal(await resolve(before_send(new_messages)))
-            if refusal is not None:
-                return refusal
-        response, message, _ = await self._start_response(chat, change, generate, on_finish)
-        if read_url is not None:
-            return _location_response(read_url, response)
-        return _EventStreamResponse(self._follow(chat.stream, response, message))
+            chat = await self._read_chat(chat_id, tenant, meter)
+            if before_send is not None:
+                conversation = await meter.to_thread(change, chat.transcript, uuid4().hex)
+                new_messages = await meter.to_thread(find_new_messages, chat.transcript, conversation)
+                refusal = to_refusal(await resolve(before_send(new_messages)))
+                if refusal is not None:
+                    return refusal
+            response, message, _ = await self._start_response(chat, change, generate, on_finish)
+            if read_url is not None:
+                return _location_response(read_url, response)
+            return _EventStreamResponse(meter, self._follow(meter, chat.stream, response, message))
 
     async def send(
         self, chat_id: str, text: str, generate: Generate, *, tenant: str, message_id: str | None = None
@@ -201,7 +213,7 @@ class UIMessageStreams(ChatBackend):
             request = {"messages": append_question(transcript, question), "lastResponseId": transcript.newest_id}
             return apply_request(transcript, request, response_id, ())
 
-        chat = await self._read_chat(chat_id, tenant)
+        chat = await self._read_chat(chat_id, tenant, Meter())
         response, message, writing = await self._start_response(chat, change, generate)
         builder = await _read_to_end(response, message)
         terminal = builder.terminal or ABORT_CHUNK
@@ -227,8 +239,10 @@ class UIMessageStreams(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read.
         """
-        chat = await self._read_chat(chat_id, tenant)
-        return Response(await asyncio.to_thread(_encode_history, chat, after), 200, NO_STORE, "application/json")
+        async with self._limits.admit(tenant, READ_COST_S) as meter:
+            chat = await self._read_chat(chat_id, tenant, meter)
+            history = await meter.to_thread(_encode_history, chat, after)
+            return MeteredResponse(meter, history, 200, NO_STORE, "application/json")
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat.
@@ -244,7 +258,7 @@ class UIMessageStreams(ChatBackend):
             ValueError: The chat ID is invalid.
             DurableStreamError: The chat could not be read.
         """
-        chat = await self._read_chat(chat_id, tenant)
+        chat = await self._read_chat(chat_id, tenant, Meter())
         return await asyncio.to_thread(copy_messages, chat.transcript.messages)
 
     async def removed_messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
@@ -262,7 +276,7 @@ class UIMessageStreams(ChatBackend):
             ValueError: The chat ID is invalid.
             DurableStreamError: The chat could not be read.
         """
-        chat = await self._read_chat(chat_id, tenant)
+        chat = await self._read_chat(chat_id, tenant, Meter())
         return await asyncio.to_thread(lambda: copy_messages(chat.transcript.removed_messages))
 
     async def update_messages(
@@ -283,7 +297,7 @@ class UIMessageStreams(ChatBackend):
             TooLargeError: The new and changed messages exceed the server's ``max-append-bytes``.
             DurableStreamError: The chat could not be read or written.
         """
-        chat = await self._read_chat(chat_id, tenant)
+        chat = await self._read_chat(chat_id, tenant, Meter())
         for _ in range(MAX_SEND_ATTEMPTS):
             update_id = uuid4().hex
             old_messages = chat.transcript.messages
@@ -293,7 +307,7 @@ class UIMessageStreams(ChatBackend):
                 return
             record = await asyncio.to_thread(chat.encode, messages, update_id, is_update=True)
             if await self._prepare_commit(chat) and await chat.commit(record, update_id):
-                await self._finish_commit(chat, old_messages)
+                await self._finish_commit(chat)
                 return
             await chat.refresh()
         raise RequestError(f"cannot update chat {chat_id!r}: it keeps changing; try again", HTTPStatus.CONFLICT)
@@ -320,23 +334,29 @@ class UIMessageStreams(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read.
         """
-        chat = await self._read_chat(chat_id, tenant)
-        messages = chat.transcript.messages
-        if not messages or messages[-1]["role"] != "assistant":
-            return Response(None, 204, NO_STORE)
-        response_id = chat.transcript.response_ids[-1]
-        message = chat.transcript.extended_message
-        if message is None or not chat.is_streaming:
-            return await self._replay_last_message(chat, read_url, sdk_version)
-        response = chat.response(response_id)
-        replay = list(replay_chunks(message, sdk_version))
-        if read_url is None:
-            return _EventStreamResponse(self._follow(chat.stream, response, message, replay))
-        if not message["parts"]:
-            return _location_response(read_url, response)
-        # The official transport reads only one stream, and that of a continuation lacks the message's earlier parts.
-        copy = await self._start_copy(chat, message, lambda: self._follow(chat.stream, response, message, replay))
-        return _location_response(read_url, copy)
+        async with self._limits.admit(tenant, READ_COST_S) as meter:
+            chat = await self._read_chat(chat_id, tenant, meter)
+            messages = chat.transcript.messages
+            if not messages or messages[-1]["role"] != "assistant":
+                return Response(None, 204, NO_STORE)
+            response_id = chat.transcript.response_ids[-1]
+            message = chat.transcript.extended_message
+            if message is None or not chat.is_streaming:
+                return await self._replay_last_message(chat, meter, read_url, sdk_version)
+            response = chat.response(response_id)
+            replay = list(replay_chunks(message, sdk_version))
+            if read_url is None:
+                return _EventStreamResponse(meter, self._follow(meter, chat.stream, response, message, replay))
+            if not message["parts"]:
+                return _location_response(read_url, response)
+            # The official transport reads only one stream, and that of a continuation lacks the earlier parts.
+            meter.reserve_answer()
+            encoded = await meter.to_thread(encode_chunk, messages[-1])
+            await meter.begin_write(len(encoded))
+            copy = await self._start_copy(
+                chat, message, lambda: self._follow(meter, chat.stream, response, message, replay)
+            )
+            return _location_response(read_url, copy)
 
     @route
     async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
@@ -353,12 +373,15 @@ class UIMessageStreams(ChatBackend):
         Raises:
             DurableStreamError: The response's stream could not be closed.
         """
-        await self._stop(self._open_chat(chat_id, tenant), response_id)
+        async with self._limits.admit(tenant, WRITE_COST_S) as meter:
+            await self._stop(self._open_chat(chat_id, tenant, meter), response_id)
         return Response(None, 204, NO_STORE)
 
     @route
     async def changes_response(self, chat_id: str, after: str, *, tenant: str, timeout_s: float = 15.0) -> Response:
         """Wait for a chat's next change. The JavaScript function ``createChat`` polls this route.
+
+        All polls share one watch of the cluster, for which the client's token needs the scope ``list:tenants/``.
 
         Args:
             chat_id: The chat ID.
@@ -371,32 +394,21 @@ class UIMessageStreams(ChatBackend):
             The JSON object ``{"responseId": ID}`` with the ID of the newest response or update, or an empty string.
 
         Raises:
-            DurableStreamError: The chat could not be read.
+            DurableStreamError: The chat could not be read, or the cluster has refused the watch.
         """
-        chat = self._open_chat(chat_id, tenant)
         newest = after
-        try:
-            async with asyncio.timeout(timeout_s), chat.stream.consume(tail=1) as consumer:
-                async for record in consumer.iter_json():
-                    newest = record["responseId"]
-                    # This read has renewed the log's TTL, and the log must not outlive its responses.
-                    for response_id in (newest, *record["retained"]):
-                        with suppress(StreamNotFoundError):  # An update has no response.
-                            await chat.response(response_id).read(NOW)
-                    if newest != after:
-                        break
-        except TimeoutError:
-            pass
-        except StreamNotFoundError:
-            newest = ""
-            await asyncio.sleep(MISSING_CHAT_POLL_S)
+        async with self._limits.admit(tenant, READ_COST_S) as meter:
+            chat = self._open_chat(chat_id, tenant, meter)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    newest = await self._poller.wait_for_change(chat, after, meter)
         return JSONResponse({"responseId": newest}, headers=NO_STORE)
 
-    def _open_chat(self, chat_id: str, tenant: str) -> UIChatLog:
-        return UIChatLog(self._client, self._chat_stream(chat_id, tenant), self._compactor)
+    def _open_chat(self, chat_id: str, tenant: str, meter: Meter) -> UIChatLog:
+        return UIChatLog(self._client, self._chat_stream(chat_id, tenant), self._compactor, meter)
 
-    async def _read_chat(self, chat_id: str, tenant: str) -> UIChatLog:
-        chat = self._open_chat(chat_id, tenant)
+    async def _read_chat(self, chat_id: str, tenant: str, meter: Meter) -> UIChatLog:
+        chat = self._open_chat(chat_id, tenant, meter)
         await chat.refresh()
         return chat
 
@@ -422,9 +434,9 @@ class UIMessageStreams(ChatBackend):
 
         for _ in range(MAX_SEND_ATTEMPTS):
             response_id = uuid4().hex
-            old_messages = chat.transcript.messages
             # This comes first, so that a rejected request stops and creates nothing.
-            message, prompt, record = await asyncio.to_thread(plan, response_id)
+            message, prompt, record = await chat.meter.to_thread(plan, response_id)
+            await chat.meter.begin_write(len(record))
             if await self._prepare_commit(chat):
                 ttl_s = (await chat.stream.head()).ttl_s  # The setting may have changed since the chat was created.
                 response_ttl_s = min(ttl_s + RESPONSE_TTL_MARGIN_S, MAX_TTL_S) if ttl_s else None
@@ -440,24 +452,31 @@ class UIMessageStreams(ChatBackend):
         else:
             raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
         sink = _UIMessageSink(producer, partial(self._report_failure, response.path))
-        finalize = partial(self._finalize, chat.stream, response, message, sink.meter, on_finish)
+        finalize = partial(self._finalize, chat.meter, chat.stream, response, message, sink.meter, on_finish)
         writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink, finalize)
+        chat.meter.hold_until_done(writing)
         if ttl_s:
             _renew_while_writing(chat, ttl_s, writing)
-        await self._finish_commit(chat, old_messages)
+        await self._finish_commit(chat)
         return response, message, writing
 
     async def _finalize(
-        self, chat_log: Stream, response: Stream, message: Message, meter: ResponseMeter, on_finish: OnFinish | None
+        self,
+        meter: Meter,
+        chat_log: Stream,
+        response: Stream,
+        message: Message,
+        progress: ResponseMeter,
+        on_finish: OnFinish | None,
     ) -> None:
         """Compact a response, and pass it to the application. Only the store knows which chunks preceded a stop."""
-        if on_finish is None and not meter.has_progress:
+        if on_finish is None and not progress.has_progress:
             return
         try:
             builder = await _read_to_end(response, message)
         except StreamNotFoundError:
             return
-        await self._compactor.compact(chat_log, response, builder)
+        await self._compactor.compact(chat_log, response, builder, meter)
         if on_finish is None:
             return
         stored = repair_surrogates(builder.message)
@@ -476,23 +495,26 @@ class UIMessageStreams(ChatBackend):
             return False
         return True
 
-    async def _finish_commit(self, chat: UIChatLog, old_messages: list[Message]) -> None:
-        title = _title(chat.transcript.messages)
-        if title != _title(old_messages):
-            await self._set_title(chat.stream, title)
+    async def _finish_commit(self, chat: UIChatLog) -> None:
+        # Even an unchanged title is stored, because new metadata wakes the polls of all processes.
+        await self._set_title(chat.stream, _title(chat.transcript.messages))
         await chat.delete_old_responses()
 
-    async def _replay_last_message(self, chat: UIChatLog, read_url: str | None, sdk_version: int) -> Response:
+    async def _replay_last_message(
+        self, chat: UIChatLog, meter: RequestMeter, read_url: str | None, sdk_version: int
+    ) -> Response:
         message = chat.transcript.messages[-1]
         terminal = chat.terminal
         if terminal is None and message["metadata"]["responseStatus"] == "failed":
             # After a backend update, only the status of the message is known.
             terminal = error_chunk("The answer was interrupted.")
         replay = [*replay_chunks(message, sdk_version), terminal or {"type": "finish"}]
-        events = await asyncio.to_thread(_encode_events, replay)
+        events = await meter.to_thread(_encode_events, replay)
         if read_url is None:
-            return Response(events + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
+            return MeteredResponse(meter, events + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
+        await meter.begin_write(len(events))
         if len(events) > MAX_COPIED_BYTES:
+            meter.reserve_answer()
             return _location_response(read_url, await self._start_copy(chat, message, lambda: _iterate(replay)))
         # All loads of the page share one stream.
         shared_id = uuid5(UUID(chat.transcript.response_ids[-1]), str(sdk_version)).hex
@@ -511,7 +533,8 @@ class UIMessageStreams(ChatBackend):
             await chat.confirm_replay(copy_id)
             cleanup.pop_all()
         sink = _UIMessageSink(producer, partial(self._report_failure, copy.path), is_copy=True)
-        self._start_writing(copy.path, copy_id, open_source, sink)
+        writing = self._start_writing(copy.path, copy_id, open_source, sink)
+        chat.meter.hold_until_done(writing)
         return copy
 
     async def _create_response(self, stream: Stream, message: Message, ttl_s: int | None) -> Stream:
@@ -521,11 +544,12 @@ class UIMessageStreams(ChatBackend):
         return stream
 
     async def _follow(
-        self, chat_log: Stream, response: Stream, message: Message, replay: Sequence[Chunk] = ()
+        self, meter: Meter, chat_log: Stream, response: Stream, message: Message, replay: Sequence[Chunk] = ()
     ) -> AsyncGenerator[bytes, None]:
         """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
         builder = UIMessageBuilder(message)
-        yield _encode_events(replay)
+        if replay:
+            yield await meter.to_thread(_encode_events, replay)
         try:
             async with response.consume() as consumer:
                 while builder.terminal is None:
@@ -538,7 +562,7 @@ class UIMessageStreams(ChatBackend):
                     chunks = builder.feed(page.json() if page else [], is_last=page is None)
                     if builder.terminal is not None:
                         # This precedes the last chunk, so that the page's next load reads no progress updates.
-                        await asyncio.shield(self._compactor.compact(chat_log, response, builder))
+                        await asyncio.shield(self._compactor.compact(chat_log, response, builder, meter))
                     yield _encode_events(chunks)
         except DurableStreamError as error:
             yield _encode_events([error_chunk(self._format_error(error))])
@@ -548,13 +572,15 @@ class UIMessageStreams(ChatBackend):
 class _EventStreamResponse(StreamingResponse):
     """An SSE response that closes its generator. Starlette leaves that to the garbage collector after a disconnect."""
 
-    def __init__(self, events: AsyncGenerator[bytes, None]) -> None:
+    def __init__(self, meter: RequestMeter, events: AsyncGenerator[bytes, None]) -> None:
         super().__init__(events, 200, SSE_HEADERS, "text/event-stream")
+        self._meter = meter
         self._events = events
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with aclosing(self._events):
-            await super().__call__(scope, receive, send)
+            with self._meter.hold_request():
+                await super().__call__(scope, receive, partial(send_in_parts, send))
 
 
 class _UIMessageSink:

@@ -50,3 +50,8 @@ class FakeResponse:
 async def read_until_closed(client: Client, path: str) -> list[Any]:
     """Return all messages of a stream, waiting until it is closed."""
     return [message async for message in client.stream(path).consume().iter_json()]
+
+
+async def wait_until_idle() -> None:
+    """In virtual time, let all other tasks run until they wait."""
+    await asyncio.sleep(1)

@@ -11,21 +11,11 @@ from durable_streams_client.ai.chats import Generate
 from tests.client.ai.test_vercel import say, texts_of, user
 from tests.client.integrations.embedded import list_paths, virtual_time_client
 
-pytestmark = pytest.mark.loop("virtual", timeout_s=3600)
+pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 
 TTL_S = 2
 LONG_S = 100
 """A duration that exceeds the TTL of a chat, and also that of its responses."""
-
-
-@pytest.fixture(autouse=True)
-def run_threads_inline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep virtual time from advancing while a thread works."""
-
-    async def call(function: Any, *args: Any, **kwargs: Any) -> Any:
-        return function(*args, **kwargs)
-
-    monkeypatch.setattr(asyncio, "to_thread", call)
 
 
 def answer_with(chunks: list[dict[str, Any]], after_s: float = 0) -> Generate:

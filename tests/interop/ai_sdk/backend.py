@@ -1,7 +1,7 @@
 """A backend process with a scripted model. Usage: python -m MODULE GRPC_TARGET READ_URL SIGNING_KEY LEASE_SECONDS
 
 A user's message is ``KIND ENDING NUMBER``. The kind selects a text answer, a tool call or a recorded provider stream.
-The ending says what happens halfway through the answer.
+The ending says what happens halfway through the answer. Each chat has its own tenant, and so its own limits.
 """
 
 import asyncio
@@ -24,7 +24,6 @@ from tests.client.ai.corpus import STREAMS
 from tests.support.asgi_server import serving
 
 TENANTS = "tenants/"
-TENANT = "alice"
 RECORDINGS = {stream.name: stream.events for stream in STREAMS}
 ARGUMENT_DELTAS = ['{"city":"Os', 'lo"}']
 agent = Agent(output_type=[str, DeferredToolRequests])
@@ -105,12 +104,12 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
     app = FastAPI()
     token = tokens.mint(key, create=TENANTS, append=TENANTS, read=TENANTS, delete=TENANTS, list=TENANTS)
 
-    def options(request: Request) -> dict[str, Any]:
+    def options(request: Request, chat_id: str) -> dict[str, Any]:
         read_urls = {"default": None, "direct": read_url, "proxied": f"{request.base_url}streams"}
-        return {"tenant": TENANT, "read_url": read_urls[request.headers["x-transport"]]}
+        return {"tenant": chat_id, "read_url": read_urls[request.headers["x-transport"]]}
 
     async def allow(_request: Request, path: str) -> bool:
-        return path.startswith(tenant_prefix(TENANT))
+        return path.startswith(TENANTS)
 
     app.mount("/streams", ReadProxy(read_url.removesuffix("/v1/stream/"), allow, token=token))
 
@@ -132,7 +131,7 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
             return model(messages)
 
         response = await helper.send_response(
-            body["id"], body, generate, client_tools=["client_tool"], **options(request)
+            body["id"], body, generate, client_tools=["client_tool"], **options(request, body["id"])
         )
         if response.status_code == 200 and "x-report-prompt" in request.headers:
             response.headers["x-prompt"] = json.dumps(await prompts.get())
@@ -140,36 +139,38 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
 
     @app.get("/api/chat/{chat_id}")
     async def history(chat_id: str, after: str = "") -> Response:
-        return await chats.history_response(chat_id, after, tenant=TENANT)
+        return await chats.history_response(chat_id, after, tenant=chat_id)
 
     @app.get("/api/chat/{chat_id}/stream")
     async def resume(chat_id: str, request: Request) -> Response:
-        return await chats.resume_response(chat_id, sdk_version=int(request.headers["x-version"]), **options(request))
+        return await chats.resume_response(
+            chat_id, sdk_version=int(request.headers["x-version"]), **options(request, chat_id)
+        )
 
     @app.post("/api/chat/{chat_id}/stop")
     async def stop(chat_id: str, response_id: str) -> Response:
-        return await chats.stop_response(chat_id, response_id, tenant=TENANT)
+        return await chats.stop_response(chat_id, response_id, tenant=chat_id)
 
     @app.get("/api/chat/{chat_id}/changes")
     async def changes(chat_id: str, after: str) -> Response:
-        return await chats.changes_response(chat_id, after, tenant=TENANT)
+        return await chats.changes_response(chat_id, after, tenant=chat_id)
 
     @app.get("/api/chat/{chat_id}/messages")
     async def messages(chat_id: str) -> Response:
-        return Response(json.dumps(await chats.messages(chat_id, tenant=TENANT)))
+        return Response(json.dumps(await chats.messages(chat_id, tenant=chat_id)))
 
     @app.get("/api/chat/{chat_id}/removed")
     async def removed(chat_id: str) -> Response:
-        return Response(json.dumps(await chats.removed_messages(chat_id, tenant=TENANT)))
+        return Response(json.dumps(await chats.removed_messages(chat_id, tenant=chat_id)))
 
     @app.put("/api/chat/{chat_id}/messages")
     async def replace(chat_id: str, request: Request) -> None:
         messages = await request.json()
-        await chats.update_messages(chat_id, lambda _: messages, tenant=TENANT)
+        await chats.update_messages(chat_id, lambda _: messages, tenant=chat_id)
 
     @app.get("/token")
-    async def mint_token(ttl_s: int) -> Response:
-        return Response(tokens.mint(key, read=tenant_prefix(TENANT), ttl_s=ttl_s))
+    async def mint_token(chat_id: str, ttl_s: int) -> Response:
+        return Response(tokens.mint(key, read=tenant_prefix(chat_id), ttl_s=ttl_s))
 
     async with (
         Client(target, token=token) as client,

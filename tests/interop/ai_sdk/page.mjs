@@ -59,7 +59,7 @@ export class Page {
     this.network = new Network({ version, transport, model });
     const token = async () => {
       this.tokenCount++;
-      return (await callBackend(`/token?ttl_s=${tokenTtlS}`)).text();
+      return (await callBackend(`/token?chat_id=${id}&ttl_s=${tokenTtlS}`)).text();
     };
     let { fetch } = this.network;
     if (transport === "direct") fetch = ai.directFetch({ url: config.readUrl, token, fetch, onRetry() {} });
