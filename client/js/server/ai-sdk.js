@@ -11,7 +11,6 @@ import { ChatBackend } from "./chats/backend.js";
 import { ignoreMissing, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
 import { childPath, createId } from "./chats/store.js";
-import { sleep } from "./cluster.js";
 import { keepAlive } from "./keep-alive.js";
 import { encodePath } from "./paths.js";
 
@@ -24,8 +23,6 @@ import { encodePath } from "./paths.js";
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
-
-const MISSING_CHAT_POLL_MS = 1000;
 
 /**
  * What `generate` receives.
@@ -100,12 +97,14 @@ export function createChatHandler(options) {
   const { cluster, generate, beforeSend, onFinish, readUrl } = options;
 
   /** @param {UserContext} context */
-  async function send({ request, user }) {
+  async function send({ request, user, meter }) {
     backend.requireOpen();
-    const body = await readJsonObject(request);
-    const chat = store.open(user, body.id);
+    meter.reserveAnswer();
+    const body = await readJsonObject(request, meter);
+    const chat = { ...store.open(user, body.id), meter };
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);
+    meter.finishLoading();
     if (beforeSend) {
       const conversation = applyRequest(log.transcript, parsed, createId(), clientTools);
       const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
@@ -119,11 +118,12 @@ export function createChatHandler(options) {
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
     const context = { messages: toUIMessages(toPrompt(stored)), user, chatId: chat.id, body, request };
-    const meter = new ResponseMeter();
-    const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), meter, (signal) =>
+    const responseMeter = new ResponseMeter();
+    const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), responseMeter, (signal) =>
       generate({ ...context, signal }),
     );
-    const finishing = writing.catch(backend.onError).then(() => finish(chat, answer, meter));
+    meter.startAnswer(writing);
+    const finishing = writing.catch(backend.onError).then(() => finish(chat, answer, responseMeter));
     backend.runInBackground(finishing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
     // Until the response ends, neither its writer nor a page uses the log.
@@ -150,17 +150,18 @@ export function createChatHandler(options) {
   }
 
   /**
-   * Renew the TTL of a chat's log, and of the responses that it needs. Return the page with the log's last record.
+   * Renew the TTL of a chat's log, and of the responses that it needs. Return the ID of the log's last record.
    * @param {Chat} chat
    * @param {AbortSignal} signal
+   * @returns {Promise<string | undefined>}
    */
   async function renew(chat, signal) {
-    const page = await store.read(chat.path, { tail: "1" }, signal);
+    const page = await store.read(chat, chat.path, { tail: "1" }, signal);
     const record = page.items.at(-1);
     for (const id of record ? [record.responseId, ...record.retained] : []) {
-      await store.read(childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
+      await store.read(chat, childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
     }
-    return page;
+    return record?.responseId;
   }
 
   /**
@@ -218,29 +219,19 @@ export function createChatHandler(options) {
     return respond();
   }
 
-  /** @param {ChatContext} context */
-  async function serveChanges({ request, chat, query }) {
-    const after = query.get("after") ?? "";
-    const responseId = await backend.poll(request, (signal) => waitForChange(chat, after, signal));
-    return respond({ responseId: responseId ?? after });
-  }
-
   /**
-   * Return the ID of the newest response or update once it differs from `after`, or "" if the chat does not exist.
-   * @param {Chat} chat
-   * @param {string} after
-   * @param {AbortSignal} signal
-   * @returns {Promise<string>}
+   * Respond with the ID of the newest response or update once it differs from `after`. A missing chat has an empty ID.
+   * @param {ChatContext} context
    */
-  async function waitForChange(chat, after, signal) {
-    let page = await renew(chat, signal).catch(ignoreMissing);
-    while (page) {
-      const record = page.items.at(-1);
-      if (record && record.responseId !== after) return record.responseId;
-      page = await store.read(chat.path, { offset: page.nextOffset, live: "long-poll" }, signal).catch(ignoreMissing);
+  function serveChanges(context) {
+    const { chat, query } = context;
+    const after = query.get("after") ?? "";
+    /** @param {AbortSignal} signal */
+    async function check(signal) {
+      const responseId = (await renew(chat, signal).catch(ignoreMissing)) ?? "";
+      return responseId === after ? undefined : respond({ responseId });
     }
-    await sleep(MISSING_CHAT_POLL_MS, signal);
-    return "";
+    return backend.pollIdle(context, chat.path, check, { responseId: after });
   }
 
   /** @type {MessageMethods} */

@@ -1,4 +1,5 @@
 // An idempotent producer that stores one model answer under a writer lease.
+import { ChunkBatch } from "./chunk-batch.js";
 import { ClusterError, sleep } from "./cluster.js";
 import { WRITE_TIMEOUT_MS } from "./lease-keeper.js";
 
@@ -25,7 +26,8 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
- * @property {(chunk: any) => string} serialize
+ * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
+ *   source. It goes into one append.
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
  * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
  *   append. It returns the lease's new final messages, if any, which are set before and after that append.
@@ -51,9 +53,8 @@ export class AnswerWriter {
   #controller = new AbortController();
   /** @type {ClusterError | undefined} The rejection that has revealed the end of the answer. */
   #endedBy;
-  /** @type {string[]} */
-  #queue = [];
-  #queuedLength = 0;
+  #queue = new ChunkBatch();
+  #hasStarted = false;
   /** @type {Promise<void> | undefined} */
   #flushing;
 
@@ -74,7 +75,10 @@ export class AnswerWriter {
    * @param {unknown[]} chunks
    */
   write(chunks) {
-    return this.#runUnderLease(() => this.#append(chunks.map(this.#format.serialize)));
+    return this.#runUnderLease(() => {
+      for (const chunk of chunks.flatMap(this.#format.toStored)) this.#queue.add(chunk);
+      return this.#append();
+    });
   }
 
   /**
@@ -124,7 +128,7 @@ export class AnswerWriter {
    */
   async #copy(generate, drainSignal) {
     const { signal } = this.#controller;
-    /** @type {string[]} A finish chunk is held back, so that it is stored atomically with the end of the lease. */
+    // A finish chunk is held back, so that it is stored atomically with the end of the lease.
     const held = [];
     try {
       for await (const chunk of await generate(signal)) {
@@ -134,11 +138,11 @@ export class AnswerWriter {
           await sleep(0, drainSignal);
           continue;
         }
-        for (const text of held.splice(0)) this.#enqueue(text);
-        const text = this.#format.serialize(chunk);
-        if (chunk.type === this.#format.finishType) held.push(text);
-        else this.#enqueue(text);
-        if (this.#queuedLength > MAX_QUEUED_LENGTH) await this.#flushing;
+        const stored = this.#format.toStored(chunk);
+        this.#enqueue(held.splice(0));
+        if (chunk.type === this.#format.finishType) held.push(...stored);
+        else this.#enqueue(stored);
+        if (this.#queue.length > MAX_QUEUED_LENGTH) await this.#flushing;
       }
     } catch (error) {
       // The caller gets only the error that has ended the answer, but this one may be a failure to save it.
@@ -149,29 +153,34 @@ export class AnswerWriter {
       await this.#flushing;
     }
     signal.throwIfAborted();
-    await this.#append(held, this.#format.endHeaders);
+    for (const chunk of held) this.#queue.add(chunk);
+    await this.#append(this.#format.endHeaders);
   }
 
-  /** @param {string} text */
-  #enqueue(text) {
-    this.#queue.push(text);
-    this.#queuedLength += text.length;
+  /** @param {import("./chunk-batch.js").Chunk[]} chunks */
+  #enqueue(chunks) {
+    if (chunks.length === 0) return;
+    for (const chunk of chunks) this.#queue.add(chunk);
     this.#flushing ??= this.#flush().catch((error) => this.#controller.abort(error));
   }
 
   async #flush() {
     while (this.#queue.length > 0) {
-      this.#queuedLength = 0;
-      await Promise.all([this.#append(this.#queue.splice(0)), sleep(FLUSH_INTERVAL_MS)]);
+      // All writers wait for the same tick, so that the cluster commits their appends together. The first chunk
+      // does not: pages show the failure of a later one only if the answer has started.
+      if (this.#hasStarted) await sleep(FLUSH_INTERVAL_MS - (Date.now() % FLUSH_INTERVAL_MS));
+      this.#hasStarted = true;
+      await this.#append();
     }
     this.#flushing = undefined;
   }
 
   /**
-   * @param {string[]} texts
+   * Store the queued chunks.
    * @param {Record<string, string>} [endHeaders] Given for the last append.
    */
-  async #append(texts, endHeaders) {
+  async #append(endHeaders) {
+    const texts = this.#queue.take();
     const { signal } = this.#controller;
     const appendHeaders = await this.#format.appendHeaders(this.#nextOffset, { signal, timeoutMs: WRITE_TIMEOUT_MS });
     const headers = { ...appendHeaders, "Producer-Seq": String(this.#sequence++), ...endHeaders };

@@ -70,7 +70,7 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
     lease,
     endHeaders: CLOSE_HEADERS,
     finishType: "finish",
-    serialize: (chunk) => JSON.stringify(chunk),
+    toStored: (chunk) => [chunk],
     storeFailure: () => closeWithError(cluster, path, writerId),
     planFinalMessage: (texts) => planFinalMessage(storedCalls, texts),
   });
@@ -140,7 +140,7 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
     lease,
     endHeaders: { "Stream-Lease": "release" },
     finishType: "RUN_FINISHED",
-    serialize: serializeEvent,
+    toStored: toStoredEvents,
     storeFailure: () => endRun(cluster, path, epoch, () => RUN_ERROR),
   });
 
@@ -181,8 +181,8 @@ export async function stopChatRun(cluster, path) {
  * Like the official helper, omit the copy of all previous text that a delta can carry.
  * @param {any} event
  */
-function serializeEvent(event) {
-  return JSON.stringify(event.type === "TEXT_MESSAGE_CONTENT" ? { ...event, content: undefined } : event);
+function toStoredEvents(event) {
+  return [event.type === "TEXT_MESSAGE_CONTENT" ? { ...event, content: undefined } : event];
 }
 
 /** @param {number} leaseSeconds */

@@ -164,10 +164,18 @@ export class Cluster {
   /**
    * Create a connection for live reads, with the backend's credentials.
    * @internal
+   * @param {{headers?: Record<string, string>, onRetry?: (error: Error) => void}} [options]
    */
-  connect() {
+  connect({ headers: extraHeaders = {}, onRetry } = {}) {
     const token = this.headers.Authorization && (async () => String(await this.#getToken()));
-    return connect({ url: [...new Set([this.#root, ...this.#roots])], fetch: this.#options.fetch, token });
+    const send = this.#options.fetch ?? fetch;
+    /** @type {typeof fetch} */
+    function sendWithHeaders(url, init) {
+      const headers = new Headers(init?.headers);
+      for (const [name, value] of Object.entries(extraHeaders)) headers.set(name, value);
+      return send(url, { ...init, headers });
+    }
+    return connect({ url: [...new Set([this.#root, ...this.#roots])], fetch: sendWithHeaders, token, onRetry });
   }
 
   /**

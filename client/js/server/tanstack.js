@@ -7,6 +7,7 @@ import { createId } from "./chats/store.js";
 import { ClusterError } from "./cluster.js";
 import { COMPACTED, customEvent, customName, MESSAGES_REPLACED, STOPPED } from "./tanstack/events.js";
 import { resolveResume } from "./tanstack/input.js";
+import { LiveTails, readEvents } from "./tanstack/live-tails.js";
 import { ChatLog, isTrimmed } from "./tanstack/log.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
@@ -15,6 +16,7 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
 /** @import { ChatContext } from "./chats/backend.js" */
 /** @import { Event } from "./tanstack/events.js" */
+/** @import { EventPage } from "./tanstack/live-tails.js" */
 /** @import { Message } from "./tanstack/transcript.js" */
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
@@ -98,6 +100,7 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 export function createChatHandler(options) {
   const backend = new ChatBackend(options, "sessions");
   const { store, clientTools } = backend;
+  const tails = new LiveTails(store);
 
   /**
    * Return a function that calls `beforeSend`. After a concurrent change, it calls it again only for unchecked messages.
@@ -137,11 +140,13 @@ export function createChatHandler(options) {
   }
 
   /** @param {ChatContext} context */
-  async function send({ request, user, chat }) {
+  async function send({ request, user, chat, meter }) {
     backend.requireOpen();
-    const body = await readJsonObject(request);
+    meter.reserveAnswer();
+    const body = await readJsonObject(request, meter);
     const parsed = parseRequest(body);
     const log = await ChatLog.read(backend, chat);
+    meter.finishLoading();
     const check = createCheck({ user, chatId: chat.id, body, request });
     /** @type {RunAgentResumeItem[]} */
     let resume = [];
@@ -174,6 +179,7 @@ export function createChatHandler(options) {
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
       return options.generate({ params, user, chatId: chat.id, body, request });
     });
+    meter.startAnswer(writing);
     const shutdown = new AbortController();
     const finalizing = writing.catch(backend.onError).then(async () => {
       if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) {
@@ -203,25 +209,21 @@ export function createChatHandler(options) {
   }
 
   /**
-   * Serve a long poll for the events up to the tail. After a replacement, a page loads the history instead, so the
-   * response has no other events. The holder of a share ID thus cannot read removed messages.
+   * Serve a long poll for the events up to the tail. With `idle`, the page says that no response is in flight at its
+   * offset, so the poll waits only for the next commit.
    * @param {ChatContext} context
    */
-  async function serveEvents({ request, chat, query }) {
-    const poll = { offset: query.get("offset") ?? "", live: "long-poll" };
-    let page = await backend.poll(request, (signal) => store.read(chat.path, poll, signal).catch(rejectInvalidOffset));
-    if (!page?.items.length) return respond();
-    let events = page.items;
-    if (!page.isUpToDate) {
-      for await (page of store.readPages(chat.path, page.nextOffset)) events = events.concat(page.items);
+  async function serveEvents(context) {
+    const { chat, query } = context;
+    let offset = query.get("offset") ?? "";
+    if (query.get("idle") !== "true") {
+      return backend.poll(context, async (signal) => respondWithEvents(await tails.read(chat, offset, signal), chat));
     }
-    const isReplaced = events.some((event) => customName(event) === MESSAGES_REPLACED);
-    events = events.filter((event) => customName(event) !== COMPACTED);
-    if (chat.isShared) events = events.map(toVisitorEvent);
-    const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
-    response.headers.set("Stream-Next-Offset", page.nextOffset);
-    response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
-    return response;
+    return backend.pollIdle(context, chat.path, async (signal) => {
+      const page = await readEvents(store, chat, offset, signal);
+      offset = page.nextOffset;
+      return page.events.length > 0 ? respondWithEvents(page, chat) : undefined;
+    });
   }
 
   /** @type {MessageMethods} */
@@ -232,13 +234,7 @@ export function createChatHandler(options) {
     },
     async removedMessages(chatId, { user }) {
       const { transcript } = await ChatLog.read(backend, store.open(user, chatId));
-      /** @type {Message[]} */
-      const removed = [];
-      for (const message of transcript.removed) {
-        const isKnown = (/** @type {Message} */ other) => other.id === message.id && isSame(other, message);
-        if (!transcript.messages.some(isKnown) && !removed.some(isKnown)) removed.push(message);
-      }
-      return toUIMessages(removed);
+      return toUIMessages(transcript.removedMessages);
     },
     async updateMessages(chatId, update, { user }) {
       const log = await ChatLog.open(backend, store.open(user, chatId));
@@ -251,7 +247,7 @@ export function createChatHandler(options) {
   const handler = backend.createHandler({
     "GET /:id": loadHistory,
     "POST /:id": (context) => send(context).catch(returnRefusal),
-    "GET /:id/events": (context) => serveEvents(context).catch(reloadIfTrimmed),
+    "GET /:id/events": (context) => serveEvents(context).catch(rejectInvalidOffset).catch(reloadIfTrimmed),
     "POST /:id/stop/:responseId": stop,
   });
   return Object.assign(handler, methods);
@@ -270,6 +266,22 @@ class Refusal extends Error {
 function returnRefusal(error) {
   if (!(error instanceof Refusal)) throw error;
   return error.response;
+}
+
+/**
+ * Return the response to a poll. After a replacement, a page loads the history instead, so the response has no other
+ * events. The holder of a share ID thus cannot read removed messages.
+ * @param {EventPage} page
+ * @param {ChatContext["chat"]} chat
+ */
+function respondWithEvents(page, chat) {
+  const isReplaced = page.events.some((event) => customName(event) === MESSAGES_REPLACED);
+  let events = page.events.filter((event) => customName(event) !== COMPACTED);
+  if (chat.isShared) events = events.map(toVisitorEvent);
+  const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
+  response.headers.set("Stream-Next-Offset", page.nextOffset);
+  response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
+  return response;
 }
 
 /**

@@ -21,6 +21,11 @@ import { COMPACTED, customName, MESSAGES_REPLACED } from "./events.js";
  * @property {string} [previousResponseId] In a reply, the response before the one that the request has started.
  */
 
+/**
+ * A position in a chat's stream. It is idle if no response is in flight there.
+ * @typedef {{path: string, offset: string, isIdle: boolean}} Position
+ */
+
 const RETRY_MS = 1000;
 /** The backend holds a long poll for up to 15 seconds. */
 const RESPONSE_TIMEOUT_MS = 30_000;
@@ -72,14 +77,13 @@ export class Backend {
 
   /**
    * Wait for the events after an offset.
-   * @param {string} path
-   * @param {string} offset
+   * @param {Position} position
    * @param {AbortSignal} signal
    */
-  async readEvents(path, offset, signal) {
-    const page = await this.#poll(path, new URLSearchParams({ offset, live: "long-poll" }), signal);
+  async readEvents(position, signal) {
+    const page = await this.#poll(position, signal);
     const events = await parseEvents(page);
-    const nextOffset = page.headers.get("stream-next-offset") ?? offset;
+    const nextOffset = page.headers.get("stream-next-offset") ?? position.offset;
     return { events, nextOffset, isClosed: page.headers.has("stream-closed") };
   }
 
@@ -126,12 +130,15 @@ export class Backend {
   }
 
   /**
-   * @param {string} path
-   * @param {URLSearchParams} query
+   * @param {Position} position
    * @param {AbortSignal} signal
    */
-  #poll(path, query, signal) {
-    if (!this.#streams) return this.#call(`${this.#api}/events?${query}`, { signal });
+  #poll({ path, offset, isIdle }, signal) {
+    const query = new URLSearchParams({ offset, live: "long-poll" });
+    if (!this.#streams) {
+      if (isIdle) query.set("idle", "true");
+      return this.#call(`${this.#api}/events?${query}`, { signal });
+    }
     const root = String([this.#options.url].flat()[0]).replace(/\/?$/, "/");
     const url = root + path.split("/").map(encodeURIComponent).join("/");
     return this.#streams.fetch(`${url}?${query}`, { signal });

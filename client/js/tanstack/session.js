@@ -287,14 +287,15 @@ export class Session {
    * @param {History} history
    * @param {AbortSignal} signal
    */
-  async *#readBatches({ path, offset, events }, signal) {
+  async *#readBatches({ path, offset, events, isPending, responseId }, signal) {
+    let activeId = findActiveId(events ?? [], isPending ? responseId : "");
     if (events) yield events;
     for (;;) {
       this.#position.offset = offset;
       let attemptCount = 0;
       const read = () => {
         attemptCount++;
-        return this.#backend.readEvents(path, offset, signal);
+        return this.#backend.readEvents({ path, offset, isIdle: !activeId }, signal);
       };
       const page = await this.#backend.retry(read, signal).catch((error) => {
         if (attemptCount === 1) throw error;
@@ -310,6 +311,7 @@ export class Session {
       }
       if (page.isClosed) throw new ReadError({ status: 410, code: "stream_closed", message: "the chat is closed" });
       offset = page.nextOffset;
+      activeId = findActiveId(page.events, activeId);
     }
   }
 
@@ -352,6 +354,19 @@ export class Session {
     }
     return false;
   }
+}
+
+/**
+ * Return the ID of the response that is in flight after some events, or an empty string.
+ * @param {ChatEvent[]} events
+ * @param {string} activeId The response that is in flight before them.
+ */
+function findActiveId(events, activeId) {
+  for (const event of events) {
+    if (customName(event) === RESPONSE_STARTED) activeId = String(event.value);
+    if (customName(event) === RESPONSE_ENDED && event.value === activeId) activeId = "";
+  }
+  return activeId;
 }
 
 /**

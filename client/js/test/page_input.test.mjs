@@ -2,26 +2,33 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
+import { StreamProcessor } from "@tanstack/ai/client";
 import * as aiSdk from "../server/ai-sdk/requests.js";
 import { Transcript as AiSdkTranscript } from "../server/ai-sdk/transcript.js";
 import { createMatcher, readJsonObject } from "../server/chats/json.js";
-import { resolveResume } from "../server/tanstack/input.js";
+import { UserLimits } from "../server/chats/user-limits.js";
+import { selectRemoved } from "../server/chats/versions.js";
+import { countEventValues, resolveResume } from "../server/tanstack/input.js";
 import * as tanstack from "../server/tanstack/requests.js";
 import { Transcript as TanStackTranscript } from "../server/tanstack/transcript.js";
 
 const SUITE = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/page_input.json", import.meta.url)));
 
+const custom = (name, value) => ({ type: "CUSTOM", name: `durable-streams.${name}`, value });
+
 /** Functions that return everything that `generate` receives from a request, by frontend. */
 const APPLY = {
-  aiSdk(stored, body) {
+  aiSdk(stored, body, removed = []) {
     const transcript = new AiSdkTranscript();
-    transcript.apply(transcript.toRecord(stored, { responseId: "r", isUpdate: true, retainsResult: false }));
+    for (const messages of [removed, stored]) {
+      transcript.apply(transcript.toRecord(messages, { responseId: "r", isUpdate: true, retainsResult: false }));
+    }
     const request = aiSdk.parseRequest({ answerId: "new", ...body });
     return { messages: aiSdk.applyRequest(transcript, request, "next", ["locate"]) };
   },
-  tanstack(stored, body) {
+  tanstack(stored, body, removed = []) {
     const transcript = new TanStackTranscript();
-    transcript.extend([{ type: "CUSTOM", name: "durable-streams.messages-replaced", value: { keep: 0, add: stored } }]);
+    transcript.extend([removed, stored].map((add) => custom("messages-replaced", { keep: 0, add })));
     transcript.extend(SUITE.tanstackResponse);
     const request = tanstack.parseRequest(body);
     const events = tanstack.planRequest(transcript, request, ["locate"]);
@@ -78,7 +85,7 @@ function buildQuestions(prefix, { messageCount, valueCount }) {
 
 function readBody(value) {
   const init = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(value) };
-  return readJsonObject(new Request("http://app.test/", init));
+  return readJsonObject(new Request("http://app.test/", init), new UserLimits().admit("user"));
 }
 
 for (const [frontend, apply] of Object.entries(APPLY)) {
@@ -102,4 +109,94 @@ test("a matcher lists the keys of its value only once", (t) => {
   const matches = createMatcher(new Proxy({ a: 1 }, { ownKeys }));
   assert.deepEqual([{}, { a: 2 }, { a: 1 }].map(matches), [false, false, true]);
   assert.equal(ownKeys.mock.callCount(), 1);
+});
+
+for (const [frontend, apply] of Object.entries(APPLY)) {
+  test(`${frontend}: a page supplies only allowed file URLs`, () => {
+    function attach(url) {
+      const parts = {
+        aiSdk: { type: "file", mediaType: "image/png", url },
+        tanstack: { type: "image", source: { type: "url", value: url } },
+      };
+      return [{ id: "q", role: "user", parts: [parts[frontend]] }];
+    }
+    for (const messages of SUITE.fileUrls.accepted.map(attach)) {
+      assert.deepEqual(apply([], { messages }).messages[0], messages[0]);
+    }
+    for (const messages of SUITE.fileUrls.rejected.map(attach)) {
+      assert.throws(() => apply([], { messages }), { status: 400, message: /URL of a file/ });
+      // The backend can store any URL.
+      assert.deepEqual(apply(messages, { messages, data: {} }).messages[0], messages[0]);
+    }
+  });
+
+  for (const { name, removedCount, outputCount, error } of SUITE.chatLimits) {
+    test(`${frontend}: ${name}`, () => {
+      const base = SUITE.injections.find((item) => item.frontend === frontend && item.stored.length > 0);
+      const body = structuredClone(base.request);
+      const output = Array(outputCount).fill(0);
+      const result = frontend === "aiSdk" ? { output } : { content: JSON.stringify(output) };
+      Object.assign(body.messages.at(-1).parts.at(-1), result);
+      const removed = [{ id: "old", role: "assistant", parts: [], metadata: { rows: Array(removedCount).fill(0) } }];
+      const send = () => apply(base.stored, body, removed);
+      if (error) assert.throws(send, { status: 413, message: new RegExp(error) });
+      else send();
+    });
+  }
+}
+
+test("only events that can carry a page's values count against the limit", () => {
+  for (const { event, count } of SUITE.eventValues) assert.equal(countEventValues(event), count);
+});
+
+test("removed versions are distinct regardless of key order, and each part is read once", (t) => {
+  const ownKeys = t.mock.fn(Reflect.ownKeys);
+  const shared = new Proxy({ type: "file" }, { ownKeys });
+  const parts = [{ a: 1, b: 2 }, { b: 2, a: 1 }, { a: true, b: 2 }, { a: 3 }];
+  const versions = parts.map((part) => ({ id: "q", parts: [shared, part] }));
+  const selected = selectRemoved(versions, [{ id: "q", parts: [{ type: "file" }, { a: 3 }] }]);
+  assert.equal(ownKeys.mock.callCount(), 1);
+  assert.deepEqual(selected, [versions[0], versions[2]]);
+});
+
+const toolResult = (index) => ({ type: "TOOL_CALL_RESULT", toolCallId: `c${index}`, content: `${index}` });
+
+function callTool(index) {
+  return [
+    custom("response-started", `r${index}`),
+    { type: "TOOL_CALL_START", toolCallId: `c${index}`, toolCallName: "locate", parentMessageId: `a${index}` },
+    { type: "TOOL_CALL_END", toolCallId: `c${index}` },
+    custom("response-ended", `r${index}`),
+  ];
+}
+
+const LONG_TURNS = {
+  continuations: (indexes) => indexes.flatMap((index) => [...callTool(index), toolResult(index)]),
+  "results for many earlier calls": (indexes) => [...indexes.flatMap(callTool), ...indexes.map(toolResult)],
+};
+
+for (const [name, buildEvents] of Object.entries(LONG_TURNS)) {
+  test(`tanstack: ${name} take linear work`, (t) => {
+    const { mock } = t.mock.method(StreamProcessor.prototype, "getMessages");
+    function countCopiedMessages(callCount) {
+      mock.resetCalls();
+      const indexes = [...Array(callCount).keys()];
+      const transcript = new TanStackTranscript();
+      transcript.extend(buildEvents(indexes));
+      const outputs = transcript.messages.map(({ parts }) => parts[0].output);
+      assert.deepEqual(outputs, indexes);
+      return mock.calls.flatMap(({ result }) => result).length;
+    }
+    assert.ok(countCopiedMessages(100) < 2.3 * countCopiedMessages(50));
+  });
+}
+
+test("tanstack: a response can change the first message of a long turn", () => {
+  const transcript = new TanStackTranscript();
+  const delta = { type: "TEXT_MESSAGE_CONTENT", messageId: "last", delta: "ha" };
+  transcript.extend([...Array(30).keys()].flatMap(callTool));
+  transcript.extend([custom("response-started", "last"), delta, toolResult(0), delta]);
+  assert.equal(transcript.messages.length, 31);
+  assert.equal(transcript.messages[0].parts[0].output, 0);
+  assert.equal(transcript.messages[30].parts[0].content, "haha");
 });

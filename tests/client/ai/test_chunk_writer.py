@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from tests.client.fake_transport import FakeTransport, make_client, settle
 pytestmark = pytest.mark.loop("virtual")
 
 INTERVAL_S = 10
+VECTORS = json.loads((Path(__file__).parent / "vectors" / "deltas.json").read_text())
 
 
 class Response:
@@ -88,21 +90,13 @@ async def test_does_not_merge_deltas_whose_metadata_changed_in_place() -> None:
     assert [chunk["providerMetadata"] for chunk in await response.tick()] == [{"step": 1}, {"step": 2}]
 
 
-async def test_merges_only_deltas_with_equal_fields() -> None:
+@pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
+async def test_merges_deltas_like_typescript(vector: dict[str, Any]) -> None:
     response = Response()
-    await response.write(delta("a"), delta("a", id="other"))
-    different = [delta("b"), delta("c", id="other"), delta("d"), delta("e", providerMetadata={"signature": "s"})]
-    await response.write(*different)
-    assert await response.tick() == different
-
-
-async def test_ignores_timestamp_only_in_ag_ui_events() -> None:
-    response = Response()
-    event = {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "a"}
-    deltas = [delta("b", timestamp=1), delta("c", timestamp=2)]
-    await response.write(delta("a"), event)
-    await response.write(*deltas, {**event, "timestamp": 1}, {**event, "timestamp": 2})
-    assert await response.tick() == [*deltas, {**event, "delta": "aa", "timestamp": 1}]
+    await response.write(*vector["chunks"])  # The first delta of each part is sent at once.
+    await response.tick()
+    stored = await response.write(*vector["chunks"]) + await response.tick()
+    assert stored == vector.get("stored", vector["chunks"])
 
 
 async def test_does_not_merge_deltas_whose_metadata_is_equal_only_in_python() -> None:

@@ -130,8 +130,8 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     const first = "http://first.invalid/v1/stream/";
     let isReachable = true;
     const send = (target, init) => {
-      if (!isReachable && target.href.startsWith(first)) throw new TypeError("fetch failed");
-      return fetch(target.href.replace(first, url), init);
+      if (!isReachable && String(target).startsWith(first)) throw new TypeError("fetch failed");
+      return fetch(String(target).replace(first, url), init);
     };
     const gate = createGate();
     const nodes = new Cluster({ url: [first, url], signingKey, fetch: send });
@@ -191,7 +191,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     const visit = (path) => app.call("GET", path, { user: "" });
     const live = await visit(`/shared/${shareId}/stream`);
     gate.open();
-    assert.match(await live.text(), /"Hel".*"lo".*finished/s);
+    assert.match(await live.text(), /"Hel(".*")?lo".*finished/s);
     const { messages, responseId } = await (await visit(`/shared/${shareId}`)).json();
     assert.deepEqual(messages.map(textOf), ["Hi", "Hello"]);
     assert.deepEqual(await (await visit(`/shared/${shareId}/changes?after=`)).json(), { responseId });

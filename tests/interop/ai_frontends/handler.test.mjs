@@ -159,7 +159,7 @@ test("an idle tab does not poll while it is hidden", async (t) => {
 test("a visitor's open poll does not return what is written after a revocation", async (t) => {
   let isPolling = false;
   function observingFetch(target, init) {
-    if (String(target).includes("live=long-poll")) isPolling = true;
+    if (String(target).includes("live=sse")) isPolling = true;
     return fetch(target, init);
   }
   const app = new Application(t, { cluster: new Cluster({ url, fetch: observingFetch }) });

@@ -5,7 +5,6 @@ import { Cluster, mint, tenantPrefix } from "durable-streams-cluster/server";
 import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
 
 const [url, signingKey, leaseSeconds] = process.argv.slice(2);
-const USER = "alice";
 const PAUSES_MS = { hangs: 3_600_000, dies: 300, lasts: 16_000, slow: 300 };
 const USAGE = { inputTokens: { total: 1 }, outputTokens: { total: 1 } };
 const inputSchema = jsonSchema({ type: "object", properties: { city: { type: "string" } } });
@@ -74,7 +73,7 @@ async function generate({ messages, signal, request }) {
 function createHandlers(options) {
   const common = {
     cluster: new Cluster({ url, signingKey }),
-    authenticate: () => USER,
+    authenticate: findChatId,
     generate,
     clientTools: ["client_tool"],
     onError(error) {
@@ -83,6 +82,12 @@ function createHandlers(options) {
     ...options,
   };
   return { default: createChatHandler(common), direct: createChatHandler({ ...common, readUrl: url }) };
+}
+
+/** Each chat has its own user, so that concurrent tests do not share the limits of one. */
+async function findChatId(request) {
+  const [, , , id] = new URL(request.url).pathname.split("/");
+  return id ?? (await request.clone().json()).id;
 }
 
 const handlers = createHandlers({ leaseSeconds: Number(leaseSeconds) });
@@ -114,13 +119,13 @@ export async function serve(request) {
   const chats = handlers.default;
   if (pathname === "/token") {
     const ttlSeconds = Number(searchParams.get("ttl_s"));
-    return new Response(await mint(signingKey, { read: tenantPrefix(USER), ttlSeconds }));
+    return new Response(await mint(signingKey, { read: tenantPrefix(searchParams.get("chat_id")), ttlSeconds }));
   }
   if (request.method === "POST" && !id) return send(transport, request);
-  if (action === "removed") return Response.json(await chats.removedMessages(id, { user: USER }));
+  if (action === "removed") return Response.json(await chats.removedMessages(id, { user: id }));
   if (action !== "messages") return handlers[transport](request);
-  if (request.method === "GET") return Response.json(await chats.messages(id, { user: USER }));
+  if (request.method === "GET") return Response.json(await chats.messages(id, { user: id }));
   const messages = await request.json();
-  await chats.updateMessages(id, () => messages, { user: USER });
+  await chats.updateMessages(id, () => messages, { user: id });
   return new Response();
 }

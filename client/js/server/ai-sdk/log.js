@@ -79,6 +79,7 @@ export class ChatLog {
       } else if (this.isStreaming) {
         await stopResponse(this.#store.cluster, childPath(this.#chat, this.transcript.newestId));
       } else if (response) {
+        await this.#chat.meter?.chargeAppend(record.length);
         const lease = new LeaseKeeper(this.#store.cluster, childPath(this.#chat, id));
         const isStored = await lease.renewDuring(async () => {
           // The lease starts before the log refers to the response, so that no crash leaves it open forever.
@@ -174,7 +175,7 @@ export class ChatLog {
     const { transcript } = this;
     const previousTail = this.#tail;
     try {
-      for await (const page of this.#store.readPages(this.#chat.path, this.#tail)) {
+      for await (const page of this.#store.readPages(this.#chat, this.#chat.path, this.#tail)) {
         for (const record of page.items) {
           if (transcript.retainsResult(record)) {
             await this.#readResponse();
@@ -197,7 +198,7 @@ export class ChatLog {
     const builder = new MessageBuilder(/** @type {Message} */ (transcript.extendedMessage));
     let exists = true;
     try {
-      for await (const page of this.#store.readPages(childPath(this.#chat, transcript.newestId))) {
+      for await (const page of this.#store.readPages(this.#chat, childPath(this.#chat, transcript.newestId))) {
         await builder.feed(page.items, page.isClosed);
       }
     } catch (error) {

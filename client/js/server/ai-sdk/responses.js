@@ -54,8 +54,7 @@ export async function writeResponse(cluster, path, lease, meter, generate) {
     lease,
     endHeaders: CLOSE_HEADERS,
     finishType: END,
-    serialize: (chunk) =>
-      chunk.type === END ? JSON.stringify(endChunks(chunk.terminal)).slice(1, -1) : JSON.stringify(chunk),
+    toStored: (chunk) => (chunk.type === END ? endChunks(chunk.terminal) : [chunk]),
     storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
   });
   try {
@@ -153,7 +152,7 @@ export async function readToEnd(store, chat, message) {
   const builder = new MessageBuilder(message);
   let offset = "-1";
   while (!builder.terminal) {
-    const page = await store.read(path, { offset, live: "long-poll" }, AbortSignal.timeout(READ_TIMEOUT_MS));
+    const page = await store.read(chat, path, { offset, live: "long-poll" }, AbortSignal.timeout(READ_TIMEOUT_MS));
     await builder.feed(page.items, page.isClosed);
     offset = page.nextOffset;
   }
@@ -179,20 +178,22 @@ export function followResponse({ store, onError }, chat, message, replay) {
   const path = childPath(chat, message.metadata.responseId);
   const builder = new MessageBuilder(message);
   const reading = new AbortController();
-  let offset = "-1";
+  const pages = store.follow(chat, path, "-1", reading.signal);
   /** @type {ReturnType<typeof setInterval> | undefined} */
   let timer;
 
   async function readChunks() {
     try {
-      const page = await store.read(path, { offset, live: "long-poll" }, reading.signal);
-      offset = page.nextOffset;
-      const chunks = await builder.feed(page.items, page.isClosed);
+      const { value: page } = await pages.next();
+      const chunks = await builder.feed(page ? page.items : [], !page);
+      if (!builder.terminal) return chunks;
+      await pages.return();
       // This precedes the last chunk, so that the page's next load reads no progress updates.
       await compactResponse(store, chat, builder).catch(onError);
       return chunks;
     } catch (error) {
       reading.signal.throwIfAborted();
+      reading.abort();
       if (!isMissing(error)) onError(error);
       builder.terminal = ERROR_CHUNK;
       return [ERROR_CHUNK];

@@ -1,18 +1,25 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
 import { sleep } from "../cluster.js";
+import { trackDownload } from "./download.js";
 import { RequestError, toErrorResponse } from "./errors.js";
 import { requireJsonContentType, respond } from "./json.js";
+import { Notification } from "./notification.js";
 import { ShareAuthority } from "./sharing.js";
 import { ChatStore, digest } from "./store.js";
+import { READ_COST_MS, UserLimits, WRITE_COST_MS } from "./user-limits.js";
+import { ChatWatcher } from "./watcher.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { Cluster } from "../cluster.js" */
-/** @import { Chat } from "./store.js" */
+/** @import { MeteredChat } from "./store.js" */
+/** @import { RequestMeter } from "./user-limits.js" */
 
 const DEFAULT_LEASE_SECONDS = 5;
 const MIN_LEASE_SECONDS = 3;
 /** The longest wait of a long poll. The next poll authenticates the user again. */
 const POLL_TIMEOUT_MS = 15_000;
+/** An idle poll renews its chat's TTL only when it starts. */
+const POLLS_PER_TTL = 3;
 const DRAIN_TIMEOUT_MS = 20_000;
 /** How long a shutdown waits for the answers that it has stopped. */
 const STOP_TIMEOUT_MS = 5000;
@@ -54,8 +61,9 @@ const STOP_TIMEOUT_MS = 5000;
 
 /**
  * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
- * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string}} UserContext
- * @typedef {UserContext & {chat: Chat}} ChatContext
+ * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string,
+ *   meter: RequestMeter}} UserContext
+ * @typedef {UserContext & {chat: MeteredChat}} ChatContext
  */
 
 /**
@@ -70,6 +78,9 @@ export class ChatBackend {
   #api;
   /** @type {ShareAuthority | undefined} */
   #shares;
+  #limits = new UserLimits();
+  #watcher;
+  #chatPollTimeoutMs;
   #isClosing = false;
   /** @type {Map<Promise<unknown>, (() => Promise<unknown>) | undefined>} The work in flight, and how to stop it. */
   #tasks = new Map();
@@ -98,6 +109,8 @@ export class ChatBackend {
     const prefix = options.prefix ?? defaultPrefix;
     this.store = new ChatStore(cluster, prefix, options.ttlSeconds);
     if (options.shareSecret !== undefined) this.#shares = new ShareAuthority(this.store, options.shareSecret, prefix);
+    this.#watcher = new ChatWatcher(cluster);
+    this.#chatPollTimeoutMs = Math.min(POLL_TIMEOUT_MS, ((options.ttlSeconds ?? Infinity) * 1000) / POLLS_PER_TTL);
     this.clientTools = clientTools;
     this.leaseSeconds = leaseSeconds;
     this.onError = options.onError ?? console.error;
@@ -161,28 +174,60 @@ export class ChatBackend {
   }
 
   /**
-   * Run a long poll. Return undefined if a timeout, a disconnect or a shutdown ends it.
-   * @template T
-   * @param {Request} request
-   * @param {(signal: AbortSignal) => Promise<T>} wait
+   * Serve a long poll.
+   * @param {UserContext | ChatContext} context
+   * @param {(signal: AbortSignal) => Promise<Response>} wait
+   * @param {unknown} [unchanged] The body if a timeout, a disconnect or a shutdown ends the poll.
    */
-  async poll(request, wait) {
+  async poll(context, wait, unchanged) {
+    const { request } = context;
     this.requireOpen();
     const controller = new AbortController();
     const abort = () => controller.abort();
-    const timer = setTimeout(abort, POLL_TIMEOUT_MS);
+    const timer = setTimeout(abort, "chat" in context ? this.#chatPollTimeoutMs : POLL_TIMEOUT_MS);
     request.signal.addEventListener("abort", abort);
     this.#polls.add(controller);
     try {
       return await wait(controller.signal);
     } catch (error) {
       if (!controller.signal.aborted) throw error;
-      return undefined;
+      const response = respond(unchanged);
+      // A web server that shuts down waits for its open connections, and an idle tab would reuse this one forever.
+      response.headers.set("Connection", "close");
+      return response;
     } finally {
       clearTimeout(timer);
       request.signal.removeEventListener("abort", abort);
       this.#polls.delete(controller);
     }
+  }
+
+  /**
+   * Serve a long poll that holds no request to the cluster while it waits.
+   * @param {UserContext} context
+   * @param {string} key The path of a chat, or the prefix of a user's chats.
+   * @param {(signal: AbortSignal) => Promise<Response | undefined>} check Returns the response if there is news. It is
+   *   called at once, and after each commit or deletion.
+   * @param {unknown} [unchanged] As for `poll`.
+   */
+  pollIdle(context, key, check, unchanged) {
+    const { meter } = context;
+    /** @param {AbortSignal} signal */
+    const wait = async (signal) => {
+      const notification = new Notification();
+      const unsubscribe = this.#watcher.subscribe(key, notification);
+      try {
+        for (;;) {
+          const response = await check(signal);
+          if (response) return response;
+          await meter.waitIdle(notification.wait(signal));
+          await meter.charge(READ_COST_MS);
+        }
+      } finally {
+        unsubscribe();
+      }
+    };
+    return this.poll(context, wait, unchanged);
   }
 
   /**
@@ -217,22 +262,56 @@ export class ChatBackend {
       throw new RequestError(`${pathname} is not under ${this.#api}; set the option "api" of the chat handler`, 404);
     }
     const { route, params } = findRoute(routes, request.method, pathname.slice(this.#api.length));
-    if (this.#shares && "shareId" in params) {
-      return this.#shares.serve(params.shareId, (chat) => route({ request, query, params, user: chat.user, chat }));
+    const shares = this.#shares;
+    if (shares && "shareId" in params) {
+      const share = await shares.verify(params.shareId);
+      const { user } = share.chat;
+      // The visitors of all of an owner's links count as one user, so that more links give no more resources.
+      return this.#serveMetered(`visitors ${user}`, request, (meter) => {
+        const chat = { ...share.chat, isShared: true, meter };
+        const read = () => route({ request, query, params, user, meter, chat });
+        return shares.serve(params.shareId, { ...share, chat }, read);
+      });
     }
     const user = await this.#options.authenticate(request);
     if (!user) throw new RequestError("You are not signed in.", 401);
-    const chat = "id" in params ? this.store.open(user, params.id) : undefined;
-    return route(/** @type {ChatContext} */ ({ request, query, params, user, chat }));
+    return this.#serveMetered(`user ${user}`, request, (meter) => {
+      const context = { request, query, params, user, meter };
+      if (!("id" in params)) return route(/** @type {ChatContext} */ (context));
+      return route({ ...context, chat: { ...this.store.open(user, params.id), meter } });
+    });
+  }
+
+  /**
+   * Serve a request within the limits of a user.
+   * @param {string} name
+   * @param {Request} request
+   * @param {(meter: RequestMeter) => Promise<Response>} serve
+   */
+  async #serveMetered(name, request, serve) {
+    const meter = this.#limits.admit(name);
+    try {
+      await meter.charge(request.method === "GET" ? READ_COST_MS : WRITE_COST_MS);
+      const response = await serve(meter);
+      meter.finishLoading();
+      const isEventStream = response.headers.get("content-type") === "text/event-stream";
+      if ((meter.isLarge || isEventStream) && response.body) return trackDownload(response, () => meter.close());
+      meter.close();
+      return response;
+    } catch (error) {
+      meter.close();
+      throw error;
+    }
   }
 
   /**
    * @param {string} user
+   * @param {RequestMeter} [meter]
    * @returns {Promise<ChatSummary[]>}
    */
-  async #listChats(user) {
+  async #listChats(user, meter) {
     const summaries = [];
-    for (const { share, ...summary } of await this.store.list(user)) {
+    for (const { share, ...summary } of await this.store.list(user, meter)) {
       if (share && this.#shares) summary.shareId = await this.#shares.encode(share);
       summaries.push(summary);
     }
@@ -243,22 +322,17 @@ export class ChatBackend {
    * Respond with a user's chats. With the parameter `after`, first wait until the list has another version.
    * @param {UserContext} context
    */
-  async #serveList({ request, query, user }) {
-    const { store } = this;
+  async #serveList(context) {
+    const { query, user, meter } = context;
     const readList = async () => {
-      const chats = await this.#listChats(user);
+      const chats = await this.#listChats(user, meter);
       return { chats, version: await digest(JSON.stringify(chats)) };
     };
     if (!query.get("after")) return respond(await readList());
-    const changed = await this.poll(request, async (signal) => {
-      // The first event says that the subscription has begun, so no change can fall between it and the listing.
-      for await (const _ of store.cluster.connect().follow(store.prefixOf(user), { include: "changes", signal })) {
-        const list = await readList();
-        if (list.version !== query.get("after")) return list;
-      }
-      return undefined;
+    return this.pollIdle(context, this.store.prefixOf(user), async () => {
+      const list = await readList();
+      return list.version === query.get("after") ? undefined : respond(list);
     });
-    return respond(changed);
   }
 
   /** @param {number} timeoutMs */

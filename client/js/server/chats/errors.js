@@ -1,4 +1,5 @@
 // The errors that a page can cause, and their responses.
+import { ReadError } from "../../connection/errors.js";
 import { ClusterError } from "../cluster.js";
 
 export const NO_STORE = { "Cache-Control": "no-store" };
@@ -34,7 +35,8 @@ export function toRefusal(result) {
  * @param {unknown} error
  */
 export function isMissing(error) {
-  return error instanceof ClusterError && ["not_found", "deleted"].includes(error.code);
+  const isRejection = error instanceof ClusterError || error instanceof ReadError;
+  return isRejection && ["not_found", "deleted"].includes(error.code);
 }
 
 /**
@@ -52,7 +54,9 @@ export function ignoreMissing(error) {
  * @param {(error: unknown) => void} onError Receives the cause of an outage.
  */
 export function toErrorResponse(error, onError) {
-  if (error instanceof RequestError) return textResponse(error.message, error.status);
+  if (error instanceof RequestError) {
+    return textResponse(error.message, error.status, error.status === 429 ? { "Retry-After": "1" } : {});
+  }
   if (!(error instanceof ClusterError)) throw error;
   if (isMissing(error) || error.code === "offset_gone") return textResponse("The chat was deleted.", 409);
   if (error.code === "quota_exceeded") return textResponse("The storage quota is exhausted.", 413);

@@ -29,17 +29,19 @@ export function requireJsonContentType(request) {
 /**
  * Read the body of a request.
  * @param {Request} request
+ * @param {import("./user-limits.js").RequestMeter} meter
  * @returns {Promise<Record<string, any>>}
  * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
  */
-export async function readJsonObject(request) {
+export async function readJsonObject(request, meter) {
   requireJsonContentType(request);
   let sizeBytes = 0;
   const limit = new TransformStream({
-    transform(chunk, controller) {
+    async transform(chunk, controller) {
       sizeBytes += chunk.byteLength;
       if (sizeBytes > MAX_CHAT_BYTES)
         throw new RequestError(`The request exceeds ${MAX_CHAT_BYTES / 2 ** 20} MiB.`, 413);
+      await meter.addJson(chunk);
       controller.enqueue(chunk);
     },
   });
@@ -60,10 +62,20 @@ export async function readJsonObject(request) {
 }
 
 /**
- * Throw a `RequestError` if JSON text has too many values, without parsing it. An empty array or object counts twice.
+ * Throw a `RequestError` if JSON text has too many values.
  * @param {string} text
  */
 export function validateValueCount(text) {
+  if (countTextValues(text) > MAX_REQUEST_VALUES) {
+    throw new RequestError(`The request exceeds ${MAX_REQUEST_VALUES} JSON values.`, 413);
+  }
+}
+
+/**
+ * Count the values in JSON text, without parsing it. An empty array or object counts twice.
+ * @param {string} text
+ */
+export function countTextValues(text) {
   let count = 1;
   let isInString = false;
   for (let index = 0; index < text.length; index++) {
@@ -75,10 +87,8 @@ export function validateValueCount(text) {
     } else if (!isInString && (character === "," || character === "[" || character === "{")) {
       count++;
     }
-    if (count > MAX_REQUEST_VALUES) {
-      throw new RequestError(`The request exceeds ${MAX_REQUEST_VALUES} JSON values.`, 413);
-    }
   }
+  return count;
 }
 
 /**

@@ -6,7 +6,7 @@ import { decodeBase64Url, encodeBase64Url, encodeHex, encodeUtf8 } from "../enco
 import { RequestError } from "./errors.js";
 import { digest } from "./store.js";
 
-/** @import { Chat, ChatStore, Share } from "./store.js" */
+/** @import { ChatStore, Share } from "./store.js" */
 
 const MIN_SECRET_LENGTH = 32;
 /** The number of hexadecimal digits with which a share ID starts. */
@@ -54,13 +54,13 @@ export class ShareAuthority {
   /**
    * Serve a visitor's read, if the share is active both before and after it.
    * @param {string} shareId
-   * @param {(chat: Chat) => Promise<Response>} read
-   * @throws {RequestError} The ID is forged or revoked, its chat no longer exists, or there are too many lookups.
+   * @param {Share} share The result of `verify`.
+   * @param {() => Promise<Response>} read
+   * @throws {RequestError} The ID is revoked, its chat no longer exists, or there are too many lookups.
    */
-  async serve(shareId, read) {
-    const share = await this.#decode(shareId);
+  async serve(shareId, share, read) {
     await this.#admit(shareId, share);
-    const response = await read({ ...share.chat, isShared: true });
+    const response = await read();
     try {
       // A long poll can return what the owner has written after a revocation, so this must be a new lookup.
       await this.#requireActive(shareId, share);
@@ -72,15 +72,19 @@ export class ShareAuthority {
   }
 
   /**
+   * Return the share that an ID names. This sends no request.
    * @param {string} shareId
    * @returns {Promise<Share>}
+   * @throws {RequestError} The ID is forged, or is known to be revoked.
    */
-  async #decode(shareId) {
+  async verify(shareId) {
     const signature = shareId.slice(0, SIGNATURE_LENGTH);
     const payload = shareId.slice(SIGNATURE_LENGTH);
     const expected = await this.#sign(payload);
     // Comparing the digests keeps the duration from revealing the signature.
     if ((await digest(signature)) !== (await digest(expected))) throw new RequestError(NOT_SHARED_TEXT, 404);
+    this.#evictExpiredResults();
+    if (this.#results.get(shareId)?.isActive === false) throw new RequestError(NOT_SHARED_TEXT, 404);
     const [user, chatId, nonce, version] = JSON.parse(new TextDecoder().decode(decodeBase64Url(payload)));
     return { chat: this.#store.open(user, chatId), nonce, version };
   }
@@ -101,12 +105,9 @@ export class ShareAuthority {
    * @param {Share} share
    */
   async #admit(shareId, share) {
-    this.#evictExpiredResults();
-    const result = this.#results.get(shareId);
-    if (result && !result.isActive) throw new RequestError(NOT_SHARED_TEXT, 404);
     let admission = this.#admissions.get(shareId);
     if (!admission) {
-      if (!result) this.#countUnknownId();
+      if (!this.#results.has(shareId)) this.#countUnknownId();
       admission = this.#requireActive(shareId, share).finally(() => this.#admissions.delete(shareId));
       this.#admissions.set(shareId, admission);
     }

@@ -15,7 +15,8 @@ import { replaceLoneSurrogates } from "./json.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { ListedStream } from "../../connection/listing.js" */
-/** @import { Cluster } from "../cluster.js" */
+/** @import { Cluster, RequestOptions } from "../cluster.js" */
+/** @import { RequestMeter } from "./user-limits.js" */
 
 const MAX_CHAT_ID_BYTES = 256;
 const MAX_TITLE_CHARACTERS = 100;
@@ -30,7 +31,10 @@ const MARKER_PREFIX = "share/";
  * @property {string} id
  * @property {string} path The path of the chat's own stream.
  * @property {boolean} isShared Whether the request is from a visitor with a share ID.
+ * @property {RequestMeter} [meter] The page's request, to which reads are charged. The backend's own calls have none.
  */
+
+/** @typedef {Chat & {meter: RequestMeter}} MeteredChat */
 
 /**
  * The permission for visitors to read a chat, from its creation until its revocation.
@@ -77,7 +81,7 @@ export class ChatStore {
    * @param {Chat} chat
    */
   async readTtlSeconds(chat) {
-    const ttl = (await this.#head(chat.path)).headers.get("stream-ttl");
+    const ttl = (await this.#head(chat.path, chat.meter)).headers.get("stream-ttl");
     return ttl === null ? undefined : Number(ttl);
   }
 
@@ -138,14 +142,19 @@ export class ChatStore {
 
   /**
    * Read one page of a JSON stream.
-   * @param {string} path
+   * @param {Chat} chat
+   * @param {string} path The chat's own stream, or one under it.
    * @param {Record<string, string>} query
    * @param {AbortSignal} [signal] If it is given, the read is retried until it is aborted.
    * @returns {Promise<Page>}
    */
-  async read(path, query, signal) {
-    const response = await this.cluster.request("GET", path, { query, signal, timeoutMs: signal && Infinity });
-    const body = await response.arrayBuffer();
+  async read(chat, path, query, signal) {
+    const { response, body } = await this.#load(
+      "GET",
+      path,
+      { query, signal, timeoutMs: signal && Infinity },
+      chat.meter,
+    );
     return {
       items: body.byteLength > 0 ? JSON.parse(new TextDecoder().decode(body)) : [],
       nextOffset: String(response.headers.get("stream-next-offset")),
@@ -157,12 +166,14 @@ export class ChatStore {
 
   /**
    * Yield the pages of a JSON stream up to its tail.
+   * @param {Chat} chat
    * @param {string} path
    * @param {string} [offset]
+   * @param {AbortSignal} [signal]
    */
-  async *readPages(path, offset = "-1") {
+  async *readPages(chat, path, offset = "-1", signal = undefined) {
     for (;;) {
-      const page = await this.read(path, { offset, paged: "true" });
+      const page = await this.read(chat, path, { offset, paged: "true" }, signal);
       yield page;
       if (page.isUpToDate || page.isClosed) return;
       offset = page.nextOffset;
@@ -170,7 +181,24 @@ export class ChatStore {
   }
 
   /**
-   * Store a chat's title. Call this after each change: an append does not wake the live lists, but new metadata does.
+   * Yield the pages of a JSON stream until it is closed, with one live read that resumes after outages.
+   * @param {Chat} chat
+   * @param {string} path
+   * @param {string} offset
+   * @param {AbortSignal} signal
+   * @returns {AsyncGenerator<Pick<Page, "items" | "nextOffset">, void, void>}
+   * @throws {ReadError} The stream or the offset no longer exists.
+   */
+  async *follow(chat, path, offset, signal) {
+    const connection = this.cluster.connect({ headers: await chat.meter?.readHeaders(), onRetry() {} });
+    for await (const event of connection.followStream(path, { offset, signal })) {
+      if (event.type === "data") yield { items: /** @type {unknown[]} */ (event.data), nextOffset: event.offset };
+    }
+    signal.throwIfAborted();
+  }
+
+  /**
+   * Store a chat's title. Call this after each change: an append does not wake the idle polls, but new metadata does.
    * @param {Chat} chat
    * @param {string} text The text of the chat's first user message.
    */
@@ -222,7 +250,7 @@ export class ChatStore {
    */
   async isShareActive({ chat, nonce, version }) {
     if ((await this.#readMarkerVersion(chat, nonce)) !== version) return false;
-    return (await this.#readShareNonce(chat.path)) === nonce;
+    return (await this.#readShareNonce(chat.path, chat.meter)) === nonce;
   }
 
   /**
@@ -230,13 +258,16 @@ export class ChatStore {
    * @param {string} nonce
    */
   async #readMarkerVersion(chat, nonce) {
-    const head = await this.#head(markerPath(chat, nonce)).catch(ignoreMissing);
+    const head = await this.#head(markerPath(chat, nonce), chat.meter).catch(ignoreMissing);
     return head?.headers.get("stream-metadata-version");
   }
 
-  /** @param {string} chatPath */
-  async #readShareNonce(chatPath) {
-    const head = await this.#head(chatPath).catch(ignoreMissing);
+  /**
+   * @param {string} chatPath
+   * @param {RequestMeter} [meter]
+   */
+  async #readShareNonce(chatPath, meter) {
+    const head = await this.#head(chatPath, meter).catch(ignoreMissing);
     return head && metadataOf(head).shareNonce;
   }
 
@@ -267,11 +298,12 @@ export class ChatStore {
   /**
    * Return the chats of a user that have messages, starting with the one that changed last.
    * @param {string} user
+   * @param {RequestMeter} [meter]
    * @returns {Promise<(ChatSummary & {share?: Share})[]>}
    */
-  async list(user) {
+  async list(user, meter) {
     const prefix = this.prefixOf(user);
-    const streams = await this.listStreams(prefix);
+    const streams = await this.listStreams(prefix, meter);
     const streamsByPath = new Map(streams.map((stream) => [stream.path, stream]));
     await this.#deleteOrphanedMarkers(streamsByPath);
     /** @type {Map<string, number>} The start of each response in flight, by the path of its chat. */
@@ -300,10 +332,11 @@ export class ChatStore {
 
   /**
    * @param {string} prefix
+   * @param {RequestMeter} [meter]
    * @returns {Promise<ListedStream[]>}
    */
-  async listStreams(prefix) {
-    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" });
+  async listStreams(prefix, meter) {
+    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" }, meter);
     return pages.flatMap((page) => page.streams);
   }
 
@@ -311,18 +344,34 @@ export class ChatStore {
    * @param {string} method
    * @param {string} path
    * @param {Record<string, string>} query
+   * @param {RequestMeter} [meter]
    */
-  async #requestAllPages(method, path, query) {
+  async #requestAllPages(method, path, query, meter) {
     const pages = [];
     /** @type {string | undefined} */
     let after;
     do {
-      const response = await this.cluster.request(method, path, { query: after ? { ...query, after } : query });
-      const page = await response.json();
+      const { body } = await this.#load(method, path, { query: after ? { ...query, after } : query }, meter);
+      const page = JSON.parse(new TextDecoder().decode(body));
       pages.push(page);
       after = page.next;
     } while (after);
     return pages;
+  }
+
+  /**
+   * Send a request, and return its response with the unparsed body.
+   * @param {string} method
+   * @param {string} path
+   * @param {RequestOptions} options
+   * @param {RequestMeter} [meter]
+   */
+  #load(method, path, options, meter) {
+    const read = async () => {
+      const response = await this.cluster.request(method, path, { ...options, headers: await meter?.readHeaders() });
+      return { response, body: new Uint8Array(await response.arrayBuffer()) };
+    };
+    return meter ? meter.load(read) : read();
   }
 
   /**
@@ -332,7 +381,7 @@ export class ChatStore {
    */
   async #updateMetadata(chat, update) {
     for (let isRetry = false; ; isRetry = true) {
-      const head = await this.#head(chat.path);
+      const head = await this.#head(chat.path, chat.meter);
       const metadata = update(metadataOf(head));
       // The conflict may have been with an earlier attempt whose response was lost.
       if (isRetry && encodeMetadata(metadata) === encodeMetadata(metadataOf(head))) return metadata;
@@ -347,10 +396,13 @@ export class ChatStore {
     }
   }
 
-  /** @param {string} path */
-  async #head(path) {
+  /**
+   * @param {string} path
+   * @param {RequestMeter} [meter]
+   */
+  async #head(path, meter) {
     try {
-      return await this.cluster.request("HEAD", path);
+      return await this.cluster.request("HEAD", path, { headers: await meter?.readHeaders() });
     } catch (error) {
       // The response has no body, and therefore no error code.
       if (error instanceof ClusterError && [404, 410].includes(error.status)) error.code = "not_found";

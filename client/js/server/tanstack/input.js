@@ -1,9 +1,11 @@
 // The allow lists for the questions, tool results and interrupt answers of a TanStack AI page.
 import { genericInterruptContinuationFromDescriptor, wrapGenericInterruptContinuation } from "@tanstack/ai/client";
 import { RequestError } from "../chats/errors.js";
-import { pickAllowed, pickMetadata } from "../chats/input.js";
-import { createMatcher, isSame, validateValueCount } from "../chats/json.js";
+import { countValues, pickAllowed, pickMetadata, validateFileUrl } from "../chats/input.js";
+import { countTextValues, createMatcher, isSame, validateValueCount } from "../chats/json.js";
+import { customName, MESSAGES_REPLACED } from "./events.js";
 
+/** @import { Event } from "./events.js" */
 /** @import { Resolution } from "./requests.js" */
 /** @import { Message, Part, Transcript } from "./transcript.js" */
 
@@ -72,6 +74,24 @@ export function resolveResume({ interrupts }, resume) {
 }
 
 /**
+ * Return the number of JSON values that an event counts against the chat's limit. Only the types of events that can
+ * carry a page's values count, so the length of an answer does not matter.
+ * @param {Event} event
+ */
+export function countEventValues(event) {
+  if (event.type === "TOOL_CALL_RESULT") return countOutputValues(event.content);
+  return event.type === "TEXT_MESSAGE_START" || customName(event) === MESSAGES_REPLACED ? countValues(event) : 0;
+}
+
+/**
+ * Count the JSON values of a tool's output. Each load parses an output that is JSON text.
+ * @param {unknown} output
+ */
+export function countOutputValues(output) {
+  return typeof output === "string" && /^\s*[[{]/.test(output) ? countTextValues(output) : countValues(output);
+}
+
+/**
  * Return whether TanStack AI may pass a tool's output to the provider as parts, instead of as JSON text.
  * @param {unknown} output
  */
@@ -89,8 +109,10 @@ function toAllowedContent(parts) {
 function requireAllowedTypes(parts) {
   for (const part of parts) {
     if (isText(part) || part.type.startsWith("data-")) continue;
-    if (isMedia(part) && SOURCE_TYPES.includes(part.source.type)) continue;
-    throw new RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source');
+    if (!isMedia(part) || !SOURCE_TYPES.includes(part.source.type)) {
+      throw new RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source');
+    }
+    if (part.source.type === "url") validateFileUrl(part.source.value);
   }
 }
 

@@ -4,6 +4,7 @@ import { hasEnded } from "../answer-writer.js";
 import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { ClusterError } from "../cluster.js";
+import { encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
 import { RetainedEvents } from "./compaction.js";
 import {
@@ -153,7 +154,10 @@ export class ChatLog {
       const events = retained.slice(index + 1);
       return { ...this.#describe(messages, responseId, after), events, offset: this.tail, isPending: true };
     }
-    const { nextOffset } = await this.#backend.store.read(this.#chat.path, { offset: appendOffset, limit: "1" });
+    const { nextOffset } = await this.#backend.store.read(this.#chat, this.#chat.path, {
+      offset: appendOffset,
+      limit: "1",
+    });
     return { ...this.#describe(messages, responseId, after), offset: nextOffset, isPending: true };
   }
 
@@ -220,7 +224,7 @@ export class ChatLog {
     });
   }
 
-  /** Store the title, which also wakes the live lists. Call this after each change. */
+  /** Store the title, which also wakes the idle polls. Call this after each change. */
   async updateTitle() {
     await this.#backend.store.setTitle(this.#chat, this.transcript.title).catch(ignoreMissing);
   }
@@ -277,8 +281,10 @@ export class ChatLog {
    */
   async #appendAtTail(id, events) {
     const headers = { ...producerHeaders(id), "Producer-Seq": "0", "Stream-Expected-Offset": this.tail };
+    const body = encodeUtf8(JSON.stringify(events));
+    await this.#chat.meter?.chargeAppend(body.length);
     try {
-      await this.#request("POST", headers, JSON.stringify(events));
+      await this.#request("POST", headers, body);
     } catch (error) {
       // A retry is fenced if the first attempt was stored, and another request has stopped its response since.
       if (!(error instanceof ClusterError && ["offset_mismatch", "producer_fenced"].includes(error.code))) throw error;
@@ -311,7 +317,7 @@ export class ChatLog {
   /**
    * @param {string} method
    * @param {Record<string, string>} headers
-   * @param {string} [body]
+   * @param {string | Uint8Array<ArrayBuffer>} [body]
    */
   #request(method, headers, body) {
     return this.#backend.store.cluster.request(method, this.#chat.path, { headers, body });
@@ -336,10 +342,10 @@ export class ChatLog {
   }
 
   async #catchUp() {
-    for await (const page of this.#backend.store.readPages(this.#chat.path, this.tail)) {
+    for await (const page of this.#backend.store.readPages(this.#chat, this.#chat.path, this.tail)) {
       if (this.tail === "-1" && !page.isUpToDate) {
         // Skip the events that wait for their trim.
-        const last = await this.#backend.store.read(this.#chat.path, { tail: "1" });
+        const last = await this.#backend.store.read(this.#chat, this.#chat.path, { tail: "1" });
         if (last.items.length > 0 && customName(last.items[0]) === COMPACTED) return this.#extend(last);
       }
       this.#extend(page);

@@ -1,9 +1,9 @@
 // The events with which a page or the backend changes a chat. docs/reference/tanstack-ai.md has the rules.
 import { RequestError } from "../chats/errors.js";
-import { requireCapacity, validateMessageCount } from "../chats/input.js";
+import { requireCapacity, validateChatValueCount, validateMessageCount } from "../chats/input.js";
 import { copyJson, createMatcher, isObject, isSame, validateMessages } from "../chats/json.js";
 import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
-import { resolveQuestion, toAllowedResult } from "./input.js";
+import { countEventValues, countOutputValues, resolveQuestion, toAllowedResult } from "./input.js";
 import { UNANSWERED_CALL_ERROR } from "./prompt.js";
 import { findAnswerStart, findParts, findUnansweredCalls, indexById } from "./transcript.js";
 
@@ -77,6 +77,22 @@ export function parseRequest({ messages, data, lastResponseId, removedIds, resum
  * @throws {RequestError} The request conflicts with a change that its page has not seen, or supplies a forbidden result.
  */
 export function planRequest(transcript, request, clientTools) {
+  const events = encodeRequest(transcript, request, clientTools);
+  let { valueCount } = transcript;
+  for (const event of events) valueCount += countEventValues(event);
+  // The response can store a payload as the result of a tool.
+  for (const { payload } of request.resume) valueCount += countOutputValues(payload);
+  validateChatValueCount(valueCount);
+  return events;
+}
+
+/**
+ * @param {Transcript} transcript
+ * @param {PageRequest} request
+ * @param {string[]} clientTools
+ * @returns {Event[]}
+ */
+function encodeRequest(transcript, request, clientTools) {
   const { sent, resume } = request;
   const allVersions = [...transcript.removed, ...transcript.messages];
   const isProven = hasShownAllTurns(transcript, request);

@@ -44,6 +44,7 @@ export async function readAfterEnd(backend, chat, responseId) {
     if (log.transcript.activeId !== responseId) return log;
     // A stop request may still hold the lease. Otherwise, its expiry appends the error.
     await backend.store.read(
+      chat,
       chat.path,
       { offset: log.tail, live: "long-poll" },
       AbortSignal.timeout(backend.leaseSeconds * 1000 + END_TIMEOUT_MS),
@@ -109,7 +110,7 @@ export class ResponseWriter {
       endHeaders: { "Stream-Lease": "release" },
       firstSequence: 1,
       finishType: "end",
-      serialize: ({ events }) => JSON.stringify(events).slice(1, -1),
+      toStored: ({ events }) => events,
       storeFailure: () => endResponse(this.#backend, this.#chat, this.#responseId, FAILED),
       planFinalMessage: () => (this.#finalTurn < this.#encoder.turn ? { before: this.#finalMessage() } : {}),
     });

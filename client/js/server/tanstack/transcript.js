@@ -1,8 +1,11 @@
 // The state of a TanStack AI chat, built from its events by TanStack AI's own processor. Performs no I/O.
 import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
 import { isSame } from "../chats/json.js";
+import { selectRemoved } from "../chats/versions.js";
 import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
+import { countEventValues } from "./input.js";
 
+/** @import { UIMessage } from "@tanstack/ai" */
 /** @import { Event } from "./events.js" */
 
 /** @typedef {{type: string, [field: string]: any}} Part */
@@ -21,7 +24,11 @@ import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from 
 /**
  * The end of a linked list of messages. The conversations of all responses share their unchanged messages in this form,
  * because a copy for each response would take quadratic time and memory.
- * @typedef {{message: Message, previous: Link | undefined, length: number}} Link
+ * @typedef {object} Link
+ * @property {Message} message
+ * @property {Link | undefined} previous
+ * @property {number} length
+ * @property {number} answerStart The index after the last question, or 0 if there is none.
  */
 
 /**
@@ -30,6 +37,9 @@ import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from 
  * @property {Part[][]} withdrawnParts The parts of each earlier version, which no page may bring back.
  * @property {Message | undefined} replacement The backend's version, unless it has removed the message.
  */
+
+/** The number of messages of the last turn that the processor gets before an event refers to an earlier one. */
+const PRELOADED_MESSAGE_COUNT = 10;
 
 /** The messages and responses of a chat. Messages are never modified, so a changed message is another object. */
 export class Transcript {
@@ -51,15 +61,22 @@ export class Transcript {
   activeId = "";
   /** The number of turns that the latest response has completed. */
   turn = 0;
+  /** The number of JSON values that count against the chat's limit. */
+  valueCount = 0;
   /** @type {Event | undefined} The latest end of a run in the latest response. */
   #terminal;
   /** @type {Link | undefined} The messages before those of the processor, which copies its whole list for each event. */
   #earlier;
   #processor = new StreamProcessor();
+  /** @type {Map<string, number>} The index of the answer that last had each ID of `listIds`. */
+  #indexes = new Map();
+  /** @type {Map<string, Event>} The consecutive tool results of a request that have yet to be applied, by call ID. */
+  #results = new Map();
 
   /** @param {Event[]} events */
   extend(events) {
     for (const event of events) this.#apply(event);
+    this.#applyResults();
     this.messages = toArray(this.#collect());
   }
 
@@ -72,6 +89,11 @@ export class Transcript {
   /** The latest version of each message by its ID, including the messages that have been removed. */
   get versions() {
     return indexById([...this.removed, ...this.messages]);
+  }
+
+  /** The messages and versions that are no longer in the conversation, oldest first. */
+  get removedMessages() {
+    return selectRemoved(this.removed, this.messages);
   }
 
   /**
@@ -133,6 +155,12 @@ export class Transcript {
 
   /** @param {Event} event */
   #apply(event) {
+    this.valueCount += countEventValues(event);
+    if (event.type === "TOOL_CALL_RESULT" && !this.activeId) {
+      this.#results.set(event.toolCallId, event);
+      return;
+    }
+    this.#applyResults();
     const name = customName(event);
     if (name === RESPONSE_STARTED) {
       const end = this.#collect();
@@ -160,12 +188,8 @@ export class Transcript {
     } else {
       if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") this.#terminal = event;
       if (event.type === "RUN_FINISHED") this.turn++;
-      if (event.type === "TOOL_CALL_RESULT" && !this.activeId) this.#loadCall(event.toolCallId);
-      try {
-        this.#processor.processChunk(restoreInboundChunk(/** @type {any} */ ({ ...event })));
-      } catch {
-        // A malformed event must not make the chat unreadable.
-      }
+      for (const id of listReferences(event)) this.#loadOwner(id);
+      processEvent(this.#processor, event);
     }
   }
 
@@ -183,8 +207,11 @@ export class Transcript {
     const removed = old.filter((message) => current.get(message.id) !== message);
     for (const message of removed) this.#trackRemoval(message);
     // If a model reuses an ID, a call in an earlier turn would stay approved, and would approve each later call.
-    this.#loadLastTurn(append(kept, added));
-    for (const [id, isApproved] of approvals) this.#processor.addToolApprovalResponse(id, isApproved);
+    this.#loadLastTurn(this.#append(kept, added));
+    for (const [id, isApproved] of approvals) {
+      this.#loadOwner(id);
+      this.#processor.addToolApprovalResponse(id, isApproved);
+    }
     if (!byBackend) return;
     // The backend may have restored a message.
     for (const message of added) {
@@ -206,46 +233,126 @@ export class Transcript {
   }
 
   /**
-   * Give the processor the messages after the last question. A response changes only those.
+   * Give a new processor the newest messages after the last question. A response changes only that turn.
    * @param {Link | undefined} end
    */
   #loadLastTurn(end) {
-    const question = findLink(end, ({ message }) => message.role === "user");
-    this.#load(end, question);
+    const start = end ? Math.max(end.answerStart, end.length - PRELOADED_MESSAGE_COUNT) : 0;
+    this.#earlier = findLink(end, ({ length }) => length <= start);
+    this.#processor = createProcessor(toArray(end, this.#earlier));
   }
 
   /**
-   * Give the processor the messages from the last call with an ID onwards. A request can end a call of any turn.
-   * @param {string} callId
+   * Extend the processor's messages back to the one that has an ID, if it is in the last turn.
+   * @param {string} id
    */
-  #loadCall(callId) {
-    const end = this.#collect();
-    const owner = findLink(end, ({ message }) => findParts([message], "tool-call").some(({ id }) => id === callId));
-    if (owner) this.#load(end, owner.previous);
+  #loadOwner(id) {
+    const end = this.#earlier;
+    const index = this.#indexes.get(id);
+    if (!end || index === undefined || index < end.answerStart || index >= end.length) return;
+    this.#earlier = findLink(end, ({ length }) => length <= index);
+    const older = /** @type {UIMessage[]} */ (toArray(end, this.#earlier));
+    this.#processor.setMessages([...older, ...this.#processor.getMessages()]);
+  }
+
+  /** Give each result to the last call with its ID, in one pass. A request can end many calls, in any turn. */
+  #applyResults() {
+    if (this.#results.size === 0) return;
+    const events = [...this.#results.values()];
+    const positions = new Map(events.map(({ toolCallId }, position) => [toolCallId, position]));
+    this.#results.clear();
+    const updated = [];
+    let link = this.#collect();
+    for (; link && positions.size > 0; link = link.previous) {
+      const owned = [];
+      for (const { id } of link.message.role === "user" ? [] : findParts([link.message], "tool-call")) {
+        const position = positions.get(id);
+        if (position !== undefined) owned.push(position);
+        positions.delete(id);
+      }
+      owned.sort((first, second) => first - second);
+      const results = owned.map((position) => events[position]);
+      updated.push(withResults(link.message, results));
+    }
+    this.#loadLastTurn(this.#append(link, updated.reverse()));
+  }
+
+  #collect() {
+    return this.#append(this.#earlier, this.#processor.getMessages().map(withoutCreatedAt));
   }
 
   /**
    * @param {Link | undefined} end
-   * @param {Link | undefined} earlier The messages that the following events cannot change.
+   * @param {Message[]} messages
    */
-  #load(end, earlier) {
-    this.#earlier = earlier;
-    this.#processor = new StreamProcessor({ initialMessages: /** @type {any[]} */ (toArray(end, earlier)) });
+  #append(end, messages) {
+    let link = end;
+    for (const message of messages) {
+      const index = link?.length ?? 0;
+      const answerStart = message.role === "user" ? index + 1 : (link?.answerStart ?? 0);
+      for (const id of listIds(message)) this.#indexes.set(id, index);
+      link = { message, previous: link, length: index + 1, answerStart };
+    }
+    return link;
   }
+}
 
-  #collect() {
-    return append(this.#earlier, this.#processor.getMessages().map(withoutCreatedAt));
+/** @param {Message[]} messages */
+function createProcessor(messages) {
+  return new StreamProcessor({ initialMessages: /** @type {UIMessage[]} */ (messages) });
+}
+
+/**
+ * @param {StreamProcessor} processor
+ * @param {Event} event
+ */
+function processEvent(processor, event) {
+  try {
+    processor.processChunk(restoreInboundChunk(/** @type {any} */ ({ ...event })));
+  } catch {
+    // A malformed event must not make the chat unreadable.
   }
 }
 
 /**
- * @param {Link | undefined} end
- * @param {Message[]} messages
+ * @param {Message} message
+ * @param {Event[]} results
+ * @returns {Message}
  */
-function append(end, messages) {
-  let link = end;
-  for (const message of messages) link = { message, previous: link, length: (link?.length ?? 0) + 1 };
-  return link;
+function withResults(message, results) {
+  if (results.length === 0) return message;
+  const processor = createProcessor([message]);
+  for (const result of results) processEvent(processor, result);
+  return processor.getMessages()[0];
+}
+
+/**
+ * Return the IDs by which an event can refer to an answer: its own, and those of its calls, approvals and subagents.
+ * @param {Message} message
+ * @returns {string[]}
+ */
+function listIds(message) {
+  if (message?.role === "user" || !Array.isArray(message?.parts)) return [];
+  const ids = message.parts.flatMap((part) => {
+    const nested = Array.isArray(part?.subagent?.messages) ? part.subagent.messages.flatMap(listIds) : [];
+    return [part?.id, part?.approval?.id, part?.subagent?.id, ...nested];
+  });
+  return [message.id, ...ids].filter(Boolean);
+}
+
+/**
+ * Return the IDs of the messages, calls and subagents that an event can change.
+ * @param {Event} event
+ * @returns {string[]}
+ */
+function listReferences(event) {
+  const { messageId, parentMessageId, toolCallId, parentToolCallId, entityId, value, outcome } = event;
+  const ids = [messageId, parentMessageId, toolCallId, parentToolCallId, entityId];
+  ids.push(event.subagentRunId, event.parentSubagentRunId, value?.messageId, value?.toolCallId);
+  if (Array.isArray(outcome?.interrupts)) {
+    for (const interrupt of outcome.interrupts) ids.push(interrupt?.toolCallId);
+  }
+  return ids.filter(Boolean);
 }
 
 /**

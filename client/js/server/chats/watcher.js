@@ -1,0 +1,90 @@
+// The one request to the cluster that all idle polls of a handler share.
+//
+// It reports creations, closures, deletions and new metadata, but no appends, so each commit replaces its chat's
+// metadata. An event is only a hint to read again. If one is lost, the page's next poll finds the change.
+import { sleep } from "../cluster.js";
+
+/** @import { Cluster } from "../cluster.js" */
+/** @import { Notification } from "./notification.js" */
+
+const WATCHED_PREFIX = "tenants/";
+/** After a reconnection, all polls must read again. Waking them at once would delay every other request. */
+const WAKE_INTERVAL_MS = 5;
+
+/** The watch of all tenants' chats. It is open while it has subscribers. */
+export class ChatWatcher {
+  #cluster;
+  /** @type {Map<string, Set<Notification>>} */
+  #subscribers = new Map();
+  /** @type {Set<Notification>} The subscribers that may have missed a change, and have not been woken yet. */
+  #outdated = new Set();
+  #isWaking = false;
+  /** @type {AbortController | undefined} */
+  #watch;
+
+  /** @param {Cluster} cluster */
+  constructor(cluster) {
+    this.#cluster = cluster;
+  }
+
+  /**
+   * Report the changes from now on, and return a function that ends the subscription.
+   * @param {string} key The path of a chat, or the prefix of a user's chats.
+   * @param {Notification} notification
+   */
+  subscribe(key, notification) {
+    const subscribers = this.#subscribers.get(key) ?? new Set();
+    subscribers.add(notification);
+    this.#subscribers.set(key, subscribers);
+    if (!this.#watch) this.#run();
+    return () => {
+      subscribers.delete(notification);
+      this.#outdated.delete(notification);
+      if (subscribers.size === 0) this.#subscribers.delete(key);
+      if (this.#subscribers.size > 0) return;
+      this.#watch?.abort();
+      this.#watch = undefined;
+    };
+  }
+
+  async #run() {
+    this.#watch = new AbortController();
+    const { signal } = this.#watch;
+    try {
+      for await (const event of this.#cluster.connect().follow(WATCHED_PREFIX, { include: "changes", signal })) {
+        if (event.type === "listed") this.#wakeAll();
+        else this.#reportChange(event.path);
+      }
+    } catch (cause) {
+      if (signal.aborted) return;
+      this.#watch = undefined;
+      const error = new Error(`cannot watch the streams under ${WATCHED_PREFIX}: ${cause}`, { cause });
+      for (const notification of this.#allSubscribers()) notification.notify(error);
+    }
+  }
+
+  /** @param {string} path */
+  #reportChange(path) {
+    const [chatPath] = path.split("/-/");
+    const userPrefix = chatPath.slice(0, chatPath.lastIndexOf("/") + 1);
+    for (const key of [chatPath, userPrefix]) {
+      for (const notification of this.#subscribers.get(key) ?? []) notification.notify();
+    }
+  }
+
+  async #wakeAll() {
+    for (const notification of this.#allSubscribers()) this.#outdated.add(notification);
+    if (this.#isWaking) return;
+    this.#isWaking = true;
+    for (const notification of this.#outdated) {
+      this.#outdated.delete(notification);
+      notification.notify();
+      await sleep(WAKE_INTERVAL_MS);
+    }
+    this.#isWaking = false;
+  }
+
+  *#allSubscribers() {
+    for (const subscribers of this.#subscribers.values()) yield* subscribers;
+  }
+}

@@ -1,0 +1,74 @@
+// The chunks of one append, with adjacent deltas merged.
+
+/** @typedef {Record<string, unknown>} Chunk */
+
+/** The field that holds the text, for each type of chunk whose text readers concatenate. */
+const TEXT_FIELDS = new Map([
+  // UI message chunks
+  ["text-delta", "delta"],
+  ["reasoning-delta", "delta"],
+  ["tool-input-delta", "inputTextDelta"],
+  // AG-UI events
+  ["TEXT_MESSAGE_CONTENT", "delta"],
+  ["TEXT_MESSAGE_CHUNK", "delta"],
+  ["REASONING_MESSAGE_CONTENT", "delta"],
+  ["REASONING_MESSAGE_CHUNK", "delta"],
+  ["TOOL_CALL_ARGS", "delta"],
+  ["TOOL_CALL_CHUNK", "delta"],
+]);
+
+/** Serialized chunks. A delta is merged into the previous one if they differ only in text and in AG-UI's timestamp. */
+export class ChunkBatch {
+  /** The approximate size of the batch, in characters. */
+  length = 0;
+  /** @type {string[]} */
+  #texts = [];
+  /** @type {{mergeKey: string, head: string, text: string} | undefined} The last chunk, if it is a delta. */
+  #delta;
+
+  /**
+   * Add a chunk. It is serialized at once, because its source may change it later.
+   * @param {Chunk} chunk
+   */
+  add(chunk) {
+    const field = TEXT_FIELDS.get(String(chunk.type));
+    if (field && typeof chunk[field] === "string") return this.#addDelta(chunk, field, chunk[field]);
+    const text = JSON.stringify(chunk);
+    this.#endDelta();
+    this.#texts.push(text);
+    this.length += text.length;
+  }
+
+  /** Remove all chunks, and return the JSON of each. */
+  take() {
+    this.#endDelta();
+    this.length = 0;
+    return this.#texts.splice(0);
+  }
+
+  /**
+   * @param {Chunk} chunk
+   * @param {string} field
+   * @param {string} text
+   */
+  #addDelta(chunk, field, text) {
+    const otherFields = { ...chunk, [field]: undefined };
+    const isAgUiEvent = chunk.type === String(chunk.type).toUpperCase();
+    const mergeKey = JSON.stringify(isAgUiEvent ? { ...otherFields, timestamp: undefined } : otherFields);
+    if (this.#delta?.mergeKey !== mergeKey) {
+      this.#endDelta();
+      const head = `${JSON.stringify(otherFields).slice(0, -1)},"${field}":`;
+      this.#delta = { mergeKey, head, text: "" };
+      this.length += head.length;
+    }
+    this.#delta.text += text;
+    // An empty delta counts too, so that backpressure interrupts a source that never waits.
+    this.length += Math.max(1, text.length);
+  }
+
+  #endDelta() {
+    if (!this.#delta) return;
+    this.#texts.push(`${this.#delta.head}${JSON.stringify(this.#delta.text)}}`);
+    this.#delta = undefined;
+  }
+}

@@ -1,0 +1,169 @@
+// The newest events of the chats that are being answered. One live read serves all polls of a chat, so that a poll
+// sends no request to the cluster.
+import { ReadError } from "../../connection/errors.js";
+import { Notification } from "../chats/notification.js";
+
+/** @import { ChatStore, MeteredChat } from "../chats/store.js" */
+/** @import { Event } from "./events.js" */
+
+/** @typedef {{events: Event[], nextOffset: string}} EventPage */
+
+/** How long a live read stays open for a page's next poll. */
+const LINGER_MS = 1000;
+/** The limit on the buffered JSON of one chat, in characters. Older and larger pages are read from the cluster. */
+const MAX_BUFFERED_LENGTH = 32 * 1024;
+
+/**
+ * Read a chat's events up to its tail.
+ * @param {ChatStore} store
+ * @param {MeteredChat} chat
+ * @param {string} offset
+ * @param {AbortSignal} signal
+ * @returns {Promise<EventPage>}
+ */
+export async function readEvents(store, chat, offset, signal) {
+  const pages = [];
+  let nextOffset = offset;
+  for await (const page of store.readPages(chat, chat.path, offset, signal)) {
+    pages.push(page.items);
+    nextOffset = page.nextOffset;
+  }
+  return { events: pages.flat(), nextOffset };
+}
+
+/** The live reads of one handler. */
+export class LiveTails {
+  #store;
+  /** @type {Map<string, LiveTail>} */
+  #tails = new Map();
+
+  /** @param {ChatStore} store */
+  constructor(store) {
+    this.#store = store;
+  }
+
+  /**
+   * Wait for the events after an offset.
+   * @param {MeteredChat} chat
+   * @param {string} offset
+   * @param {AbortSignal} signal
+   * @returns {Promise<EventPage>}
+   */
+  async read(chat, offset, signal) {
+    // The owner must not depend on a read that is charged to visitors.
+    const key = JSON.stringify([chat.path, chat.isShared]);
+    for (;;) {
+      if (!this.#tails.get(key)?.has(offset)) {
+        const page = await readEvents(this.#store, chat, offset, signal);
+        if (page.events.length > 0) return page;
+        offset = page.nextOffset;
+      }
+      const page = await this.#openTail(key, chat, offset).read(offset, signal);
+      if (page.events.length > 0) return page;
+    }
+  }
+
+  /**
+   * Return a live read that has an offset. It replaces one that does not.
+   * @param {string} key
+   * @param {MeteredChat} chat
+   * @param {string} offset
+   */
+  #openTail(key, chat, offset) {
+    const existing = this.#tails.get(key);
+    if (existing?.has(offset)) return existing;
+    existing?.end();
+    const tail = new LiveTail(offset, () => this.#tails.delete(key));
+    this.#tails.set(key, tail);
+    tail.follow(this.#store, chat);
+    return tail;
+  }
+}
+
+/** One live read, and its recent pages. */
+class LiveTail {
+  #nextOffset;
+  /** @type {Map<string, EventPage & {length: number}>} By start offset, oldest first. */
+  #pages = new Map();
+  #bufferedLength = 0;
+  /** @type {Set<Notification>} */
+  #waiters = new Set();
+  #reading = new AbortController();
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #lingerTimer;
+
+  /**
+   * @param {string} offset
+   * @param {() => void} onEnd
+   */
+  constructor(offset, onEnd) {
+    this.#nextOffset = offset;
+    this.#reading.signal.addEventListener("abort", onEnd);
+  }
+
+  /** @param {string} offset */
+  has(offset) {
+    return offset === this.#nextOffset || this.#pages.has(offset);
+  }
+
+  /**
+   * Wait for the events after an offset. There are none if the caller must read them from the cluster instead.
+   * @param {string} offset
+   * @param {AbortSignal} signal
+   * @returns {Promise<EventPage>}
+   */
+  async read(offset, signal) {
+    const notification = new Notification();
+    this.#waiters.add(notification);
+    clearTimeout(this.#lingerTimer);
+    try {
+      if (offset === this.#nextOffset) await notification.wait(signal);
+    } finally {
+      this.#waiters.delete(notification);
+      if (this.#waiters.size === 0) this.#lingerTimer = setTimeout(() => this.end(), LINGER_MS);
+    }
+    const events = [];
+    for (let page = this.#pages.get(offset); page; page = this.#pages.get(page.nextOffset)) events.push(...page.events);
+    return { events, nextOffset: this.#nextOffset };
+  }
+
+  /**
+   * @param {ChatStore} store
+   * @param {MeteredChat} chat
+   */
+  async follow(store, chat) {
+    try {
+      for await (const page of store.follow(chat, chat.path, this.#nextOffset, this.#reading.signal)) {
+        this.#add(page.items, page.nextOffset);
+      }
+    } catch (error) {
+      // A plain read tells a deletion from a compaction.
+      const isGone = error instanceof ReadError && [404, 410].includes(error.status);
+      this.end(isGone ? undefined : error);
+    }
+  }
+
+  /** @param {unknown} [error] */
+  end(error) {
+    if (this.#reading.signal.aborted) return;
+    this.#reading.abort();
+    for (const notification of this.#waiters) notification.notify(error);
+  }
+
+  /**
+   * @param {Event[]} events
+   * @param {string} nextOffset
+   */
+  #add(events, nextOffset) {
+    const { length } = JSON.stringify(events);
+    this.#pages.set(this.#nextOffset, { events, nextOffset, length });
+    this.#bufferedLength += length;
+    this.#nextOffset = nextOffset;
+    for (const [offset, page] of this.#pages) {
+      if (this.#bufferedLength <= MAX_BUFFERED_LENGTH) break;
+      this.#pages.delete(offset);
+      this.#bufferedLength -= page.length;
+    }
+    for (const notification of this.#waiters) notification.notify();
+  }
+}
