@@ -12,10 +12,10 @@ import uvloop
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import BaseRoute, Mount, Route
+from starlette.routing import BaseRoute, Route
 
-from durable_streams_client import Client, Tls, tenant_prefix, tokens
-from durable_streams_client.ai import ChatSessions, ReadProxy, UIMessageStreams
+from durable_streams_client import Client, Tls, tokens
+from durable_streams_client.ai import ChatSessions, UIMessageStreams
 from tests.support.server_process import LOOPBACK
 
 LONG_ANSWER_TOKENS = 1000
@@ -78,7 +78,7 @@ def create_ai_sdk_routes(chats: UIMessageStreams) -> list[BaseRoute]:
     ]
 
 
-def create_tanstack_routes(sessions: ChatSessions, proxy: ReadProxy) -> list[BaseRoute]:
+def create_tanstack_routes(sessions: ChatSessions) -> list[BaseRoute]:
     async def send(request: Request) -> Response:
         body = await request.json()
         chat_id = request.path_params["id"]
@@ -88,12 +88,17 @@ def create_tanstack_routes(sessions: ChatSessions, proxy: ReadProxy) -> list[Bas
     async def load(request: Request) -> Response:
         return await sessions.history_response(request.path_params["id"], tenant=request.headers["user"])
 
-    return [Route("/api/chat/{id}", send, methods=["POST"]), Route("/api/chat/{id}", load), Mount("/streams", proxy)]
+    async def poll(request: Request) -> Response:
+        offset = request.query_params["offset"]
+        is_idle = request.query_params.get("idle") == "true"
+        user = request.headers["user"]
+        return await sessions.events_response(request.path_params["id"], offset, tenant=user, idle=is_idle)
 
-
-def is_allowed(request: Request, path: str) -> bool:
-    user = request.headers.get("user")
-    return user is not None and path.startswith(tenant_prefix(user))
+    return [
+        Route("/api/chat/{id}", send, methods=["POST"]),
+        Route("/api/chat/{id}", load),
+        Route("/api/chat/{id}/events", poll),
+    ]
 
 
 async def serve(routes: list[BaseRoute], port: int) -> None:
@@ -107,7 +112,6 @@ async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("frontend", choices=["ai-sdk", "tanstack"])
     parser.add_argument("port", type=int)
-    parser.add_argument("node_url")
     parser.add_argument("grpc_target")
     parser.add_argument("ca_file")
     options = parser.parse_args()
@@ -118,9 +122,8 @@ async def main() -> None:
             async with UIMessageStreams(client) as chats:
                 await serve(create_ai_sdk_routes(chats), options.port)
         else:
-            proxy = ReadProxy(options.node_url, is_allowed, token=token, tls=tls)
             async with ChatSessions(client) as sessions:
-                await serve(create_tanstack_routes(sessions, proxy), options.port)
+                await serve(create_tanstack_routes(sessions), options.port)
 
 
 if __name__ == "__main__":

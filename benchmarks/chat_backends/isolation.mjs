@@ -3,7 +3,7 @@
 // Usage: node isolation.mjs OPTIONS_JSON
 // It prints a line when the measurement starts, and then the results as JSON.
 import { setTimeout as sleep } from "node:timers/promises";
-import { AiSdkPage, ProxiedTanStackPage, TanStackPage } from "./pages.mjs";
+import { AiSdkPage, TanStackPage } from "./pages.mjs";
 
 const SETUP_CONCURRENCY = 32;
 /** The tabs start evenly over the duration of one long poll. */
@@ -12,13 +12,13 @@ const PROBE_INTERVAL_MS = 500;
 const PROBE_TIMEOUT_MS = 30_000;
 /** The shortest time between the starts of two requests of a tab. */
 const TAB_INTERVAL_MS = 1000;
-/** The same for each connection of an attacker, who ignores `Retry-After`. */
-const ATTACK_INTERVAL_MS = 250;
+const PRECONNECT_COUNT = 400;
 const SMALL_CHAT = ["Hello"];
 /** 3.6 MB of text. */
 const LARGE_CHAT = Array(2000).fill("word ".repeat(360));
 
-const { language, frontend, port, tabCount, seconds, hasChatLists } = JSON.parse(process.argv[2]);
+const options = JSON.parse(process.argv[2]);
+const { language, frontend, port, tabCount, seconds, attackPattern, attackRate, hasChatLists } = options;
 /** Only the TypeScript handlers have routes for sharing and for the list of chats. */
 const isTypeScript = language === "typescript";
 /** @type {Record<string, Record<string, number>>} How often each activity had each outcome. */
@@ -30,8 +30,7 @@ const outcomes = {};
  */
 function openPage(user, chatId = crypto.randomUUID()) {
   if (frontend === "ai-sdk") return new AiSdkPage(port, user, chatId);
-  if (isTypeScript) return new TanStackPage(port, user, chatId);
-  return new ProxiedTanStackPage(port, user, chatId);
+  return new TanStackPage(port, user, chatId);
 }
 
 /**
@@ -77,7 +76,8 @@ async function repeat(activity, intervalMs, operation) {
  * @param {() => Promise<unknown>} operation
  */
 function attack(activity, connectionCount, operation) {
-  for (let index = 0; index < connectionCount; index++) repeat(activity, ATTACK_INTERVAL_MS, operation);
+  if (!new RegExp(attackPattern).test(activity)) return;
+  for (let index = 0; index < connectionCount; index++) repeat(activity, 1000 / attackRate, operation);
 }
 
 async function openIdleTabs() {
@@ -93,6 +93,13 @@ async function openIdleTabs() {
     if (hasChatLists && isTypeScript) repeat("idle tabs: polls", TAB_INTERVAL_MS, () => page.pollList());
   });
   await Promise.all(starts);
+}
+
+/** Open connections in advance, with requests that get status 404. A busy event loop accepts only one per iteration. */
+async function preconnect() {
+  for (const user of ["measured", "hostile", undefined]) {
+    await Promise.allSettled(Array.from({ length: PRECONNECT_COUNT }, () => openPage(user).download("/")));
+  }
 }
 
 /** Create the attackers' chats, and return a function that starts all attacks at once. */
@@ -134,7 +141,9 @@ async function measureFirstTokens() {
 }
 
 const startAttacks = await prepareAttacks();
+if (options.shouldPreconnect) await preconnect();
 await openIdleTabs();
+await createChat("measured", SMALL_CHAT);
 console.log("ready to measure");
 startAttacks();
 const firstTokensMs = await measureFirstTokens();

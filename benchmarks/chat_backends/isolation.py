@@ -60,11 +60,11 @@ class Result(NamedTuple):
 def launch_backend(name: str, port: int, node: Server, secure_dir: Path, workspace: Path) -> Process:
     language, _, frontend = name.partition("-")
     ca_file = str(secure_dir / "ca.crt")
-    arguments = [frontend, str(port), f"https://{LOOPBACK}:{node.ports['http']}"]
+    arguments = [frontend, str(port)]
     env = {"SIGNING_KEY": tokens.signing_key(secure_dir / "auth.toml")}
     log = workspace / "backend.log"
     if language == "typescript":
-        command = [*npm.commands()[0], "backend.mjs", *arguments]
+        command = [*npm.commands()[0], "backend.mjs", *arguments, f"https://{LOOPBACK}:{node.ports['http']}"]
         return Process(command, npm.environment() | env | {"NODE_EXTRA_CA_CERTS": ca_file}, workspace, log)
     grpc_target = f"{LOOPBACK}:{node.ports['grpc']}"
     command = [sys.executable, "-m", "benchmarks.chat_backends.backend", *arguments, grpc_target, ca_file]
@@ -79,6 +79,9 @@ def launch_load(name: str, port: int, workspace: Path, options: argparse.Namespa
         "port": port,
         "tabCount": options.tabs,
         "seconds": options.seconds,
+        "attackPattern": options.attacks,
+        "attackRate": options.attack_rate,
+        "shouldPreconnect": options.preconnect,
         "hasChatLists": options.chat_lists,
     }
     command = [*npm.commands()[0], "isolation.mjs", json.dumps(settings)]
@@ -163,6 +166,11 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=int, default=65, help="the duration (default: 65, so that every SSE read reconnects)"
     )
+    parser.add_argument(
+        "--attack-rate", type=float, default=1, help="requests per second on each attacking connection (default: 1)"
+    )
+    parser.add_argument("--attacks", default="", metavar="REGEX", help="run only the attacks whose names match")
+    parser.add_argument("--preconnect", action="store_true", help="open connections first, to bypass the accept queue")
     options = parser.parse_args()
     _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))

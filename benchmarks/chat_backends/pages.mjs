@@ -9,12 +9,12 @@ import { finished } from "node:stream/promises";
 const RESPONSE_TIMEOUT_MS = 30_000;
 const FIRST_TOKEN = "<first>";
 
-const agent = new Agent({ keepAlive: true });
+/** @type {Map<string | undefined, Agent>} The connections of each user's browser. */
+const agents = new Map();
 
 /** A tab that shows one chat. Each method throws if a request fails. */
 class Page {
-  #port;
-  #headers;
+  #options;
   #listVersion = "";
 
   /**
@@ -23,8 +23,9 @@ class Page {
    * @param {string} chatId For a visitor, it is `shared/SHARE_ID`.
    */
   constructor(port, user, chatId) {
-    this.#port = port;
-    this.#headers = { "content-type": "application/json", ...(user && { user }) };
+    if (!agents.has(user)) agents.set(user, new Agent({ keepAlive: true, maxFreeSockets: Infinity }));
+    const headers = { "content-type": "application/json", ...(user && { user }) };
+    this.#options = { agent: agents.get(user), host: "127.0.0.1", port, headers };
     this.chatId = chatId;
     this.api = `/api/chat/${chatId}`;
   }
@@ -38,7 +39,7 @@ class Page {
   request(path, body) {
     return new Promise((resolve, reject) => {
       const method = body ? "POST" : "GET";
-      const outgoing = request({ agent, host: "127.0.0.1", port: this.#port, method, path, headers: this.#headers });
+      const outgoing = request({ ...this.#options, method, path });
       const timer = setTimeout(() => outgoing.destroy(new Error("timeout")), RESPONSE_TIMEOUT_MS);
       outgoing.on("error", reject);
       outgoing.on("response", (response) => {
@@ -65,8 +66,8 @@ class Page {
 
   /** Load the history, from which `poll` continues. */
   async load() {
-    const { responseId, path, offset } = await json(await this.request(this.api));
-    this.position = { responseId, path, offset };
+    const { responseId, offset } = await json(await this.request(this.api));
+    this.position = { responseId, offset };
   }
 
   /** @returns {Promise<string>} */
@@ -95,7 +96,12 @@ export class AiSdkPage extends Page {
   async ask(questions) {
     const messages = questions.map((text) => createMessage({ type: "text", text }));
     const response = await this.request("/api/chat", { id: this.chatId, messages });
-    return readAnswer(response, /\[DONE\]/, /"type":"error"/);
+    try {
+      return await readAnswer(response.iterator({ destroyOnReturn: false }), /\[DONE\]/, /"type":"error"/);
+    } finally {
+      // The connection can be reused only after the end of the body.
+      response.resume();
+    }
   }
 
   poll() {
@@ -107,7 +113,7 @@ export class AiSdkPage extends Page {
   }
 }
 
-/** A TanStack AI page that reads through a TypeScript handler. */
+/** A TanStack AI page that reads through its backend. */
 export class TanStackPage extends Page {
   /**
    * Send questions, and read the whole answer. Return the time at which its first token arrived.
@@ -134,24 +140,6 @@ export class TanStackPage extends Page {
       offset = response.headers["stream-next-offset"] ?? offset;
       yield Buffer.concat(await response.toArray());
     }
-  }
-}
-
-/** A TanStack AI page that sends multiplexed reads to Python's `ReadProxy`. */
-export class ProxiedTanStackPage extends TanStackPage {
-  async poll() {
-    for await (const chunk of this.follow(this.position)) {
-      if (chunk.includes("event: error")) throw new Error("error event");
-    }
-  }
-
-  resume() {
-    return this.download(`/streams/${this.position.path}?offset=-1`);
-  }
-
-  /** @param {{path: string, offset: string}} position */
-  async *follow({ path, offset }) {
-    yield* await this.request("/streams/?live=sse", { streams: [{ url: path, offset }] });
   }
 }
 
