@@ -92,6 +92,10 @@ def make_app(sessions: ChatSessions, key: str) -> FastAPI:
     async def history(chat_id: str, request: Request, after: str = "") -> Response:
         return await sessions.history_response(chat_id, tenant=request.cookies["user"], after=after)
 
+    @app.get("/chats/{chat_id}/events")
+    async def events(chat_id: str, request: Request, offset: str, idle: bool = False) -> Response:
+        return await sessions.events_response(chat_id, offset, tenant=request.cookies["user"], idle=idle)
+
     @app.post("/chats/{chat_id}")
     async def send(chat_id: str, body: dict[str, Any], request: Request) -> Response:
         def generate(messages: list[Any]) -> Any:

@@ -30,7 +30,8 @@ async def test_agent_runs_tool_for_both_frontends(target: str, monkeypatch: pyte
     sessions = ChatSessions(client)
     streams = UIMessageStreams(client)
     monkeypatch.setenv("OPENAI_API_KEY", "none")
-    app = SimpleNamespace(app=FastAPI(), authenticate=lambda: "ann", chats=sessions, history=lambda: 0, stop=lambda: 0)
+    routes = dict.fromkeys(("events", "history", "stop"), lambda: 0)
+    app = SimpleNamespace(app=FastAPI(), authenticate=lambda: "ann", chats=sessions, **routes)
     monkeypatch.setitem(sys.modules, "app", app)
     tanstack_body = {"messages": [{"id": "m", "role": "user", "parts": [{"type": "text", "content": "Add"}]}]}
     ai_sdk_message = {"id": "m", "role": "user", "parts": [{"type": "text", "text": "Add"}]}

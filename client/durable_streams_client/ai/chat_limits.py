@@ -147,6 +147,10 @@ class RequestMeter(Meter):
         """Charge the memory of the request's parsed body. Raises UserLimitError."""
         await self._grow(await self.to_thread(estimate_value_bytes, body))
 
+    async def charge_page(self, page: Page) -> None:
+        """Charge the memory of a page that the request has read. Raises UserLimitError."""
+        await self._grow(sum(map(estimate_json_bytes, page.bodies)))
+
     async def read(
         self, stream: Stream, offset: Offset = START, *, tail: int | None = None, limit: int | None = None
     ) -> Page:
@@ -155,7 +159,7 @@ class RequestMeter(Meter):
             if not self._has_permits:  # Otherwise, the holders of the semaphore may be waiting for this request.
                 await held.enter_async_context(self._usage.unparsed_pages)
             page = await super().read(stream, offset, tail=tail, limit=limit)
-            await self._grow(sum(map(estimate_json_bytes, page.bodies)))
+            await self.charge_page(page)
         return page
 
     async def begin_write(self, size_bytes: int) -> None:

@@ -39,6 +39,8 @@ P = ParamSpec("P")
 Generate = Callable[[list[dict[str, Any]]], AsyncIterable[Any]]
 """A function that takes a chat's messages and returns the chunks of the response."""
 
+MAX_CHAT_BYTES = 64 * 1024 * 1024
+"""The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory."""
 MAX_CHAT_ID_BYTES = 256
 MAX_TITLE_CHARACTERS = 100
 MAX_DEPTH = 100
@@ -285,7 +287,10 @@ class ChatBackend(ResponseWriter, ABC):
             await stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S)
 
     async def _set_title(self, stream: Stream, text: str) -> None:
-        """Store the text of a chat's first user message for ``list_chats``."""
+        """Store the text of a chat's first user message for ``list_chats``.
+
+        Call this after each commit, even if the title is unchanged: new metadata wakes the idle polls of all processes.
+        """
         title = repair_surrogates(text[:MAX_TITLE_CHARACTERS])
         with contextlib.suppress(DurableStreamError):  # The message is stored, so its request must not fail.
             await stream.replace_metadata({"title": title}, timeout_s=WRITE_TIMEOUT_S)

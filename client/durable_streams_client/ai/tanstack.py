@@ -9,9 +9,10 @@ Work that grows with the size of a chat runs in a thread, because the event loop
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from copy import deepcopy
-from functools import partial
+from copy import copy, deepcopy
+from functools import cached_property, partial
 from http import HTTPStatus
+from types import TracebackType
 from typing import Any
 from uuid import uuid4
 
@@ -43,11 +44,14 @@ from durable_streams_client.ai.chats import (
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.providers.fields import get_text
-from durable_streams_client.ai.tanstack_log import ChatLog, Status, parse_request
+from durable_streams_client.ai.tanstack_events import EventPoller
+from durable_streams_client.ai.tanstack_input import count_event_values
+from durable_streams_client.ai.tanstack_log import ChatLog, LoadSize, Status, parse_request
 from durable_streams_client.ai.tanstack_messages import Message
 from durable_streams_client.ai.tanstack_prompt import to_prompt
 from durable_streams_client.ai.writer import NO_STORE, resolve, was_ended_by_other_client
 from durable_streams_client.errors import (
+    BadRequestError,
     DurableStreamError,
     LeaseExpiredError,
     ModelError,
@@ -93,6 +97,16 @@ class ChatSessions(ChatBackend):
     """
 
     _default_prefix = "sessions"
+
+    @cached_property
+    def _poller(self) -> EventPoller:
+        return EventPoller(self._client, self._ttl_s)
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await super().__aexit__(exc_type, exc, traceback)
+        await self._poller.close()
 
     @route
     async def send_response(
@@ -168,7 +182,6 @@ class ChatSessions(ChatBackend):
             except _RefusalError as refusal:
                 return refusal.response
         await self._create_if_missing(stream, log, meter)
-        old_title = log.title
         report_failure = partial(self._report_failure, stream.path)
         sink = _AgUiSink(
             stream,
@@ -190,7 +203,7 @@ class ChatSessions(ChatBackend):
             previous_id = await self._commit(stream, log, plan, sink.producer.id, meter)
             messages = await meter.to_thread(lambda: to_prompt(log.build_messages()))
             has_discarded_events = await meter.to_thread(log.has_discarded_events)
-            sink.set_context(log.messages_before_answer, follows_question=request["messages"][-1]["role"] == "user")
+            sink.set_context(log, follows_question=request["messages"][-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
         except _RefusalError as refusal:
@@ -209,8 +222,7 @@ class ChatSessions(ChatBackend):
 
         writing = self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink, finalize)
         meter.hold_until_done(writing)
-        if log.title != old_title:
-            await self._set_title(stream, log.title)
+        await self._set_title(stream, log.title)
         after = get_text(request, "after")
         return await _encode_history(stream, log, meter, after, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
 
@@ -237,6 +249,54 @@ class ChatSessions(ChatBackend):
         async with self._limits.admit(tenant, READ_COST_S) as meter:
             log = await self._open_log(stream, chat_id, meter)
             return await _encode_history(stream, log, meter, after, HTTPStatus.OK)
+
+    @route
+    async def events_response(
+        self, chat_id: str, offset: str, *, tenant: str, idle: bool = False, timeout_s: float = 15.0
+    ) -> Response:
+        """Wait for a chat's events after an offset. ``chatConnection`` polls this route unless it has a ``url``.
+
+        All idle polls share one watch of the cluster, for which the client's token needs the scope ``list:tenants/``.
+
+        Args:
+            chat_id: The chat ID.
+            offset: The request's query parameter of that name.
+            tenant: The owner of the chat.
+            idle: The request's query parameter of that name, which says that no response is in flight at ``offset``.
+            timeout_s: The longest wait, in seconds. A web server's graceful shutdown waits for open polls, so choose
+                less than its timeout. ``chatConnection`` gives up after 30 seconds.
+
+        Returns:
+            A JSON array of events with the header ``Stream-Next-Offset``, or status 204 after the timeout. The status
+            is 400 if the chat ID or the offset is invalid, 404 if the chat does not exist, and 410 if the page must
+            load the history again.
+
+        Raises:
+            DurableStreamError: The chat could not be read, or the cluster has refused the watch.
+        """
+        stream = self._chat_stream(chat_id, tenant)
+        wait = self._poller.wait_for_commit if idle else self._poller.wait_for_append
+        async with self._limits.admit(tenant, READ_COST_S) as meter:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    page = await wait(stream, offset, meter)
+            except TimeoutError:
+                return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
+            except BadRequestError as error:
+                text = '"offset" must be the offset of the history, or the Stream-Next-Offset of the previous poll'
+                raise RequestError(text) from error
+            except StreamNotFoundError as error:
+                raise RequestError("The chat was deleted.", HTTPStatus.NOT_FOUND) from error
+            except RetentionGoneError as error:
+                raise RequestError("The offset is no longer retained. Load the history.", HTTPStatus.GONE) from error
+            headers = {
+                **NO_STORE,
+                "Stream-Next-Offset": page.next_offset,
+                "Access-Control-Expose-Headers": "Stream-Next-Offset, Stream-Closed",
+            }
+            if page.closed:
+                headers["Stream-Closed"] = "true"
+            return MeteredResponse(meter, page.data, HTTPStatus.OK, headers, JSON_TYPE)
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat's messages, including the stored part of a response in flight.
@@ -276,7 +336,6 @@ class ChatSessions(ChatBackend):
         stream = self._chat_stream(chat_id, tenant)
         meter = Meter()
         log = await self._open_log(stream, chat_id, meter)
-        old_title = log.title
         update_id = uuid4().hex
 
         async def plan() -> list[Chunk]:
@@ -290,7 +349,7 @@ class ChatSessions(ChatBackend):
             return [*events, marker(RESPONSE_STARTED, update_id), marker(RESPONSE_ENDED, update_id)]
 
         await self._commit(stream, log, plan, update_id, meter)
-        if log.title != old_title:
+        if update_id in log.starts:
             await self._set_title(stream, log.title)
 
     async def removed_messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
@@ -479,7 +538,7 @@ async def _catch_up(stream: Stream, log: ChatLog, meter: Meter) -> None:
                 page = last_page
                 events = last_events
         await meter.to_thread(log.extend, events, page.next_offset)
-        log.size_bytes += sum(map(len, page.bodies))
+        log.load_size.size_bytes += sum(map(len, page.bodies))
         if page.up_to_date:
             return
 
@@ -536,6 +595,7 @@ class _AgUiSink:
         self.has_discardable_events = False
         self._whitespace = WhitespaceBuffer()
         self._earlier_messages: Sequence[Chunk] = ()
+        self._load_size = LoadSize()
         self._expiry_text = expiry_text
         self._report_failure = report_failure
         self._terminal: Chunk | None = None
@@ -553,9 +613,10 @@ class _AgUiSink:
         except TimeoutError:
             raise OverloadedError("the cluster did not grant the response's lease", WRITE_TIMEOUT_S) from None
 
-    def set_context(self, earlier_messages: Sequence[Chunk], *, follows_question: bool) -> None:
-        """Set the messages that the response cannot change, and whether it starts an answer or continues one."""
-        self._earlier_messages = earlier_messages
+    def set_context(self, log: ChatLog, *, follows_question: bool) -> None:
+        """Set the state of the chat before the response, and whether the response starts an answer or continues one."""
+        self._earlier_messages = log.messages_before_answer
+        self._load_size = copy(log.load_size)
         if follows_question:
             self._open_items.expect_answer()
 
@@ -571,6 +632,7 @@ class _AgUiSink:
         self.has_discardable_events |= is_discardable(chunk)
         if chunk.get("type") == "MESSAGES_SNAPSHOT":
             chunk = confine_snapshot(chunk, self._earlier_messages)
+            self._charge_snapshot(chunk)
         elif chunk.get("type") in ("RUN_ERROR", "SUBAGENT_ERROR"):  # Agent frameworks put an exception's text here.
             chunk = {**chunk, "message": self._report_failure(ModelError(str(chunk.get("message"))))}
         if self._terminal is not None:
@@ -592,6 +654,12 @@ class _AgUiSink:
 
     async def stop(self) -> Offset:
         return await self._release(self._open_items.stop_events())
+
+    def _charge_snapshot(self, snapshot: Chunk) -> None:
+        """Fail the response if the chat is full. Each snapshot stores another copy of all that pages have sent."""
+        self._load_size.require_capacity()
+        self._load_size.size_bytes += len(encode_chunk(snapshot))
+        self._load_size.snapshot_value_count += count_event_values(snapshot)
 
     async def _write(self, event: Chunk) -> None:
         encode_chunk(event)  # An event that cannot be stored must fail before it starts or ends a part.

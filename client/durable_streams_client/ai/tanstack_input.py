@@ -15,7 +15,7 @@ from durable_streams_client.ai.page_input import (
     validate_file_url,
     validate_value_count,
 )
-from durable_streams_client.ai.providers.fields import get_object, get_text, to_text
+from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
 from durable_streams_client.ai.tanstack_messages import Message, Part, is_content_part, is_content_parts
 from durable_streams_client.ai.ui_transcript import is_same
 
@@ -70,7 +70,10 @@ def count_event_values(event: Chunk) -> int:
     """
     if event.get("type") == "TOOL_CALL_RESULT":
         return count_output_values(event.get("content"))
-    if event.get("type") in ("TEXT_MESSAGE_START", "MESSAGES_SNAPSHOT") or is_replacement(event):
+    if event.get("type") == "MESSAGES_SNAPSHOT":
+        results = [message for message in get_objects(event, "messages") if message.get("role") == "tool"]
+        return count_values(event) + sum(count_output_values(result.get("content")) for result in results)
+    if event.get("type") == "TEXT_MESSAGE_START" or is_replacement(event):
         return count_values(event)
     return 0
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import chain, pairwise, takewhile
 from typing import Any, Literal, NamedTuple
@@ -18,7 +19,7 @@ from durable_streams_client.ai.ag_ui import (
     is_replacement,
 )
 from durable_streams_client.ai.ag_ui_compaction import select_retained
-from durable_streams_client.ai.chats import RequestError, validate_messages
+from durable_streams_client.ai.chats import MAX_CHAT_BYTES, RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.page_input import (
     count_values,
@@ -47,6 +48,21 @@ _UNPROVEN_TEXT = (
     "the request lacks or changes stored messages; reload the page, or use chatConnection to remove messages"
 )
 _MAX_REQUEST_ID_LENGTH = 128
+_MAX_SNAPSHOT_VALUES = 2_000_000
+"""The limit on the JSON values in an agent's snapshots. It is separate, because each snapshot repeats all messages."""
+
+
+@dataclass
+class LoadSize:
+    """The size of what a load reads from a chat's stream, including the events that wait for a compaction."""
+
+    size_bytes: int = 0
+    snapshot_value_count: int = 0
+
+    def require_capacity(self) -> None:
+        """Raise ``RequestError`` if the chat has exceeded a limit."""
+        if self.size_bytes > MAX_CHAT_BYTES or self.snapshot_value_count > _MAX_SNAPSHOT_VALUES:
+            raise RequestError("The chat is too large. Start a new one.", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 
 class Checkpoint(NamedTuple):
@@ -84,8 +100,7 @@ class ChatLog:
         self.tail = START
         self.open_items = OpenItems(chat_id)
         self._events: list[Chunk] = []
-        self.size_bytes = 0
-        """The number of bytes that have been read from the stream."""
+        self.load_size = LoadSize()
         self._value_count = 0
         """The number of JSON values that count against the chat's limit."""
         self._compacted_count = 0
@@ -143,8 +158,9 @@ class ChatLog:
     def _apply(self, event: Chunk, count: int) -> None:
         """Apply an event that ends ``count`` events after ``tail``."""
         self._events.append(event)
-        # An agent can repeat all messages in each response, which would soon fill an ordinary chat.
-        if not (self.open_items.response_id and event.get("type") == "MESSAGES_SNAPSHOT"):
+        if self.open_items.response_id and event.get("type") == "MESSAGES_SNAPSHOT":
+            self.load_size.snapshot_value_count += count_event_values(event)
+        else:
             self._value_count += count_event_values(event)
         if is_replacement(event):
             self._apply_replacement(event)
@@ -189,7 +205,7 @@ class ChatLog:
             return None
         retained = select_retained(self._events)
         data = encode_chunks(retained)
-        if self.size_bytes - len(data) <= max(_MIN_DISCARDED_BYTES, len(data)):
+        if self.load_size.size_bytes - len(data) <= max(_MIN_DISCARDED_BYTES, len(data)):
             return None
         builder = MessageBuilder()
         for event in retained:
@@ -299,8 +315,9 @@ class ChatLog:
 
         Raises:
             RequestError: The request conflicts with a change that its page has not seen, or it has the result of a
-                tool that is not in ``client_tools``.
+                tool that is not in ``client_tools``, or the chat is full.
         """
+        self.load_size.require_capacity()
         stored = self.build_messages()
         sent = list(map(repair_surrogates, body["messages"]))
         self._restore_answer_id(sent)

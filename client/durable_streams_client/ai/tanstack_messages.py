@@ -7,7 +7,7 @@ the two. A page replays the events that it does not mirror exactly: see ``needs_
 import contextlib
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
@@ -80,6 +80,8 @@ class MessageBuilder:
         """The last call with each ID."""
         self._call_stacks: dict[str, list[tuple[_Draft, Part]]] = {}
         """All calls with each ID, because a model can reuse one."""
+        self._subagent_owners: dict[str, _Draft] = {}
+        """The first message that contains each subagent, at any depth."""
         self._changed_drafts: set[_Draft] = set()
         """The messages that have had events since the latest replacement."""
         self._reset_deltas()
@@ -112,6 +114,8 @@ class MessageBuilder:
             self._by_id[message["id"]] = draft
             for call in _find_calls(message):
                 self._index_call(draft, call)
+            for subagent in _iter_subagents(message):
+                self._index_subagent(draft, get_text(subagent, "id"))
 
     def _track_removal(self, message: Message) -> None:
         self.removed.append(message)
@@ -122,6 +126,17 @@ class MessageBuilder:
     def _index_call(self, draft: _Draft, call: Part) -> None:
         self._calls[call["id"]] = draft.message, call
         self._call_stacks.setdefault(call["id"], []).append((draft, call))
+
+    def _index_subagent(self, draft: _Draft, run_id: str) -> None:
+        owner = self._subagent_owners.get(run_id)
+        if owner is None or owner.is_removed:
+            self._subagent_owners[run_id] = draft
+
+    def _find_subagent(self, run_id: str) -> Part | None:
+        owner = self._subagent_owners.get(run_id)
+        if owner is None or owner.is_removed:
+            return None
+        return next((subagent for subagent in _iter_subagents(owner.message) if subagent["id"] == run_id), None)
 
     def _unindex(self, draft: _Draft) -> None:
         draft.is_removed = True
@@ -164,13 +179,13 @@ class MessageBuilder:
     def _find_subagent_id(self, event: Chunk) -> str:
         """Return the subagent that an event changes, or an empty string."""
         run_id = get_text(event, "subagentRunId")
-        if event.get("type") == "SUBAGENT_STARTED" and _find_subagent(self.messages, run_id) is None:
+        if event.get("type") == "SUBAGENT_STARTED" and self._find_subagent(run_id) is None:
             return get_text(event, "parentSubagentRunId")
         return run_id or self._subagent_ids_by_call.get(get_text(event, "toolCallId"), "")
 
     def _apply_to_subagent(self, run_id: str, event: Chunk) -> None:
         if run_id not in self._subagents:
-            if (found := _find_subagent(self.messages, run_id)) is None:
+            if (found := self._find_subagent(run_id)) is None:
                 return
             builder = MessageBuilder()
             builder._replace(0, found["messages"])
@@ -187,6 +202,8 @@ class MessageBuilder:
         else:
             if event["type"] in ("TOOL_CALL_START", "TOOL_CALL_CHUNK") and "toolCallId" in event:
                 self._subagent_ids_by_call[event["toolCallId"]] = run_id
+            elif event["type"] == "SUBAGENT_STARTED":
+                self._index_subagent(self._subagent_owners[run_id], event["subagentRunId"])
             builder._apply_own(event)
             subagent["messages"] = builder.messages
 
@@ -217,7 +234,9 @@ class MessageBuilder:
                 names = ("name", "description", "parentSubagentRunId", "parentToolCallId", "metadata")
                 subagent = {"id": run_id, "status": "running", "messages": []}
                 subagent |= {name: event[name] for name in names if name in event}
-                self._draft(None).message["parts"].append({"type": "subagent", "subagent": subagent})
+                draft = self._draft(None)
+                draft.message["parts"].append({"type": "subagent", "subagent": subagent})
+                self._index_subagent(draft, run_id)
             case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
                 self._replace(0, _convert_snapshot(messages, self._by_id, self._calls))
             case {"value": {"keep": keep, "add": items}} if is_replacement(event):
@@ -402,17 +421,14 @@ def _get_final_text(message: Message) -> str:
             return ""
 
 
-def _find_subagent(messages: Iterable[Message], run_id: str) -> Part | None:
-    for message in messages:
-        for part in message["parts"]:
-            if part.get("type") != "subagent":
-                continue
-            subagent: Part = part["subagent"]
-            if subagent["id"] == run_id:
-                return subagent
-            if nested := _find_subagent(subagent["messages"], run_id):
-                return nested
-    return None
+def _iter_subagents(message: Chunk) -> Iterator[Part]:
+    if message.get("role") == "user":
+        return
+    for part in message.get("parts", ()):
+        if part.get("type") == "subagent" and isinstance(subagent := part.get("subagent"), dict):
+            yield subagent
+            for nested_message in get_objects(subagent, "messages"):
+                yield from _iter_subagents(nested_message)
 
 
 def _end_subagent(subagent: Part, event: Chunk) -> None:

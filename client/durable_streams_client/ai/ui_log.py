@@ -17,7 +17,7 @@ from http import HTTPStatus
 
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.chat_limits import Meter
-from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, RequestError
+from durable_streams_client.ai.chats import MAX_CHAT_BYTES, WRITE_TIMEOUT_S, RequestError
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunks
 from durable_streams_client.ai.ui_interruptions import Message
 from durable_streams_client.ai.ui_messages import ABORT_CHUNK, UIMessageBuilder, end_chunks
@@ -38,8 +38,6 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.types import START, Page
 
-MAX_CHAT_BYTES = 64 * 1024 * 1024
-"""The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory."""
 MAX_COPIED_BYTES = 256 * 1024
 """The size of the largest result that is copied to the log. A larger one might not fit into an append."""
 READ_GRACE_MS = 60_000

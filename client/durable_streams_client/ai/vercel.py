@@ -496,7 +496,6 @@ class UIMessageStreams(ChatBackend):
         return True
 
     async def _finish_commit(self, chat: UIChatLog) -> None:
-        # Even an unchanged title is stored, because new metadata wakes the polls of all processes.
         await self._set_title(chat.stream, _title(chat.transcript.messages))
         await chat.delete_old_responses()
 

@@ -247,8 +247,7 @@ class Tab {
       this.tokenCount++;
       return chat.get("/token");
     };
-    const proxyUrl = IS_PYTHON ? `${backends[0]}/streams` : undefined;
-    const reads = index === 0 ? { url: proxyUrl } : { url: `${cluster}/v1/stream/`, token };
+    const reads = index === 0 ? {} : { url: `${cluster}/v1/stream/`, token };
     const api = backends[index] + chat.path;
     const options = history
       ? this.#useOfficialTransport(api, `${backends[index]}/streams`, history)

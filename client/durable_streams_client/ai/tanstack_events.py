@@ -1,0 +1,58 @@
+"""The long polls with which pages of TanStack AI read the events of their chats."""
+
+import asyncio
+from contextlib import suppress
+from weakref import WeakValueDictionary
+
+from durable_streams_client.ai.chat_limits import RequestMeter
+from durable_streams_client.ai.chat_watcher import ChatWatcher
+from durable_streams_client.client import Client
+from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import Offset, Page
+
+
+class EventPoller:
+    """The polls of one backend. Each returns one page of the stream, and does not parse it."""
+
+    def __init__(self, client: Client, ttl_s: int | None) -> None:
+        self._watcher = ChatWatcher(client)
+        self._ttl_s = ttl_s
+        self._live_read_locks: WeakValueDictionary[tuple[str, Offset], asyncio.Lock] = WeakValueDictionary()
+
+    async def wait_for_commit(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
+        """Return the events after an offset at which no response is in flight. The wait holds no cluster request."""
+        with self._watcher.register(stream.path) as waiter:
+            while True:
+                page = await meter.read(stream, offset)
+                if _ends_poll(page):
+                    return page
+                offset = page.next_offset
+                ttl_s = page.ttl_s or self._ttl_s  # Over HTTP, a page has no TTL.
+                renewal_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else None
+                with meter.idle(), suppress(TimeoutError):
+                    async with asyncio.timeout(renewal_interval_s):
+                        await waiter.wait()
+                await meter.charge_read()
+
+    async def wait_for_append(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
+        """Return the events after any offset. The wait holds one live read per chat."""
+        page = await meter.read(stream, offset)
+        if _ends_poll(page):
+            return page
+        # The polls take turns. Otherwise, each would receive a copy of a large append before any is charged.
+        async with self._live_read_locks.setdefault((stream.path, page.next_offset), asyncio.Lock()):
+            async with stream.consume(page.next_offset) as consumer:
+                async for page in consumer:
+                    if _ends_poll(page):
+                        break
+            await meter.charge_page(page)
+        return page
+
+    async def close(self) -> None:
+        """End the watch."""
+        await self._watcher.close()
+
+
+def _ends_poll(page: Page) -> bool:
+    return any(page.bodies) or page.closed
