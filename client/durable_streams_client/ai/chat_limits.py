@@ -132,7 +132,7 @@ class RequestMeter(Meter):
         self._usage = usage
         self._process_permits = process_permits
         self._permits = AsyncExitStack()
-        self._has_permits = False
+        self._needs_permits = True
         self._is_writing = False
         self._answer = ExitStack()
         self._size_bytes = 0
@@ -156,7 +156,7 @@ class RequestMeter(Meter):
     ) -> Page:
         """Read a page, and wait until the request may parse it. Raises UserLimitError."""
         async with AsyncExitStack() as held:
-            if not self._has_permits:  # Otherwise, the holders of the semaphore may be waiting for this request.
+            if self._needs_permits:  # Otherwise, the holders of the semaphore may be waiting for this request.
                 await held.enter_async_context(self._usage.unparsed_pages)
             page = await super().read(stream, offset, tail=tail, limit=limit)
             await self.charge_page(page)
@@ -205,7 +205,12 @@ class RequestMeter(Meter):
         """Release the memory and the permits of a request that has discarded what it has read."""
         self._usage.size_bytes -= self._size_bytes
         self._size_bytes = 0
-        self._has_permits = False
+        self._needs_permits = True
+        await self._permits.aclose()
+
+    async def finish_loading(self) -> None:
+        """Release the permits for good, so that a slow callback or write delays nobody. The memory stays charged."""
+        self._needs_permits = False
         await self._permits.aclose()
 
     async def end_handler(self) -> None:
@@ -214,12 +219,12 @@ class RequestMeter(Meter):
         await self._permits.aclose()
 
     async def _grow(self, size_bytes: int) -> None:
-        if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES and not self._has_permits:
+        if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES and self._needs_permits:
             await self._permits.enter_async_context(self._usage.permit)
             if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
                 raise UserLimitError("Your open chats are too large together. Close one, or try again later.")
             await self._permits.enter_async_context(self._process_permits)
-            self._has_permits = True
+            self._needs_permits = False
         self._size_bytes += size_bytes
         self._usage.size_bytes += size_bytes
 

@@ -175,6 +175,7 @@ class ChatSessions(ChatBackend):
         on_finish: OnFinish | None,
     ) -> Response:
         log = await _read_log(stream, chat_id, meter)
+        await meter.finish_loading()
         check = _SendCheck(before_send, meter)
         if before_send is not None:
             try:

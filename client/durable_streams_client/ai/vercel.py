@@ -175,6 +175,7 @@ class UIMessageStreams(ChatBackend):
                 return apply_request(transcript, request, response_id, client_tools)
 
             chat = await self._read_chat(chat_id, tenant, meter)
+            await meter.finish_loading()
             if before_send is not None:
                 conversation = await meter.to_thread(change, chat.transcript, uuid4().hex)
                 new_messages = await meter.to_thread(find_new_messages, chat.transcript, conversation)

@@ -16,7 +16,7 @@ from durable_streams_client.ai.chat_limits import READ_COST_S, WRITE_COST_S, Cha
 from durable_streams_client.ai.user_limits import SMALL_BUFFER_BYTES
 from durable_streams_client.transport.clock import loop_time
 from tests.client.ai.apps import FakeResponse, wait_until_idle
-from tests.client.integrations.embedded import count_read_bytes, virtual_time_client
+from tests.client.integrations.embedded import count_read_bytes, intercept_next, virtual_time_client
 from tests.support.chats import Helper
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
@@ -179,12 +179,30 @@ async def test_request_is_not_rejected_after_its_commit(monkeypatch: Any) -> Non
 
 
 @each_backend
-async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]) -> None:
+async def test_slow_before_send_does_not_delay_large_loads(backend: type[Helper]) -> None:
     decision = asyncio.Future[Response]()
+    async with open_backend(backend) as chats:
+        await store_large_chat(chats)
+        sending = asyncio.create_task(send(chats, "other", LARGE_TEXT, before_send=lambda _: decision))
+        await wait_until_idle()
+        assert await load(chats, "large") == 200
+        decision.set_result(Response(status_code=403))
+        await sending
+
+
+@each_backend
+async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]) -> None:
+    may_read = asyncio.Event()
+
+    async def delay(read: Any) -> Any:
+        await may_read.wait()
+        return await read()
+
     async with virtual_time_client() as client, backend(client) as chats:
         await store_large_chat(chats)
         await store_large_chat(chats, "bob")
-        sending = asyncio.create_task(send(chats, "other", LARGE_TEXT, before_send=lambda _: decision))
+        intercept_next(client, "read", delay)
+        sending = asyncio.create_task(send(chats, "other", LARGE_TEXT, before_send=lambda _: Response(status_code=403)))
         await wait_until_idle()
         page_sizes = count_read_bytes(client)
         loads = [asyncio.create_task(load(chats, "large")) for _ in range(6)]
@@ -193,7 +211,7 @@ async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]
         assert await load(chats, "large", "bob") == 200
         assert not any(task.done() for task in loads)
         loads.pop(0).cancel()
-        decision.set_result(Response(status_code=403))
+        may_read.set()
         await sending
         assert await asyncio.gather(*loads) == [200] * 5
 
