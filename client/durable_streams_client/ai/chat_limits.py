@@ -87,7 +87,7 @@ class ChatUsage:
 class Meter:
     """The reads, writes and computations of one operation on a chat.
 
-    This base class charges nobody. The methods that the application calls for itself use it.
+    This base class charges no user. The methods that the application calls for itself use it.
     """
 
     def __init__(self, thread_lock: asyncio.Lock | None = None) -> None:
@@ -137,7 +137,7 @@ class RequestMeter(Meter):
         self._answer = ExitStack()
         self._size_bytes = 0
         self._holder_count = 0
-        """How many of the handler, the response and the answer use the memory. It is charged while any does."""
+        """The number of holders: the handler, the response and the answer. The memory is charged while any remains."""
 
     async def charge_read(self) -> None:
         """Wait until the user's rate allows one more read."""
@@ -209,7 +209,7 @@ class RequestMeter(Meter):
         await self._permits.aclose()
 
     async def finish_loading(self) -> None:
-        """Release the permits for good, so that a slow callback or write delays nobody. The memory stays charged."""
+        """Release the permits, so that a slow callback or write delays no other load. The memory stays charged."""
         self._needs_permits = False
         await self._permits.aclose()
 
