@@ -5,6 +5,7 @@ at a time, because all users share the queue of the event loop's executor.
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from typing import Any, ParamSpec, TypeVar
@@ -23,13 +24,17 @@ T = TypeVar("T")
 
 MAX_OPEN_REQUESTS = 100
 MAX_ANSWERS = 32
+ANSWERS_PER_TICK = 4
+"""This many answers of a user append at every flush tick, as many again at every second tick, and so on."""
 READ_COST_S = 0.02
 WRITE_COST_S = 0.05
 STORED_BYTE_COST_S = 1e-6
+LOAD_COST_FACTOR = 4
+"""A large load costs this multiple of its duration, which limits a user to a quarter of the process's time."""
 BURST_S = 10.0
 VALUE_BYTES = 32
 """The estimated memory of a parsed JSON value, in addition to its text."""
-LARGE_REQUEST_BYTES = 1024 * 1024
+LARGE_REQUEST_BYTES = 256 * 1024
 """The estimated memory above which a request needs its user's permit, and one of the process's."""
 MAX_LARGE_LOADS = 4
 """The number of the process's permits."""
@@ -73,13 +78,18 @@ class ChatUsage:
         self._paid_at_s = 0.0
         """The time at which the whole burst is available again: the theoretical arrival time of GCRA."""
 
-    async def throttle(self, cost_s: float) -> None:
-        """Charge a cost, and wait for the part of the user's debt that exceeds the burst."""
+    def charge(self, cost_s: float) -> float:
+        """Charge a cost, and return the user's debt in seconds."""
         now_s = loop_time()
         self._paid_at_s = max(self._paid_at_s, now_s) + cost_s
         debt_s = self._paid_at_s - now_s
         # ChatLimits has only a weak reference. The timer keeps the debt while the user has no open request.
         asyncio.get_running_loop().call_later(debt_s, lambda: self)
+        return debt_s
+
+    async def throttle(self, cost_s: float) -> None:
+        """Charge a cost, and wait for the part of the user's debt that exceeds the burst."""
+        debt_s = self.charge(cost_s)
         if debt_s > BURST_S:
             await asyncio.sleep(debt_s - BURST_S)
 
@@ -92,6 +102,8 @@ class Meter:
 
     def __init__(self, thread_lock: asyncio.Lock | None = None) -> None:
         self._thread_lock = thread_lock or asyncio.Lock()
+        self.ticks_per_append = 1
+        """The number of flush ticks between two appends of the operation's answer."""
 
     def for_background(self) -> "Meter":
         """Return a meter for work that outlasts the operation. It shares only the user's thread."""
@@ -176,6 +188,7 @@ class RequestMeter(Meter):
         if self._usage.answer_count >= MAX_ANSWERS:
             raise UserLimitError(f"You have {MAX_ANSWERS} answers in progress. Stop one, or wait for it to end.")
         self._answer.enter_context(self._hold_answer())
+        self.ticks_per_append = math.ceil(self._usage.answer_count / ANSWERS_PER_TICK)
 
     def hold_until_done(self, writing: "asyncio.Task[Any]") -> None:
         """Keep the reserved answer and the request's memory charged until a task has ended."""
@@ -221,12 +234,18 @@ class RequestMeter(Meter):
     async def _grow(self, size_bytes: int) -> None:
         if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES and self._needs_permits:
             await self._permits.enter_async_context(self._usage.permit)
+            await self._usage.throttle(0)  # Earlier large requests have been charged since this one was admitted.
             if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
                 raise UserLimitError("Your open chats are too large together. Close one, or try again later.")
             await self._permits.enter_async_context(self._process_permits)
+            self._permits.callback(self._charge_load, loop_time())
             self._needs_permits = False
         self._size_bytes += size_bytes
         self._usage.size_bytes += size_bytes
+
+    def _charge_load(self, started_at_s: float) -> None:
+        # The upper bound keeps an outage during a load from locking the user out.
+        self._usage.charge(min(LOAD_COST_FACTOR * (loop_time() - started_at_s), BURST_S))
 
     @contextmanager
     def _hold_answer(self) -> Iterator[None]:

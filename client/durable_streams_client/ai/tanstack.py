@@ -187,7 +187,7 @@ class ChatSessions(ChatBackend):
         sink = _AgUiSink(
             stream,
             chat_id,
-            self._producer_config,
+            self._producer_config(meter.ticks_per_append),
             self._lease_duration_s,
             self._format_expiry(),
             report_failure=report_failure,

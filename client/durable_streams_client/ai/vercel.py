@@ -444,7 +444,8 @@ class UIMessageStreams(ChatBackend):
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
                 response = await self._create_response(chat.response(response_id), message, response_ttl_s)
                 with ExitStack() as cleanup:
-                    producer = response.producer(config=self._producer_config)  # It renews the lease during the commit.
+                    config = self._producer_config(chat.meter.ticks_per_append)
+                    producer = response.producer(config=config)  # It renews the lease during the commit.
                     cleanup.callback(producer.abort)
                     if await chat.commit(record, response_id):
                         cleanup.pop_all()
@@ -528,7 +529,8 @@ class UIMessageStreams(ChatBackend):
         copy_id = uuid4().hex
         copy = await self._create_response(chat.response(copy_id), message, REPLAY_TTL_S)
         with ExitStack() as cleanup:
-            producer = copy.producer(config=self._producer_config)  # It renews the lease during the confirmation.
+            config = self._producer_config(chat.meter.ticks_per_append)
+            producer = copy.producer(config=config)  # It renews the lease during the confirmation.
             cleanup.callback(producer.abort)
             await chat.confirm_replay(copy_id)
             cleanup.pop_all()

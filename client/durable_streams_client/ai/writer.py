@@ -96,7 +96,7 @@ class ResponseWriter:
     ) -> None:
         if not 0 <= flush_interval_s < math.inf:
             raise ValueError(f"flush_interval_s must be finite and not negative, got {flush_interval_s}")
-        self._producer_config = ProducerConfig(linger_s=flush_interval_s, delivery_timeout_s=DELIVERY_TIMEOUT_S)
+        self._flush_interval_s = flush_interval_s
         self._drain_timeout_s = drain_timeout_s
         self._lease_duration_s = lease_duration_s
         self._format_error = format_error
@@ -119,6 +119,9 @@ class ResponseWriter:
             for task in self._tasks:
                 task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _producer_config(self, ticks_per_append: int) -> ProducerConfig:
+        return ProducerConfig(linger_s=self._flush_interval_s * ticks_per_append, delivery_timeout_s=DELIVERY_TIMEOUT_S)
 
     def _format_expiry(self) -> str:
         """Return the error text that readers see if the lease expires."""

@@ -1,5 +1,6 @@
 // A chat backend for Vercel's AI SDK, as specified in docs/reference/ai-sdk.md.
 // SPDX-License-Identifier: Apache-2.0
+import { ChangeChecker } from "./ai-sdk/changes.js";
 import { compactResponse } from "./ai-sdk/compaction.js";
 import { isPendingTool } from "./ai-sdk/interruptions.js";
 import { ChatLog } from "./ai-sdk/log.js";
@@ -95,6 +96,7 @@ export function createChatHandler(options) {
   const backend = new ChatBackend(options, "chats");
   const { store, clientTools, leaseSeconds } = backend;
   const { cluster, generate, beforeSend, onFinish, readUrl } = options;
+  const changeChecker = new ChangeChecker(store);
 
   /** @param {UserContext} context */
   async function send({ request, user, meter }) {
@@ -119,9 +121,8 @@ export function createChatHandler(options) {
     const path = childPath(chat, answer.metadata.responseId);
     const context = { messages: toUIMessages(toPrompt(stored)), user, chatId: chat.id, body, request };
     const responseMeter = new ResponseMeter();
-    const writing = writeResponse(cluster, path, /** @type {LeaseKeeper} */ (lease), responseMeter, (signal) =>
-      generate({ ...context, signal }),
-    );
+    const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter };
+    const writing = writeResponse(cluster, path, resources, (signal) => generate({ ...context, signal }));
     meter.startAnswer(writing);
     const finishing = writing.catch(backend.onError).then(() => finish(chat, answer, responseMeter));
     backend.runInBackground(finishing, () => stopResponse(cluster, path));
@@ -147,21 +148,6 @@ export function createChatHandler(options) {
     const { responseId, responseStatus: status } = stored.metadata;
     const [message] = toUIMessages([stored]);
     await onFinish?.({ message, responseId, status, user: chat.user, chatId: chat.id });
-  }
-
-  /**
-   * Renew the TTL of a chat's log, and of the responses that it needs. Return the ID of the log's last record.
-   * @param {Chat} chat
-   * @param {AbortSignal} signal
-   * @returns {Promise<string | undefined>}
-   */
-  async function renew(chat, signal) {
-    const page = await store.read(chat, chat.path, { tail: "1" }, signal);
-    const record = page.items.at(-1);
-    for (const id of record ? [record.responseId, ...record.retained] : []) {
-      await store.read(chat, childPath(chat, id), { offset: "now" }, signal).catch(ignoreMissing);
-    }
-    return record?.responseId;
   }
 
   /**
@@ -228,7 +214,7 @@ export function createChatHandler(options) {
     const after = query.get("after") ?? "";
     /** @param {AbortSignal} signal */
     async function check(signal) {
-      const responseId = (await renew(chat, signal).catch(ignoreMissing)) ?? "";
+      const responseId = await changeChecker.readNewestId(chat, signal);
       return responseId === after ? undefined : respond({ responseId });
     }
     return backend.pollIdle(context, chat.path, check, { responseId: after });

@@ -25,6 +25,7 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  * @property {import("./lease-keeper.js").LeaseKeeper} lease
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
+ * @property {number} [ticksPerAppend] The number of flush ticks between two appends. The default is 1.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
  *   source. It goes into one append.
@@ -168,7 +169,8 @@ export class AnswerWriter {
     while (this.#queue.length > 0) {
       // All writers wait for the same tick, so that the cluster commits their appends together. The first chunk
       // does not: pages show the failure of a later one only if the answer has started.
-      if (this.#hasStarted) await sleep(FLUSH_INTERVAL_MS - (Date.now() % FLUSH_INTERVAL_MS));
+      const intervalMs = FLUSH_INTERVAL_MS * (this.#format.ticksPerAppend ?? 1);
+      if (this.#hasStarted) await sleep(intervalMs - (Date.now() % intervalMs));
       this.#hasStarted = true;
       await this.#append();
     }
@@ -188,7 +190,7 @@ export class AnswerWriter {
     const { before, after } = this.#format.planFinalMessage?.(texts) ?? {};
     if (before && !endHeaders) await this.#setFinalMessage(before);
     const response = await this.#send("POST", { headers, body, signal });
-    this.#nextOffset = String(response.headers.get("stream-next-offset"));
+    this.#nextOffset = response.headers["stream-next-offset"];
     if (after && !endHeaders) await this.#setFinalMessage(after);
   }
 
@@ -216,7 +218,7 @@ export class AnswerWriter {
     // An acknowledged retry can be a duplicate, which renews nothing. So the time of the first attempt counts.
     const sentAtMs = performance.now();
     try {
-      const response = await this.#cluster.request(method, this.#path, { ...options, timeoutMs: WRITE_TIMEOUT_MS });
+      const response = await this.#cluster.send(method, this.#path, { ...options, timeoutMs: WRITE_TIMEOUT_MS });
       this.#format.lease.recordRenewal(sentAtMs);
       return response;
     } catch (error) {

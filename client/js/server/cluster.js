@@ -1,5 +1,6 @@
 // A backend's connection to the cluster: its URLs, its credentials, and requests with retries and failover.
 import { connect } from "../connection/connect.js";
+import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
 
@@ -22,7 +23,8 @@ const TOKEN_RENEWAL_MS = 1_800_000;
  *   given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
  * @property {string | (() => string | Promise<string>)} [token] The backend's token, or a function that is called
  *   before each request and returns a current one.
- * @property {typeof fetch} [fetch] Sends the requests. The default is the global `fetch`.
+ * @property {typeof fetch} [fetch] Sends the requests. By default, Node.js uses `node:http` or `node:https`, except for
+ *   live reads, and other runtimes use the global `fetch`. Redirects are not followed.
  */
 
 /**
@@ -108,6 +110,18 @@ export class Cluster {
    * @throws {ClusterError} The cluster has rejected the request, or the timeout has expired.
    */
   async request(method, target, options = {}) {
+    const { status, headers, body } = await this.send(method, target, options);
+    return new Response(body.length > 0 ? body : null, { status, headers });
+  }
+
+  /**
+   * Send a request like `request`, but without the cost of creating a `Response`.
+   * @internal
+   * @param {string} method
+   * @param {string | URL} target
+   * @param {RequestOptions} [options]
+   */
+  async send(method, target, options = {}) {
     const { query = {}, signal, timeoutMs = REQUEST_TIMEOUT_MS } = options;
     const url = new URL(target instanceof URL ? target : this.urlOf(target));
     for (const [name, value] of Object.entries(query)) url.searchParams.set(name, value);
@@ -221,12 +235,9 @@ export class Cluster {
     const timer = setTimeout(abort, attemptTimeoutMs);
     signal?.addEventListener("abort", abort);
     const operation = `${method} ${url.origin}${url.pathname}`;
-    let response;
+    let reply;
     try {
-      const send = this.#options.fetch ?? fetch;
-      const streaming = await send(url, { method, headers, body, signal: controller.signal });
-      const content = await streaming.arrayBuffer();
-      response = new Response(content.byteLength > 0 ? content : null, streaming);
+      reply = await exchange(url, { method, headers, body, signal: controller.signal }, this.#options.fetch);
     } catch (cause) {
       signal?.throwIfAborted();
       throw new ClusterError(`${operation} failed: ${describe(cause)}`, { status: 0, code: "unreachable", cause });
@@ -234,11 +245,24 @@ export class Cluster {
       clearTimeout(timer);
       signal?.removeEventListener("abort", abort);
     }
-    if (response.ok) return response;
-    const details = (await response.json().catch(() => undefined))?.error;
-    const message = `${operation} failed with status ${response.status}: ${details?.message ?? response.statusText}`;
+    const { status } = reply;
+    if (status >= 200 && status < 300) return reply;
+    const details = parseErrorDetails(reply.body);
+    const message = `${operation} failed with status ${status}${details?.message ? `: ${details.message}` : ""}`;
     const code = details?.code ?? "http_error";
-    throw new ClusterError(message, { status: response.status, code, headers: response.headers, details });
+    throw new ClusterError(message, { status, code, headers: new Headers(reply.headers), details });
+  }
+}
+
+/**
+ * Return the `error` object in a response's body. The response of a proxy has none.
+ * @param {Uint8Array} body
+ */
+function parseErrorDetails(body) {
+  try {
+    return JSON.parse(new TextDecoder().decode(body)).error;
+  } catch {
+    return undefined;
   }
 }
 
@@ -273,7 +297,7 @@ export async function createJsonStream(cluster, path, options) {
  * @param {any} error
  */
 function describe(error) {
-  return error?.cause?.message || error?.cause?.code || error?.message;
+  return error?.cause?.message || error?.cause?.code || error?.message || error?.code;
 }
 
 /**

@@ -46,7 +46,7 @@ export class LeaseKeeper {
         await sleep(delayMs, signal);
         continue;
       }
-      await this.#cluster.request("PATCH", this.#path, {
+      await this.#cluster.send("PATCH", this.#path, {
         headers: this.renewalHeaders,
         signal,
         timeoutMs: WRITE_TIMEOUT_MS,

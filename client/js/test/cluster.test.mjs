@@ -1,5 +1,7 @@
 // Tests of the failover of `Cluster`, against scripted nodes.
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:net";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
 
@@ -31,6 +33,45 @@ test("stays on a node that rejects a request", async () => {
   await assert.rejects(cluster.request("GET", "s", { timeoutMs: 0 }), { status: 429 });
   assert.equal(cluster.urlOf("s"), "http://a/v1/stream/s");
 });
+
+/** Return a cluster whose node passes each request to `respond`, and the connections that the node has accepted. */
+async function listen(context, respond) {
+  const sockets = [];
+  const server = createServer((socket) => {
+    sockets.push(socket);
+    socket.on("data", () => respond(socket));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  context.after(() => {
+    server.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  return { cluster: new Cluster({ url: `http://127.0.0.1:${server.address().port}` }), sockets };
+}
+
+test("reuses the connection after a HEAD request", { skip: !process.getBuiltinModule }, async (context) => {
+  const { cluster, sockets } = await listen(context, (socket) => socket.write("HTTP/1.1 200 OK\r\n\r\n"));
+  for (let count = 0; count < 3; count++) await cluster.request("HEAD", "s");
+  assert.equal(sockets.length, 1);
+});
+
+test("opens more connections while the open ones wait for their responses", async (context) => {
+  const waiting = [];
+  const { cluster } = await listen(context, (socket) => {
+    if (waiting.push(socket) < 10) return;
+    for (const each of waiting) each.write("HTTP/1.1 204 No Content\r\n\r\n");
+  });
+  await Promise.all(Array.from({ length: 10 }, () => cluster.request("GET", "s", { timeoutMs: 0 })));
+});
+
+for (const [fault, method] of Object.entries({ truncated: "end", stalled: "write" })) {
+  test(`fails a request whose response is ${fault}`, async (context) => {
+    const { cluster } = await listen(context, (socket) =>
+      socket[method]("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n[]"),
+    );
+    await assert.rejects(cluster.request("GET", "s", { timeoutMs: 0, attemptTimeoutMs: 100 }), { code: "unreachable" });
+  });
+}
 
 test("rejects an empty list and an invalid URL", () => {
   assert.throws(() => new Cluster({ url: [] }), /at least one/);

@@ -80,6 +80,15 @@ test("counts an answer until it has ended, and not if its request has failed", a
   limits.admit("eve").reserveAnswer();
 });
 
+test("further answers of a user append less often", () => {
+  const limits = new UserLimits();
+  for (const expected of suite.ticksPerAppend) {
+    const meter = limits.admit("eve");
+    meter.reserveAnswer();
+    assert.equal(meter.ticksPerAppend, expected);
+  }
+});
+
 test("a user's large loads run one at a time, and few of the waiting ones hold a page", async () => {
   const limits = new UserLimits();
   const requests = [];
@@ -94,7 +103,7 @@ test("a user's large loads run one at a time, and few of the waiting ones hold a
 
 test("all users share a few large loads, which neither uploads nor small loads need", async () => {
   const limits = new UserLimits();
-  await limits.admit("uploader").addJson(LARGE);
+  await limits.admit("uploader").addUpload(LARGE);
   const requests = [];
   for (let user = 0; user <= suite.maxLargeLoads; user++) requests.push(await startLoad(limits, `${user}`, LARGE));
   assert.deepEqual([requests.at(-2).state, requests.at(-1).state], ["loaded", "read"]);
@@ -114,6 +123,27 @@ test("refuses a large load while the user's unsent responses hold too much memor
   holder.meter.close();
   assert.equal((await startLoad(limits, "eve", LARGE)).state, "loaded");
 });
+
+for (const { name, durationsMs, delayMs } of suite.loads) {
+  test(name, async (t) => {
+    let nowMs = 0;
+    t.mock.method(performance, "now", () => nowMs);
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    const limits = new UserLimits();
+    for (const durationMs of durationsMs) {
+      const { meter } = await startLoad(limits, "eve", LARGE);
+      nowMs += durationMs;
+      meter.close();
+    }
+    const next = await startLoad(limits, "eve", LARGE);
+    let waitedMs = 0;
+    for (; next.state !== "loaded"; waitedMs += 1000) {
+      t.mock.timers.tick(1000);
+      await settle();
+    }
+    assert.equal(waitedMs, delayMs);
+  });
+}
 
 const ENDS_OF_DOWNLOADS = {
   read: async (response) => assert.equal((await response.arrayBuffer()).byteLength, LARGE.length),

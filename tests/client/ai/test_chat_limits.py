@@ -96,6 +96,27 @@ async def test_rate_matches_vectors(case: Any) -> None:
     assert round((loop_time() - start_s) * 1000) == case["lastDelayMs"]
 
 
+@pytest.mark.parametrize("case", VECTORS["loads"], ids=lambda case: case["name"])
+async def test_cost_of_large_loads_matches_vectors(case: Any) -> None:
+    limits = ChatLimits()
+    for duration_ms in case["durationsMs"]:
+        async with limits.admit("ann", 0) as meter:
+            await meter.charge_upload(LARGE_TEXT)
+            await asyncio.sleep(duration_ms / 1000)
+    start_s = loop_time()
+    async with limits.admit("ann", 0):
+        assert round((loop_time() - start_s) * 1000) == case["delayMs"]
+
+
+async def test_further_answers_of_a_user_append_less_often() -> None:
+    limits = ChatLimits()
+    async with AsyncExitStack() as requests:
+        for expected in VECTORS["ticksPerAppend"]:
+            meter = await requests.enter_async_context(limits.admit("ann", 0))
+            meter.reserve_answer()
+            assert meter.ticks_per_append == expected
+
+
 async def test_debt_outlasts_its_request_and_delays_only_its_user() -> None:
     limits = ChatLimits()
 

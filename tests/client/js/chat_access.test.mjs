@@ -14,6 +14,7 @@ const FRONTENDS = {
     createHandler: createAiSdkHandler,
     textPart: (text) => ({ type: "text", text }),
     readRoutes: ["", "/stream", "/changes?after="],
+    idleRoute: ({ responseId }) => `/changes?after=${responseId}`,
     sendPath: () => "",
     stopRoute: `/stop?response_id=${"0".repeat(32)}`,
   },
@@ -21,6 +22,7 @@ const FRONTENDS = {
     createHandler: createTanStackHandler,
     textPart: (content) => ({ type: "text", content }),
     readRoutes: ["", "/events?offset=-1"],
+    idleRoute: ({ offset }) => `/events?offset=${offset}&idle=true`,
     sendPath: (id) => `/${encodeURIComponent(id)}`,
     stopRoute: `/stop/${"0".repeat(32)}`,
   },
@@ -67,7 +69,11 @@ class Application {
   async create(id, text = "Hi") {
     const response = await this.send(id, text);
     assert.ok(response.ok, await response.text());
-    await Promise.all(this.#tasks);
+    await this.waitForTasks();
+  }
+
+  waitForTasks() {
+    return Promise.all(this.#tasks);
   }
 
   replaceMessages(id, text) {
@@ -409,6 +415,59 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       };
       const ids = (await app.list()).map(({ id }) => id);
       assert.deepEqual(ids.sort(), ["a", "b", "c"]);
+    });
+
+    it("wakes the idle polls of different users through one live read, and charges each user", async () => {
+      const app = new Application(frontend);
+      const users = [app.user, `${app.user}-2`, `${app.user}-3`];
+      const routes = [];
+      for (const user of users) {
+        await (await app.send("c", "Hi", user)).text();
+        await app.waitForTasks();
+        routes.push(`/c${frontend.idleRoute(await (await app.call("GET", "/c", { user })).json())}`);
+      }
+      const liveReads = [];
+      const chargedUsers = [];
+      const areWaiting = new Promise((resolve) => {
+        app.fetch = async (target, init) => {
+          const response = await fetch(target, init);
+          if (String(target).includes("live=")) liveReads.push(target);
+          else chargedUsers.push(init.headers.get("stream-user"));
+          // Each poll reads at its start, and again once the watch has begun.
+          if (chargedUsers.length === 2 * users.length) resolve();
+          return response;
+        };
+      });
+      const polls = users.map((user, index) => app.call("GET", routes[index], { user }));
+      await areWaiting;
+      assert.equal(new Set(chargedUsers).size, users.length);
+      const otherProcess = new Application(frontend);
+      for (const [index, user] of users.entries()) {
+        await otherProcess.handler.updateMessages("c", () => [app.question("New")], { user });
+        const response = await polls[index];
+        assert.equal(response.status, 200);
+        assert.notEqual(`/c${frontend.idleRoute(await response.json())}`, routes[index]);
+      }
+      assert.equal(liveReads.length, 1);
+    });
+
+    it("rejects the excess requests of visitors, and serves the owner meanwhile", async () => {
+      const { app, shareId } = await createSharedChat();
+      let resume;
+      const isBlocked = new Promise((resolve) => {
+        app.beforeNext("HEAD", () => {
+          resolve();
+          return new Promise((release) => (resume = release));
+        });
+      });
+      const visits = Array.from({ length: 101 }, () => app.call("GET", `/shared/${shareId}`, { user: "" }));
+      const rejected = await Promise.race(visits);
+      assert.deepEqual([rejected.status, rejected.headers.get("retry-after")], [429, "1"]);
+      await isBlocked;
+      assert.equal((await app.call("DELETE", "/c/share")).status, 204);
+      resume();
+      await Promise.all(visits);
+      await app.readAll(await app.share("c"));
     });
 
     for (const status of [429, 503]) {

@@ -17,6 +17,7 @@ import {
 } from "./messages.js";
 
 /** @import { Chat, ChatStore } from "../chats/store.js" */
+/** @import { RequestMeter } from "../chats/user-limits.js" */
 /** @import { Cluster } from "../cluster.js" */
 /** @import { LeaseKeeper } from "../lease-keeper.js" */
 /** @import { Chunk, Message } from "./messages.js" */
@@ -44,21 +45,21 @@ const END = "end";
  * Store the chunks of a model call in a response's stream, and close that stream.
  * @param {Cluster} cluster
  * @param {string} path
- * @param {LeaseKeeper} lease
- * @param {ResponseMeter} meter
+ * @param {{lease: LeaseKeeper, meter: RequestMeter, responseMeter: ResponseMeter}} resources
  * @param {(signal: AbortSignal) => any} generate
  */
-export async function writeResponse(cluster, path, lease, meter, generate) {
+export async function writeResponse(cluster, path, { lease, meter, responseMeter }, generate) {
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => ({ "Producer-Id": "answer", "Producer-Epoch": "0" }),
     lease,
+    ticksPerAppend: meter.ticksPerAppend,
     endHeaders: CLOSE_HEADERS,
     finishType: END,
     toStored: (chunk) => (chunk.type === END ? endChunks(chunk.terminal) : [chunk]),
     storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
   });
   try {
-    await writer.toSource(async (signal) => toStoredChunks(await generate(signal), meter)).next();
+    await writer.toSource(async (signal) => toStoredChunks(await generate(signal), responseMeter)).next();
   } catch (error) {
     // The user has deleted the chat.
     if (!isMissing(error)) throw error;

@@ -6,6 +6,7 @@ import { requireJsonContentType, respond } from "./json.js";
 import { Notification } from "./notification.js";
 import { ShareAuthority } from "./sharing.js";
 import { ChatStore, digest } from "./store.js";
+import { watchTermination } from "./termination.js";
 import { READ_COST_MS, UserLimits, WRITE_COST_MS } from "./user-limits.js";
 import { ChatWatcher } from "./watcher.js";
 
@@ -20,6 +21,10 @@ const MIN_LEASE_SECONDS = 3;
 const POLL_TIMEOUT_MS = 15_000;
 /** An idle poll renews its chat's TTL only when it starts. */
 const POLLS_PER_TTL = 3;
+/** The longest wait after SIGTERM. It is not zero, because the server may continue to accept requests for a while. */
+const TERMINATING_POLL_TIMEOUT_MS = 1000;
+/** The reason for aborting a poll. Creating one for each poll would be expensive. */
+const POLL_ENDED = new Error("the poll has ended");
 const DRAIN_TIMEOUT_MS = 20_000;
 /** How long a shutdown waits for the answers that it has stopped. */
 const STOP_TIMEOUT_MS = 5000;
@@ -70,6 +75,7 @@ const STOP_TIMEOUT_MS = 5000;
  * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others
  * a `UserContext`. If sharing is enabled, visitors can use each `GET /:id` route under `/shared/:shareId`.
  * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
+ * @typedef {{pattern: string, expression: RegExp, route: Routes[string]}[]} RouteTable
  */
 
 /** The state of one chat handler. Any process of the application can serve any request. */
@@ -86,6 +92,9 @@ export class ChatBackend {
   #tasks = new Map();
   /** @type {Set<AbortController>} */
   #polls = new Set();
+  #endPolls = () => {
+    for (const poll of this.#polls) poll.abort(POLL_ENDED);
+  };
 
   /**
    * @param {ChatOptions & {generate: unknown}} options
@@ -131,9 +140,10 @@ export class ChatBackend {
       // These come last, so that a chat can have the ID "shared".
       ...this.#createSharingRoutes(frontendRoutes),
     };
+    const table = Object.entries(routes).map(([pattern, route]) => ({ pattern, route, expression: compile(pattern) }));
     /** @param {Request} request */
     const handler = (request) => {
-      const response = this.#route(routes, request).catch((error) => toErrorResponse(error, this.onError));
+      const response = this.#route(table, request).catch((error) => toErrorResponse(error, this.onError));
       // A shutdown must also wait for a request that is about to start an answer. The caller receives its error.
       if (request.method !== "GET") this.runInBackground(response.catch(() => {}));
       return response;
@@ -183,8 +193,11 @@ export class ChatBackend {
     const { request } = context;
     this.requireOpen();
     const controller = new AbortController();
-    const abort = () => controller.abort();
-    const timer = setTimeout(abort, "chat" in context ? this.#chatPollTimeoutMs : POLL_TIMEOUT_MS);
+    const abort = () => controller.abort(POLL_ENDED);
+    const termination = watchTermination();
+    const timeoutMs = "chat" in context ? this.#chatPollTimeoutMs : POLL_TIMEOUT_MS;
+    const timer = setTimeout(abort, termination.hasBegun ? TERMINATING_POLL_TIMEOUT_MS : timeoutMs);
+    if (this.#polls.size === 0) termination.listeners.add(this.#endPolls);
     request.signal.addEventListener("abort", abort);
     this.#polls.add(controller);
     try {
@@ -193,12 +206,13 @@ export class ChatBackend {
       if (!controller.signal.aborted) throw error;
       const response = respond(unchanged);
       // A web server that shuts down waits for its open connections, and an idle tab would reuse this one forever.
-      response.headers.set("Connection", "close");
+      if (termination.hasBegun) response.headers.set("Connection", "close");
       return response;
     } finally {
       clearTimeout(timer);
       request.signal.removeEventListener("abort", abort);
       this.#polls.delete(controller);
+      if (this.#polls.size === 0) termination.listeners.delete(this.#endPolls);
     }
   }
 
@@ -253,7 +267,7 @@ export class ChatBackend {
   }
 
   /**
-   * @param {Routes} routes
+   * @param {RouteTable} routes
    * @param {Request} request
    */
   async #route(routes, request) {
@@ -338,7 +352,7 @@ export class ChatBackend {
   /** @param {number} timeoutMs */
   async #close(timeoutMs) {
     this.#isClosing = true;
-    for (const poll of this.#polls) poll.abort();
+    this.#endPolls();
     await this.#waitForTasks(timeoutMs);
     // A fenced writer can end before its stop has been stored.
     for (const stop of this.#tasks.values()) {
@@ -359,21 +373,26 @@ export class ChatBackend {
   }
 }
 
+/** @param {string} pattern */
+function compile(pattern) {
+  const expression = pattern.replace(/\/$/, "").replace(/:(\w+)/g, "(?<$1>[^/]+)");
+  return new RegExp(`^${expression}/?$`);
+}
+
 /**
- * @param {Routes} routes
+ * @param {RouteTable} routes
  * @param {string} method
  * @param {string} path The part of the request's path that follows the mount point.
  * @throws {RequestError} No route matches.
  */
 function findRoute(routes, method, path) {
-  for (const [pattern, route] of Object.entries(routes)) {
-    const expression = pattern.replace(/\/$/, "").replace(/:(\w+)/g, "(?<$1>[^/]+)");
-    const match = new RegExp(`^${expression}/?$`).exec(`${method} ${path}`);
+  for (const { expression, route } of routes) {
+    const match = expression.exec(`${method} ${path}`);
     if (!match) continue;
     const params = Object.entries(match.groups ?? {}).map(([name, segment]) => [name, decodeSegment(segment)]);
     return { route, params: /** @type {Record<string, string>} */ (Object.fromEntries(params)) };
   }
-  const known = Object.keys(routes).join(", ");
+  const known = routes.map(({ pattern }) => pattern).join(", ");
   throw new RequestError(`the chat handler has no route ${method} ${path || "/"}; it serves ${known}`, 404);
 }
 

@@ -41,7 +41,7 @@ export async function readJsonObject(request, meter) {
       sizeBytes += chunk.byteLength;
       if (sizeBytes > MAX_CHAT_BYTES)
         throw new RequestError(`The request exceeds ${MAX_CHAT_BYTES / 2 ** 20} MiB.`, 413);
-      await meter.addJson(chunk);
+      await meter.addUpload(chunk);
       controller.enqueue(chunk);
     },
   });

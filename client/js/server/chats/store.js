@@ -77,12 +77,14 @@ export class ChatStore {
   }
 
   /**
-   * Return a chat's TTL, if it has one. It differs from the option if that has changed since the chat was created.
+   * Return the tail and the TTL of a chat. The TTL differs from the option if that has changed since its creation.
    * @param {Chat} chat
+   * @param {AbortSignal} [signal] As for `read`.
    */
-  async readTtlSeconds(chat) {
-    const ttl = (await this.#head(chat.path, chat.meter)).headers.get("stream-ttl");
-    return ttl === null ? undefined : Number(ttl);
+  async describe(chat, signal) {
+    const head = await this.#head(chat.path, chat.meter, signal);
+    const ttlSeconds = "stream-ttl" in head ? Number(head["stream-ttl"]) : undefined;
+    return { nextOffset: head["stream-next-offset"], ttlSeconds };
   }
 
   /**
@@ -131,7 +133,7 @@ export class ChatStore {
    */
   async createChild(chat, name, { leaseSeconds, initial, final }) {
     // A response must not expire before its chat.
-    const ttlSeconds = await this.readTtlSeconds(chat);
+    const { ttlSeconds } = await this.describe(chat);
     const headers = {
       ...creationHeaders(ttlSeconds && ttlSeconds + CHILD_TTL_MARGIN_SECONDS),
       "Stream-Lease-Duration": String(leaseSeconds),
@@ -149,18 +151,14 @@ export class ChatStore {
    * @returns {Promise<Page>}
    */
   async read(chat, path, query, signal) {
-    const { response, body } = await this.#load(
-      "GET",
-      path,
-      { query, signal, timeoutMs: signal && Infinity },
-      chat.meter,
-    );
+    const options = { query, signal, timeoutMs: signal && Infinity };
+    const { headers, body } = await this.#load("GET", path, options, chat.meter);
     return {
-      items: body.byteLength > 0 ? JSON.parse(new TextDecoder().decode(body)) : [],
-      nextOffset: String(response.headers.get("stream-next-offset")),
-      sizeBytes: body.byteLength,
-      isClosed: response.headers.has("stream-closed"),
-      isUpToDate: response.headers.has("stream-up-to-date"),
+      items: body.length > 0 ? JSON.parse(new TextDecoder().decode(body)) : [],
+      nextOffset: headers["stream-next-offset"],
+      sizeBytes: body.length,
+      isClosed: "stream-closed" in headers,
+      isUpToDate: "stream-up-to-date" in headers,
     };
   }
 
@@ -259,7 +257,7 @@ export class ChatStore {
    */
   async #readMarkerVersion(chat, nonce) {
     const head = await this.#head(markerPath(chat, nonce), chat.meter).catch(ignoreMissing);
-    return head?.headers.get("stream-metadata-version");
+    return head?.["stream-metadata-version"];
   }
 
   /**
@@ -360,17 +358,14 @@ export class ChatStore {
   }
 
   /**
-   * Send a request, and return its response with the unparsed body.
+   * Send a request, and wait until the page's request may parse the response.
    * @param {string} method
    * @param {string} path
    * @param {RequestOptions} options
    * @param {RequestMeter} [meter]
    */
   #load(method, path, options, meter) {
-    const read = async () => {
-      const response = await this.cluster.request(method, path, { ...options, headers: await meter?.readHeaders() });
-      return { response, body: new Uint8Array(await response.arrayBuffer()) };
-    };
+    const read = async () => this.cluster.send(method, path, { ...options, headers: await meter?.readHeaders() });
     return meter ? meter.load(read) : read();
   }
 
@@ -385,7 +380,7 @@ export class ChatStore {
       const metadata = update(metadataOf(head));
       // The conflict may have been with an earlier attempt whose response was lost.
       if (isRetry && encodeMetadata(metadata) === encodeMetadata(metadataOf(head))) return metadata;
-      const version = String(head.headers.get("stream-metadata-version"));
+      const version = head["stream-metadata-version"];
       const headers = { "Stream-Metadata": encodeMetadata(metadata), "If-Match": version };
       try {
         await this.cluster.request("PATCH", chat.path, { headers });
@@ -399,10 +394,12 @@ export class ChatStore {
   /**
    * @param {string} path
    * @param {RequestMeter} [meter]
+   * @param {AbortSignal} [signal]
    */
-  async #head(path, meter) {
+  async #head(path, meter, signal) {
     try {
-      return await this.cluster.request("HEAD", path, { headers: await meter?.readHeaders() });
+      const { headers } = await this.#load("HEAD", path, { signal, timeoutMs: signal && Infinity }, meter);
+      return headers;
     } catch (error) {
       // The response has no body, and therefore no error code.
       if (error instanceof ClusterError && [404, 410].includes(error.status)) error.code = "not_found";
@@ -451,11 +448,11 @@ function shorten(text) {
 }
 
 /**
- * @param {Response} head
+ * @param {Record<string, string>} head
  * @returns {Record<string, string>}
  */
 function metadataOf(head) {
-  return JSON.parse(head.headers.get("stream-metadata") ?? "{}");
+  return JSON.parse(head["stream-metadata"] ?? "{}");
 }
 
 /**

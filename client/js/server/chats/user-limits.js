@@ -1,6 +1,7 @@
 // The limits on what one user's requests take from the backend's process, and from its allowance at the cluster.
 // docs/reference/limits.md specifies them.
 import { sleep } from "../cluster.js";
+import { encodeUtf8 } from "../encoding.js";
 import { RequestError } from "./errors.js";
 import { Semaphore } from "./semaphore.js";
 import { digest } from "./store.js";
@@ -8,20 +9,22 @@ import { digest } from "./store.js";
 export const READ_COST_MS = 20;
 export const WRITE_COST_MS = 50;
 export const STORED_BYTES_PER_MS = 1000;
+/** A large load costs this multiple of its duration, which limits a user to a quarter of the process's time. */
+const LOAD_COST_FACTOR = 4;
 const BURST_MS = 10_000;
 const MAX_OPEN_REQUESTS = 100;
 const MAX_ANSWERS = 32;
+/** This many answers of a user append at every flush tick, as many again at every second tick, and so on. */
+const ANSWERS_PER_TICK = 4;
 /** The memory above which a request needs permits. */
-const LARGE_REQUEST_BYTES = 2 ** 20;
+const LARGE_REQUEST_BYTES = 256 * 1024;
 const MAX_LARGE_LOADS = 4;
 const MAX_USER_BYTES = 256 * 2 ** 20;
 /** The limit on a user's concurrent reads without a permit. Each one can return an append of the maximum size. */
 const MAX_SMALL_READS = 4;
 /** The approximate memory of a parsed JSON value, in addition to its text. */
 const VALUE_BYTES = 32;
-const COMMA = ",".charCodeAt(0);
-const OPEN_ARRAY = "[".charCodeAt(0);
-const OPEN_OBJECT = "{".charCodeAt(0);
+const VALUE_STARTS = encodeUtf8(",[{");
 
 /**
  * Return the approximate memory of JSON once it is parsed, in bytes.
@@ -29,9 +32,8 @@ const OPEN_OBJECT = "{".charCodeAt(0);
  */
 export function estimateMemory(json) {
   let valueCount = 0;
-  for (let index = 0; index < json.length; index++) {
-    const byte = json[index];
-    if (byte === COMMA || byte === OPEN_ARRAY || byte === OPEN_OBJECT) valueCount++;
+  for (const byte of VALUE_STARTS) {
+    for (let index = json.indexOf(byte); index >= 0; index = json.indexOf(byte, index + 1)) valueCount++;
   }
   return json.length + valueCount * VALUE_BYTES;
 }
@@ -103,9 +105,13 @@ export class UserLimits {
 
 /** The resources of one request, from its admission until both its response and its answer have ended. */
 export class RequestMeter {
+  /** The number of flush ticks between two appends of the request's answer. */
+  ticksPerAppend = 1;
   #usage;
   #largeLoads;
   #memoryBytes = 0;
+  /** @type {number | undefined} When the work on a large request has begun. The time of an upload is not work. */
+  #workStartedAtMs;
   /** @type {Set<Semaphore>} */
   #permits = new Set();
   /** @type {"loading" | "loaded" | "closed"} */
@@ -150,15 +156,27 @@ export class RequestMeter {
   }
 
   /**
+   * Count a piece of the request's body.
+   * @param {Uint8Array} json
+   * @throws {RequestError} The user's other requests hold too much memory.
+   */
+  async addUpload(json) {
+    await this.#addJson(json);
+    if (this.isLarge) this.#workStartedAtMs = performance.now();
+  }
+
+  /**
    * Count JSON that the request is about to parse. A large request waits for the user's other large requests.
    * @param {Uint8Array} json
    * @throws {RequestError} The user's other requests hold too much memory.
    */
-  async addJson(json) {
+  async #addJson(json) {
     const usage = this.#usage;
     const sizeBytes = estimateMemory(json);
     if (this.#memoryBytes + sizeBytes > LARGE_REQUEST_BYTES) {
       await this.#acquire(usage.largeRequests);
+      // The user's earlier large requests have been charged since this one was admitted.
+      if (!this.isLarge) await this.charge(0);
       if (this.#state === "closed") return;
       if (usage.memoryBytes - this.#memoryBytes > MAX_USER_BYTES) {
         throw new RequestError("Too many large chats are in use at once. Try again.", 429);
@@ -180,10 +198,14 @@ export class RequestMeter {
     const smallReads = this.isLarge ? undefined : this.#usage.smallReads;
     await smallReads?.acquire();
     try {
+      const sentAtMs = performance.now();
       const result = await read();
-      await this.addJson(result.body);
+      const readDurationMs = performance.now() - sentAtMs;
+      await this.#addJson(result.body);
+      if (!this.isLarge) return result;
       // An upload does not take this permit, because a slow one would delay other users.
-      if (this.isLarge) await this.#acquire(this.#largeLoads);
+      await this.#acquire(this.#largeLoads);
+      this.#workStartedAtMs ??= performance.now() - readDurationMs;
       return result;
     } finally {
       smallReads?.release();
@@ -215,6 +237,7 @@ export class RequestMeter {
     }
     this.#usage.answers++;
     this.#answer = "reserved";
+    this.ticksPerAppend = Math.ceil(this.#usage.answers / ANSWERS_PER_TICK);
   }
 
   /**
@@ -259,6 +282,12 @@ export class RequestMeter {
   }
 
   #releasePermits() {
+    if (this.#workStartedAtMs !== undefined) {
+      const nowMs = performance.now();
+      // The upper bound keeps an outage during a load from locking the user out.
+      this.#usage.rate.charge(Math.min(LOAD_COST_FACTOR * (nowMs - this.#workStartedAtMs), BURST_MS), nowMs);
+      this.#workStartedAtMs = undefined;
+    }
     for (const semaphore of this.#permits) semaphore.release();
     this.#permits.clear();
   }

@@ -109,6 +109,7 @@ export class ResponseWriter {
       lease: this.lease,
       endHeaders: { "Stream-Lease": "release" },
       firstSequence: 1,
+      ticksPerAppend: this.#chat.meter?.ticksPerAppend,
       finishType: "end",
       toStored: ({ events }) => events,
       storeFailure: () => endResponse(this.#backend, this.#chat, this.#responseId, FAILED),

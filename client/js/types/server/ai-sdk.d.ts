@@ -101,6 +101,14 @@ export type MessageMethods = {
     }) => Promise<void>;
 };
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
+/** @import { UIMessage, UIMessageChunk } from "ai" */
+/** @import { Chunk, Message } from "./ai-sdk/messages.js" */
+/** @import { ChatContext, UserContext } from "./chats/backend.js" */
+/** @import { Chat } from "./chats/store.js" */
+/** @import { LeaseKeeper } from "./lease-keeper.js" */
+/** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
+/** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 /**
  * What `generate` receives.
  * @typedef {object} GenerateContext

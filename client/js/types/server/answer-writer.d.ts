@@ -15,10 +15,18 @@ export type AnswerFormat = {
      */
     firstSequence?: number;
     /**
+     * The number of flush ticks between two appends. The default is 1.
+     */
+    ticksPerAppend?: number;
+    /**
      * The type of the chunk that marks an answer as complete.
      */
     finishType: string;
-    serialize: (chunk: any) => string;
+    /**
+     * Returns what to store for a chunk of the
+     * source. It goes into one append.
+     */
+    toStored: (chunk: any) => import("./chunk-batch.js").Chunk[];
     /**
      * Ends the answer with an error.
      */
@@ -44,8 +52,10 @@ export type AnswerFormat = {
  * @property {import("./lease-keeper.js").LeaseKeeper} lease
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {number} [firstSequence] The sequence number of the first append. The default is 0.
+ * @property {number} [ticksPerAppend] The number of flush ticks between two appends. The default is 1.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
- * @property {(chunk: any) => string} serialize
+ * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
+ *   source. It goes into one append.
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
  * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
  *   append. It returns the lease's new final messages, if any, which are set before and after that append.

@@ -15,7 +15,8 @@ export type ClusterOptions = {
      */
     token?: string | (() => string | Promise<string>);
     /**
-     * Sends the requests. The default is the global `fetch`.
+     * Sends the requests. By default, Node.js uses `node:http` or `node:https`, except for
+     * live reads, and other runtimes use the global `fetch`. Redirects are not followed.
      */
     fetch?: typeof fetch;
 };
@@ -50,7 +51,8 @@ export type RequestOptions = {
  *   given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
  * @property {string | (() => string | Promise<string>)} [token] The backend's token, or a function that is called
  *   before each request and returns a current one.
- * @property {typeof fetch} [fetch] Sends the requests. The default is the global `fetch`.
+ * @property {typeof fetch} [fetch] Sends the requests. By default, Node.js uses `node:http` or `node:https`, except for
+ *   live reads, and other runtimes use the global `fetch`. Redirects are not followed.
  */
 /**
  * @typedef {object} RequestOptions
@@ -115,6 +117,14 @@ export declare class Cluster {
      */
     request(method: string, target: string | URL, options?: RequestOptions): Promise<Response>;
     /**
+     * Send a request like `request`, but without the cost of creating a `Response`.
+     * @internal
+     * @param {string} method
+     * @param {string | URL} target
+     * @param {RequestOptions} [options]
+     */
+    send(method: string, target: string | URL, options?: RequestOptions): Promise<import("./exchange.js").Reply>;
+    /**
      * Revoke every token that was issued to a user before this call. Within five seconds, the user's live reads end.
      * @param {string} subject The `subject` of the user's tokens.
      * @throws {ClusterError} The tokens may still be valid. The backend's token needs the `revoke` scope.
@@ -130,8 +140,12 @@ export declare class Cluster {
     /**
      * Create a connection for live reads, with the backend's credentials.
      * @internal
+     * @param {{headers?: Record<string, string>, onRetry?: (error: Error) => void}} [options]
      */
-    connect(): import("../connection/connect.js").Connection;
+    connect({ headers: extraHeaders, onRetry }?: {
+        headers?: Record<string, string>;
+        onRetry?: (error: Error) => void;
+    }): import("../connection/connect.js").Connection;
 }
 /**
  * Create a JSON stream unless it exists. An existing stream may have other settings, such as a TTL.

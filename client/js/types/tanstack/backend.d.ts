@@ -33,6 +33,11 @@ export type History = {
      */
     previousResponseId?: string;
 };
+export type Position = {
+    path: string;
+    offset: string;
+    isIdle: boolean;
+};
 /** The client of one chat's routes. */
 export declare class Backend {
     #private;
@@ -53,11 +58,10 @@ export declare class Backend {
     stop(responseId: string): Promise<void>;
     /**
      * Wait for the events after an offset.
-     * @param {string} path
-     * @param {string} offset
+     * @param {Position} position
      * @param {AbortSignal} signal
      */
-    readEvents(path: string, offset: string, signal: AbortSignal): Promise<{
+    readEvents(position: Position, signal: AbortSignal): Promise<{
         events: ChatEvent[];
         nextOffset: string;
         isClosed: boolean;

@@ -1,5 +1,6 @@
 import { MessageBuilder } from "./messages.js";
 import type { Chat, ChatStore } from "../chats/store.js";
+import type { RequestMeter } from "../chats/user-limits.js";
 import type { Cluster } from "../cluster.js";
 import type { LeaseKeeper } from "../lease-keeper.js";
 import type { Chunk, Message } from "./messages.js";
@@ -8,11 +9,14 @@ import type { ResponseMeter } from "./progress.js";
  * Store the chunks of a model call in a response's stream, and close that stream.
  * @param {Cluster} cluster
  * @param {string} path
- * @param {LeaseKeeper} lease
- * @param {ResponseMeter} meter
+ * @param {{lease: LeaseKeeper, meter: RequestMeter, responseMeter: ResponseMeter}} resources
  * @param {(signal: AbortSignal) => any} generate
  */
-export declare function writeResponse(cluster: Cluster, path: string, lease: LeaseKeeper, meter: ResponseMeter, generate: (signal: AbortSignal) => any): Promise<void>;
+export declare function writeResponse(cluster: Cluster, path: string, { lease, meter, responseMeter }: {
+    lease: LeaseKeeper;
+    meter: RequestMeter;
+    responseMeter: ResponseMeter;
+}, generate: (signal: AbortSignal) => any): Promise<void>;
 /**
  * Stop a response for all readers, unless it has ended. Its writer notices that within about a second.
  * @param {Cluster} cluster

@@ -124,6 +124,11 @@ export declare class Transcript {
         retainsResult: boolean;
     }): LogRecord;
     /**
+     * Return the number of JSON values that the chat would store with `messages` as its conversation.
+     * @param {Message[]} messages
+     */
+    countValuesWith(messages: Message[]): number;
+    /**
      * Return whether `result` must be read to the end of its response before a record is applied.
      * @param {LogRecord} record
      */

@@ -1,7 +1,8 @@
 import { ChatStore } from "./store.js";
 import type { ChatSummary } from "../../chat-list.js";
 import type { Cluster } from "../cluster.js";
-import type { Chat } from "./store.js";
+import type { MeteredChat } from "./store.js";
+import type { RequestMeter } from "./user-limits.js";
 export type ChatOptions = {
     cluster: Cluster;
     /**
@@ -83,11 +84,17 @@ export type UserContext = {
     query: URLSearchParams;
     params: Record<string, string>;
     user: string;
+    meter: RequestMeter;
 };
 export type ChatContext = UserContext & {
-    chat: Chat;
+    chat: MeteredChat;
 };
 export type Routes = Record<string, (context: ChatContext) => Promise<Response>>;
+export type RouteTable = {
+    pattern: string;
+    expression: RegExp;
+    route: Routes[string];
+}[];
 /**
  * The options of every chat handler.
  * @typedef {object} ChatOptions
@@ -123,13 +130,15 @@ export type Routes = Record<string, (context: ChatContext) => Promise<Response>>
  */
 /**
  * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
- * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string}} UserContext
- * @typedef {UserContext & {chat: Chat}} ChatContext
+ * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string,
+ *   meter: RequestMeter}} UserContext
+ * @typedef {UserContext & {chat: MeteredChat}} ChatContext
  */
 /**
  * Routes by pattern, such as `POST /:id/stop`. A route whose pattern has `:id` receives a `ChatContext`, and the others
  * a `UserContext`. If sharing is enabled, visitors can use each `GET /:id` route under `/shared/:shareId`.
  * @typedef {Record<string, (context: ChatContext) => Promise<Response>>} Routes
+ * @typedef {{pattern: string, expression: RegExp, route: Routes[string]}[]} RouteTable
  */
 /** The state of one chat handler. Any process of the application can serve any request. */
 export declare class ChatBackend {
@@ -161,10 +170,19 @@ export declare class ChatBackend {
     /** Throw a `RequestError` if a shutdown has begun. */
     requireOpen(): void;
     /**
-     * Run a long poll. Return undefined if a timeout, a disconnect or a shutdown ends it.
-     * @template T
-     * @param {Request} request
-     * @param {(signal: AbortSignal) => Promise<T>} wait
+     * Serve a long poll.
+     * @param {UserContext | ChatContext} context
+     * @param {(signal: AbortSignal) => Promise<Response>} wait
+     * @param {unknown} [unchanged] The body if a timeout, a disconnect or a shutdown ends the poll.
      */
-    poll<T>(request: Request, wait: (signal: AbortSignal) => Promise<T>): Promise<T | undefined>;
+    poll(context: UserContext | ChatContext, wait: (signal: AbortSignal) => Promise<Response>, unchanged?: unknown): Promise<Response>;
+    /**
+     * Serve a long poll that holds no request to the cluster while it waits.
+     * @param {UserContext} context
+     * @param {string} key The path of a chat, or the prefix of a user's chats.
+     * @param {(signal: AbortSignal) => Promise<Response | undefined>} check Returns the response if there is news. It is
+     *   called at once, and after each commit or deletion.
+     * @param {unknown} [unchanged] As for `poll`.
+     */
+    pollIdle(context: UserContext, key: string, check: (signal: AbortSignal) => Promise<Response | undefined>, unchanged?: unknown): Promise<Response>;
 }

@@ -14,6 +14,18 @@ export declare function requireCapacity(conversation: {
     role: string;
 }[]): void;
 /**
+ * Throw a `RequestError` if a chat would store too many JSON values. Each load holds all of them in memory.
+ * @param {number} count
+ */
+export declare function validateChatValueCount(count: number): void;
+/**
+ * Throw a `RequestError` unless a page may supply this URL for a file.
+ * @param {string} url
+ */
+export declare function validateFileUrl(url: string): void;
+/** @param {unknown} value */
+export declare function countValues(value: unknown): number;
+/**
  * Return the allowed fields of an object. They keep their order, because pages compare serialized parts.
  * @param {object} source
  * @param {string[]} textNames The fields that are allowed if they are strings.

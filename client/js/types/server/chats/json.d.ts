@@ -15,15 +15,21 @@ export declare function requireJsonContentType(request: Request): void;
 /**
  * Read the body of a request.
  * @param {Request} request
+ * @param {import("./user-limits.js").RequestMeter} meter
  * @returns {Promise<Record<string, any>>}
  * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
  */
-export declare function readJsonObject(request: Request): Promise<Record<string, any>>;
+export declare function readJsonObject(request: Request, meter: import("./user-limits.js").RequestMeter): Promise<Record<string, any>>;
 /**
- * Throw a `RequestError` if JSON text has too many values, without parsing it. An empty array or object counts twice.
+ * Throw a `RequestError` if JSON text has too many values.
  * @param {string} text
  */
 export declare function validateValueCount(text: string): void;
+/**
+ * Count the values in JSON text, without parsing it. An empty array or object counts twice.
+ * @param {string} text
+ */
+export declare function countTextValues(text: string): number;
 /**
  * Throw a `RequestError` unless a value is a non-empty array of messages with distinct IDs.
  * @param {unknown} messages

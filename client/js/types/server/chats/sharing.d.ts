@@ -1,4 +1,4 @@
-import type { Chat, ChatStore, Share } from "./store.js";
+import type { ChatStore, Share } from "./store.js";
 /** The issuer and verifier of one handler's share IDs. */
 export declare class ShareAuthority {
     #private;
@@ -17,8 +17,16 @@ export declare class ShareAuthority {
     /**
      * Serve a visitor's read, if the share is active both before and after it.
      * @param {string} shareId
-     * @param {(chat: Chat) => Promise<Response>} read
-     * @throws {RequestError} The ID is forged or revoked, its chat no longer exists, or there are too many lookups.
+     * @param {Share} share The result of `verify`.
+     * @param {() => Promise<Response>} read
+     * @throws {RequestError} The ID is revoked, its chat no longer exists, or there are too many lookups.
      */
-    serve(shareId: string, read: (chat: Chat) => Promise<Response>): Promise<Response>;
+    serve(shareId: string, share: Share, read: () => Promise<Response>): Promise<Response>;
+    /**
+     * Return the share that an ID names. This sends no request.
+     * @param {string} shareId
+     * @returns {Promise<Share>}
+     * @throws {RequestError} The ID is forged, or is known to be revoked.
+     */
+    verify(shareId: string): Promise<Share>;
 }

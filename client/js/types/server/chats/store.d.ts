@@ -1,6 +1,7 @@
 import type { ChatSummary } from "../../chat-list.js";
 import type { ListedStream } from "../../connection/listing.js";
 import type { Cluster } from "../cluster.js";
+import type { RequestMeter } from "./user-limits.js";
 export type Chat = {
     /**
      * The owner.
@@ -15,6 +16,13 @@ export type Chat = {
      * Whether the request is from a visitor with a share ID.
      */
     isShared: boolean;
+    /**
+     * The page's request, to which reads are charged. The backend's own calls have none.
+     */
+    meter?: RequestMeter;
+};
+export type MeteredChat = Chat & {
+    meter: RequestMeter;
 };
 export type Share = {
     chat: Chat;
@@ -40,7 +48,9 @@ export type Page = {
  * @property {string} id
  * @property {string} path The path of the chat's own stream.
  * @property {boolean} isShared Whether the request is from a visitor with a share ID.
+ * @property {RequestMeter} [meter] The page's request, to which reads are charged. The backend's own calls have none.
  */
+/** @typedef {Chat & {meter: RequestMeter}} MeteredChat */
 /**
  * The permission for visitors to read a chat, from its creation until its revocation.
  * @typedef {object} Share
@@ -65,10 +75,14 @@ export declare class ChatStore {
      */
     constructor(cluster: Cluster, prefix: string, ttlSeconds?: number);
     /**
-     * Return a chat's TTL, if it has one. It differs from the option if that has changed since the chat was created.
+     * Return the tail and the TTL of a chat. The TTL differs from the option if that has changed since its creation.
      * @param {Chat} chat
+     * @param {AbortSignal} [signal] As for `read`.
      */
-    readTtlSeconds(chat: Chat): Promise<number | undefined>;
+    describe(chat: Chat, signal?: AbortSignal): Promise<{
+        nextOffset: string;
+        ttlSeconds: number | undefined;
+    }>;
     /**
      * Return a user's chat, which need not exist. This sends no request.
      * @param {string} user
@@ -102,20 +116,33 @@ export declare class ChatStore {
     }): Promise<void>;
     /**
      * Read one page of a JSON stream.
-     * @param {string} path
+     * @param {Chat} chat
+     * @param {string} path The chat's own stream, or one under it.
      * @param {Record<string, string>} query
      * @param {AbortSignal} [signal] If it is given, the read is retried until it is aborted.
      * @returns {Promise<Page>}
      */
-    read(path: string, query: Record<string, string>, signal?: AbortSignal): Promise<Page>;
+    read(chat: Chat, path: string, query: Record<string, string>, signal?: AbortSignal): Promise<Page>;
     /**
      * Yield the pages of a JSON stream up to its tail.
+     * @param {Chat} chat
      * @param {string} path
      * @param {string} [offset]
+     * @param {AbortSignal} [signal]
      */
-    readPages(path: string, offset?: string): AsyncGenerator<Page, void, unknown>;
+    readPages(chat: Chat, path: string, offset?: string, signal?: AbortSignal): AsyncGenerator<Page, void, unknown>;
     /**
-     * Store a chat's title. Call this after each change: an append does not wake the live lists, but new metadata does.
+     * Yield the pages of a JSON stream until it is closed, with one live read that resumes after outages.
+     * @param {Chat} chat
+     * @param {string} path
+     * @param {string} offset
+     * @param {AbortSignal} signal
+     * @returns {AsyncGenerator<Pick<Page, "items" | "nextOffset">, void, void>}
+     * @throws {ReadError} The stream or the offset no longer exists.
+     */
+    follow(chat: Chat, path: string, offset: string, signal: AbortSignal): AsyncGenerator<Pick<Page, "items" | "nextOffset">, void, void>;
+    /**
+     * Store a chat's title. Call this after each change: an append does not wake the idle polls, but new metadata does.
      * @param {Chat} chat
      * @param {string} text The text of the chat's first user message.
      */
@@ -150,16 +177,18 @@ export declare class ChatStore {
     /**
      * Return the chats of a user that have messages, starting with the one that changed last.
      * @param {string} user
+     * @param {RequestMeter} [meter]
      * @returns {Promise<(ChatSummary & {share?: Share})[]>}
      */
-    list(user: string): Promise<(ChatSummary & {
+    list(user: string, meter?: RequestMeter): Promise<(ChatSummary & {
         share?: Share;
     })[]>;
     /**
      * @param {string} prefix
+     * @param {RequestMeter} [meter]
      * @returns {Promise<ListedStream[]>}
      */
-    listStreams(prefix: string): Promise<ListedStream[]>;
+    listStreams(prefix: string, meter?: RequestMeter): Promise<ListedStream[]>;
 }
 /**
  * Return the path of a stream under a chat.

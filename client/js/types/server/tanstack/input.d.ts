@@ -1,3 +1,4 @@
+import type { Event } from "./events.js";
 import type { Resolution } from "./requests.js";
 import type { Message, Part, Transcript } from "./transcript.js";
 /**
@@ -30,3 +31,14 @@ export declare function toAllowedResult({ content, metadata }: Partial<Part>): {
  * @returns {Resolution[]}
  */
 export declare function resolveResume({ interrupts }: Transcript, resume: Resolution[]): Resolution[];
+/**
+ * Return the number of JSON values that an event counts against the chat's limit. Only the types of events that can
+ * carry a page's values count, so the length of an answer does not matter.
+ * @param {Event} event
+ */
+export declare function countEventValues(event: Event): number;
+/**
+ * Count the JSON values of a tool's output. Each load parses an output that is JSON text.
+ * @param {unknown} output
+ */
+export declare function countOutputValues(output: unknown): number;

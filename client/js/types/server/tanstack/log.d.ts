@@ -113,7 +113,7 @@ export declare class ChatLog {
      * @param {() => Event[]} plan
      */
     update(updateId: string, plan: () => Event[]): Promise<void>;
-    /** Store the title, which also wakes the live lists. Call this after each change. */
+    /** Store the title, which also wakes the idle polls. Call this after each change. */
     updateTitle(): Promise<void>;
     /**
      * End a response if it is in flight, regardless of which process writes it.

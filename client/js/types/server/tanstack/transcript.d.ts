@@ -32,6 +32,10 @@ export type Link = {
     message: Message;
     previous: Link | undefined;
     length: number;
+    /**
+     * The index after the last question, or 0 if there is none.
+     */
+    answerStart: number;
 };
 export type Override = {
     /**
@@ -43,28 +47,6 @@ export type Override = {
      */
     replacement: Message | undefined;
 };
-/** @import { Event } from "./events.js" */
-/** @typedef {{type: string, [field: string]: any}} Part */
-/** @typedef {{id: string, role: string, parts: Part[], name?: string, metadata?: any}} Message */
-/**
- * The start of a response. An update by the backend counts as an empty response.
- * @typedef {object} Start
- * @property {Message[]} messages The conversation at that point.
- * @property {string} appendOffset The offset of the append that ends with the start event.
- * @property {string} requestId The page's ID for its request, or an empty string.
- */
-/** @typedef {{messages: Message[], status: "finished" | "stopped" | "failed"}} Ending */
-/**
- * The end of a linked list of messages. The conversations of all responses share their unchanged messages in this form,
- * because a copy for each response would take quadratic time and memory.
- * @typedef {{message: Message, previous: Link | undefined, length: number}} Link
- */
-/**
- * The backend's decision on a message that it has replaced or removed.
- * @typedef {object} Override
- * @property {Part[][]} withdrawnParts The parts of each earlier version, which no page may bring back.
- * @property {Message | undefined} replacement The backend's version, unless it has removed the message.
- */
 /** The messages and responses of a chat. Messages are never modified, so a changed message is another object. */
 export declare class Transcript {
     #private;
@@ -82,12 +64,16 @@ export declare class Transcript {
     activeId: string;
     /** The number of turns that the latest response has completed. */
     turn: number;
+    /** The number of JSON values that count against the chat's limit. */
+    valueCount: number;
     /** @param {Event[]} events */
     extend(events: Event[]): void;
     /** The text of the first user message. */
     get title(): string;
     /** The latest version of each message by its ID, including the messages that have been removed. */
     get versions(): Map<string, Message>;
+    /** The messages and versions that are no longer in the conversation, oldest first. */
+    get removedMessages(): Message[];
     /**
      * Return the removed versions of a message, newest first.
      * @param {string} id

@@ -1,0 +1,101 @@
+// HTTP requests with `node:http`. In Node.js, `fetch` takes several times the CPU time, closes the connection after
+// each HEAD request, and opens connections without limit.
+
+/** @import { ExchangeInit, Reply } from "./exchange.js" */
+
+// An import of `node:http` would fail in other runtimes, and this package does not depend on the types of Node.js.
+const { process, Buffer } = /** @type {any} */ (globalThis);
+
+/**
+ * The limit on concurrent handshakes. Without it, a short delay makes every new request open a connection, and their
+ * TLS handshakes prolong the delay. The number of connections has no limit, so slow requests do not block others.
+ */
+const MAX_HANDSHAKES = 2;
+/** It is below the idle timeouts of nodes and of common load balancers. */
+const IDLE_TIMEOUT_MS = 50_000;
+
+/** Other runtimes only emulate the module, without the events that the pool needs. */
+export const hasNodeHttp = Boolean(process?.getBuiltinModule && process.versions?.undici && !process.versions.deno);
+
+/** The connections to one origin. Idle ones do not keep the process alive. */
+export class ConnectionPool {
+  #http;
+  #agent;
+  #connectedEvent;
+  #handshakeCount = 0;
+  /** @type {Set<() => void>} The functions that send the waiting requests, oldest first. */
+  #waiting = new Set();
+
+  /** @param {string} protocol */
+  constructor(protocol) {
+    const isSecure = protocol === "https:";
+    this.#http = process.getBuiltinModule(isSecure ? "node:https" : "node:http");
+    this.#connectedEvent = isSecure ? "secureConnect" : "connect";
+    this.#agent = new this.#http.Agent({ keepAlive: true, timeout: IDLE_TIMEOUT_MS });
+    this.#agent.on("free", () => this.#sendWaiting());
+  }
+
+  /**
+   * @param {URL} url
+   * @param {ExchangeInit} init
+   * @returns {Promise<Reply>}
+   */
+  exchange(url, init) {
+    return new Promise((resolve, reject) => {
+      const send = () => this.#send(url, init).then(resolve, reject);
+      init.signal.addEventListener("abort", () => {
+        this.#waiting.delete(send);
+        reject(init.signal.reason);
+      });
+      this.#waiting.add(send);
+      this.#sendWaiting();
+    });
+  }
+
+  #sendWaiting() {
+    for (const send of this.#waiting) {
+      const hasIdleConnection = Object.keys(this.#agent.freeSockets).length > 0;
+      if (!hasIdleConnection && this.#handshakeCount >= MAX_HANDSHAKES) return;
+      this.#waiting.delete(send);
+      send();
+    }
+  }
+
+  /**
+   * @param {URL} url
+   * @param {ExchangeInit} init
+   * @returns {Promise<Reply>}
+   */
+  #send(url, { method, headers, body, signal }) {
+    return new Promise((resolve, reject) => {
+      const request = this.#http.request(url, { agent: this.#agent, method, headers: Object.fromEntries(headers) });
+      if (!request.reusedSocket) this.#countHandshake(request);
+      if (body !== undefined) request.setHeader("content-length", Buffer.byteLength(body));
+      signal.addEventListener("abort", () => request.destroy(signal.reason));
+      request.on("error", reject);
+      request.on("response", (/** @type {any} */ response) => {
+        // Without Content-Length, Node.js would expect the end of the connection, although this response has no body.
+        if (method === "HEAD" && response.headers.connection === undefined) request.shouldKeepAlive = true;
+        /** @type {Uint8Array[]} */
+        const chunks = [];
+        response.on("error", reject);
+        response.on("data", (/** @type {Uint8Array} */ chunk) => chunks.push(chunk));
+        response.on("end", () => {
+          resolve({ status: response.statusCode, headers: response.headers, body: Buffer.concat(chunks) });
+        });
+      });
+      request.end(body);
+    });
+  }
+
+  /** @param {any} request A `ClientRequest` that opens a connection. */
+  async #countHandshake(request) {
+    this.#handshakeCount++;
+    await new Promise((resolve) => {
+      request.once("socket", (/** @type {any} */ socket) => socket.once(this.#connectedEvent, resolve));
+      request.once("close", resolve);
+    });
+    this.#handshakeCount--;
+    this.#sendWaiting();
+  }
+}

@@ -1,0 +1,7 @@
+/**
+ * Return a copy of a response, and call `onEnd` once its body has been taken or discarded. If the page takes nothing
+ * for a minute, the body fails.
+ * @param {Response} response It must have a body.
+ * @param {() => void} onEnd It can be called more than once.
+ */
+export declare function trackDownload(response: Response, onEnd: () => void): Response;

@@ -1,0 +1,14 @@
+export type Chunk = Record<string, unknown>;
+/** Serialized chunks. A delta is merged into the previous one if they differ only in text and in AG-UI's timestamp. */
+export declare class ChunkBatch {
+    #private;
+    /** The approximate size of the batch, in characters. */
+    length: number;
+    /**
+     * Add a chunk. It is serialized at once, because its source may change it later.
+     * @param {Chunk} chunk
+     */
+    add(chunk: Chunk): void;
+    /** Remove all chunks, and return the JSON of each. */
+    take(): string[];
+}
