@@ -147,8 +147,8 @@ class HeadResult:
     """Whether the expiry of its stream lease closed the stream."""
     job_marker_json: str = ""
     """The last marker of the stream's job as JSON text, or empty if there is none. Use ``job`` for the status."""
-    stream_id: int | None = None
-    """A number that is higher for each later stream at this path. None if the server does not report it."""
+    stream_id: str | None = None
+    """An opaque ID that no other stream has. None if the server does not report it."""
 
     @property
     def job(self) -> JobInfo:
@@ -431,15 +431,15 @@ class AppendRequest:
     stream_seq: bytes | None = None
     producer: ProducerBatch | None = None
     if_match: Offset | None = None
-    max_stream_id: int | None = None
-    """Treat a stream with a higher ID as missing."""
+    expected_stream_id: str | None = None
+    """Treat a stream with another ID as missing."""
     release_lease: bool = False
     """Whether to release the lease of ``producer`` atomically with this append."""
 
     @property
     def is_first_batch(self) -> bool:
         """Whether this batch starts a producer epoch, and a recreated stream would therefore accept it again."""
-        return self.producer is not None and self.producer.seq == 0 and self.max_stream_id is None
+        return self.producer is not None and self.producer.seq == 0 and self.expected_stream_id is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -472,7 +472,7 @@ class RenewLeaseRequest:
     final_message: bytes | None = None
     """The new final message. Empty removes the message, and None keeps it."""
     content_type: str | None = None
-    max_stream_id: int | None = None
+    expected_stream_id: str | None = None
     """As in ``AppendRequest``."""
 
     @property

@@ -87,7 +87,7 @@ class Attempt:
         self.number: int = 0
         """The number of this attempt, which exceeds all earlier ones. It is 0 until the block is entered."""
         self._producer: Producer | None = None
-        self._stream_id: int | None = None
+        self._stream_id: str | None = None
         self._stream_lease: LeaseKeeper | None = None
         self._is_exiting = False
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -253,7 +253,7 @@ class Attempt:
                     self._stream,
                     lambda _holder: None,
                     self._on_stream_lease_rejected,
-                    max_stream_id=self._stream_id,
+                    expected_stream_id=self._stream_id,
                 )
                 self._stream_lease.keep(StreamLease(head.lease_duration_s))
                 cleanup.callback(self._stream_lease.stop)
@@ -306,7 +306,7 @@ class Attempt:
             auto_claim=False,
             config=ProducerConfig(batch_bytes=PAGE_BYTES),  # A viewer cannot fetch a part of a batch.
             lease=WriterLease(self._lease.duration_s, build_marker(number, self._status_after(None), "worker lost")),
-            max_stream_id=self._stream_id,
+            expected_stream_id=self._stream_id,
         )
 
     async def _complete(self) -> None:
@@ -360,7 +360,7 @@ class Attempt:
             self._stream.content_type,
             close=status == "failed",
             producer=ProducerBatch(PRODUCER_ID, number + 1, 0),
-            max_stream_id=self._stream_id,
+            expected_stream_id=self._stream_id,
             release_lease=status != "failed",
         )
         try:

@@ -60,7 +60,7 @@ class LeaseKeeper:
         on_acquired: Callable[[LeaseHolder], None],
         on_rejected: Callable[[DurableStreamError], object],
         *,
-        max_stream_id: int | None = None,
+        expected_stream_id: str | None = None,
     ) -> None:
         """Initialize the keeper. Call ``keep`` or ``acquire`` to start it.
 
@@ -70,13 +70,13 @@ class LeaseKeeper:
             on_acquired: Called when a producer lease has been acquired.
             on_rejected: Called when the acquisition has failed, or a heartbeat was rejected. Heartbeats continue unless
                 it calls ``stop``.
-            max_stream_id: Treat a stream with a higher ID as missing.
+            expected_stream_id: Treat a stream with another ID as missing.
         """
         self._session = session
         self._stream = stream
         self._on_acquired = on_acquired
         self._on_rejected = on_rejected
-        self._max_stream_id = max_stream_id
+        self._expected_stream_id = expected_stream_id
         self.holder: LeaseHolder | None = None
         self.is_held = False
         self._duration_s, self._renewed_at_s = StreamLease()
@@ -194,7 +194,7 @@ class LeaseKeeper:
         return encode_final_message(message, content_type), content_type
 
     async def _renew(self, request: RenewLeaseRequest, timeout_s: float) -> None:
-        request = replace(request, max_stream_id=self._max_stream_id)
+        request = replace(request, expected_stream_id=self._expected_stream_id)
         sent_at_s = loop_time()
         self._duration_s = await renew_lease(self._session, request, timeout_s)
         self.record_renewal(sent_at_s)

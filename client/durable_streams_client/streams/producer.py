@@ -163,12 +163,12 @@ class Producer:
         auto_claim: bool,
         config: ProducerConfig,
         lease: WriterLease | StreamLease | None,
-        max_stream_id: int | None = None,
+        expected_stream_id: str | None = None,
     ) -> None:
         """Initialize the producer.
 
         ``is_new_id`` means that the ID was just generated and has never been used. ``lease`` is the producer lease to
-        acquire, or the stream lease to renew. A stream with a higher ID than ``max_stream_id`` counts as missing.
+        acquire, or the stream lease to renew. A stream with an ID other than ``expected_stream_id`` counts as missing.
         """
         if not 0 <= epoch < 2**53:
             raise ValueError(f"epoch must be from 0 to 2**53 - 1, got {epoch}")
@@ -181,7 +181,7 @@ class Producer:
         self._is_new_id = is_new_id
         self._auto_claim = auto_claim
         self._config = config
-        self._max_stream_id = max_stream_id
+        self._expected_stream_id = expected_stream_id
         self._accumulator = Accumulator(config)
         self._acks: list[Acknowledgement] = []
         """The futures of the records in the accumulator."""
@@ -210,7 +210,7 @@ class Producer:
         self._lease: LeaseKeeper | None = None
         if lease is not None:
             self._lease = LeaseKeeper(
-                session, stream, self._on_lease_acquired, self._on_lease_rejected, max_stream_id=max_stream_id
+                session, stream, self._on_lease_acquired, self._on_lease_rejected, expected_stream_id=expected_stream_id
             )
             if isinstance(lease, StreamLease):
                 self._lease.keep(lease)
@@ -576,7 +576,7 @@ class Producer:
             self._stream.content_type if batch.body else None,
             batch.closes_stream,
             producer=ProducerBatch(self.id, self.epoch, batch.seq),
-            max_stream_id=self._max_stream_id,
+            expected_stream_id=self._expected_stream_id,
             release_lease=batch.releases_lease,
         )
         if self._lease is not None:

@@ -159,6 +159,7 @@ class CheckpointService:
             shard_count=applied.group.shard_count,
             generation_floor=applied.group.generation_floor,
             next_stream_id=applied.group.next_stream_id,
+            has_predecessor=applied.group.highest_lost_generation > 0,
             seal_id=applied.group.seal_id,
             origin=applied.group.origin,
         )

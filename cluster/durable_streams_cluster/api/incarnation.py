@@ -16,12 +16,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Create, WriteCommand
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, RenewLease, WriteCommand
 
 
 def needs_binding(command: WriteCommand) -> bool:
     """Return whether a command is destructive, and neither its client nor another server has bound it."""
     if isinstance(command, Create) or command.max_stream_id is not None:
+        return False
+    if isinstance(command, Append | RenewLease) and command.expected_stream_id is not None:
         return False
     return COMMAND_PROPERTIES[type(command)].is_destructive(command)
 

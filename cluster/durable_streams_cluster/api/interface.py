@@ -84,14 +84,6 @@ class OffsetGone(EncodedStruct, frozen=True):
 ReadRejected = NotFound | SoftDeleted | BadOffset | OffsetGone
 
 
-def format_stream_id(slot: int, numeric_id: int, created_at_ms: int) -> str:
-    """Return the value of ``Page.stream_id``.
-
-    A new cluster at the same URL allocates the same IDs and offsets. The creation time keeps its ETags distinct.
-    """
-    return f"{slot:x}-{numeric_id:x}-{created_at_ms:x}"
-
-
 def parse_numeric_id(stream_id: str) -> int:
     """Return the part of a ``Page.stream_id`` that ``Append.max_stream_id`` is compared with."""
     return int(stream_id.split("-")[1], 16)

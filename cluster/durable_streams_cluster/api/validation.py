@@ -52,6 +52,8 @@ _CONTROL = re.compile("[\x00-\x1f\x7f]")
 _JSON_STRING = re.compile(r'("[^"\\]*+(?:\\.[^"\\]*+)*+")')
 _JSON_NUMBER = re.compile("[0-9][0-9.eE+-]*")
 _NOT_PRINTABLE_ASCII = re.compile("[^ -~]+")
+STREAM_ID_PATTERN = "[!-~]{1,64}"
+_STREAM_ID = re.compile(STREAM_ID_PATTERN)
 _METADATA_VERSION = re.compile("[0-9a-f-]{1,64}")
 
 
@@ -166,6 +168,13 @@ def check_single_expiry(ttl_s: int | None, expires_at_ms: int | None, field: str
     """Reject a request that sets both a TTL and an expiry time."""
     if ttl_s is not None and expires_at_ms is not None:
         raise BadRequest(field, f"and {other_field} are mutually exclusive")
+
+
+def validate_stream_id(text: str, field: str) -> str:
+    """Validate the ID that a write expects its stream to have."""
+    if _STREAM_ID.fullmatch(text) is None:
+        raise BadRequest(field, "must be a stream ID, as returned by a HEAD request")
+    return text
 
 
 def validate_stream_seq(value: bytes, field: str, limits: Limits) -> bytes:

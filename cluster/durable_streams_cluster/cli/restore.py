@@ -31,7 +31,6 @@ from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, St
 from durable_streams_cluster.config.node import parse_bucket, parse_node
 from durable_streams_cluster.server.environment import open_bucket
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -332,10 +331,10 @@ def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:
 def _is_successor(newest: Manifest, backups: Sequence[Manifest]) -> bool:
     """Return whether the cluster of the newest backup appears to have replaced all others in the repository.
 
-    It must come from a restore, a split or a recovery, all of which skip generations. After a total loss, an empty
-    cluster may have bootstrapped itself and been backed up. No other cluster may have been backed up since it began.
+    It must come from a restore, a split or a recovery. After a total loss, an empty cluster may have bootstrapped
+    itself and been backed up. No other cluster may have been backed up since it began.
     """
-    if all(shard.generation_floor < MAX_LOST_GENERATIONS for shard in newest.shards):
+    if not any(shard.has_predecessor for shard in newest.shards):
         return False
     clusters = [backup.cluster for backup in backups]
     return set(clusters[clusters.index(newest.cluster) :]) == {newest.cluster}

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo, parse_numeric_id
+from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo
 from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, BadRequest
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.limits import Limits
@@ -168,8 +168,10 @@ def _decode_renew_lease(request: pb.RenewLeaseRequest, limits: Limits) -> RenewL
         raise BadRequest("content_type", "is required with a final message")
     if request.HasField("final_message"):
         final_message = validation.encode_final_message(request.final_message, content_type, "final_message")
-    max_stream_id = request.max_stream_id if request.HasField("max_stream_id") else None
-    return RenewLease(request.path, holder, duration_ms, final_message, content_type, max_stream_id=max_stream_id)
+    stream_id = None
+    if request.HasField("expected_stream_id"):
+        stream_id = validation.validate_stream_id(request.expected_stream_id, "expected_stream_id")
+    return RenewLease(request.path, holder, duration_ms, final_message, content_type, expected_stream_id=stream_id)
 
 
 def _decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetadata:
@@ -205,6 +207,9 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
     )
     if_match = _decode_offset(request.if_match, "if_match") if request.HasField("if_match") else None
     max_stream_id = request.max_stream_id if request.HasField("max_stream_id") else None
+    stream_id = None
+    if request.HasField("expected_stream_id"):
+        stream_id = validation.validate_stream_id(request.expected_stream_id, "expected_stream_id")
     return Append(
         request.path,
         content_type,
@@ -215,6 +220,7 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
         if_match,
         max_stream_id=max_stream_id,
         release_lease=request.release_lease,
+        expected_stream_id=stream_id,
     )
 
 
@@ -375,7 +381,7 @@ def encode_head(info: StreamInfo) -> pb.HeadResponse:
     return pb.HeadResponse(
         **_encode_info_fields(info),
         lease_duration_ms=info.lease_duration_ms,
-        stream_id=parse_numeric_id(info.stream_id),
+        stream_id=info.stream_id,
     )
 
 

@@ -98,6 +98,8 @@ class LinkGuard:
             validate_integer(producer.seq, "producer.seq")
         elif command.release_lease:
             raise BadRequest("release_lease", "requires producer")
+        if command.expected_stream_id is not None:
+            validation.validate_stream_id(command.expected_stream_id, "expected_stream_id")
         if command.stream_seq is not None:
             validation.validate_stream_seq(command.stream_seq, "stream_seq", limits)
         if command.if_match is not None:
@@ -146,6 +148,8 @@ class LinkGuard:
             validation.encode_final_message(command.lease.final_message, None, "lease.final_message")
 
     def _check_renew_lease(self, command: RenewLease) -> None:
+        if command.expected_stream_id is not None:
+            validation.validate_stream_id(command.expected_stream_id, "expected_stream_id")
         if command.holder is not None:
             self._check_producer(command.holder.producer_id, command.holder.epoch)
         if command.duration_ms is not None:

@@ -15,7 +15,6 @@ from durable_streams_cluster.api.interface import (
     StreamService,
     check_json_append,
     confirm_existing,
-    parse_numeric_id,
     resolve_fork_content_type,
 )
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
@@ -197,7 +196,7 @@ class HttpApp:
                 "stream.create": self._create_route(),
                 "stream.head": Route(_require("read"), self._head, allows_any_origin=True),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
-                "stream.renew_lease": self._update_route("append", self._renew_lease, "Max-Stream-Id"),
+                "stream.renew_lease": self._update_route("append", self._renew_lease, "Stream-Expected-Id"),
                 "stream.trim": self._update_route("delete", self._trim, "Stream-Trim-Before"),
                 "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
@@ -636,7 +635,7 @@ class HttpApp:
         if info.closed:
             headers.append(responses.CLOSED)
         if with_user_metadata:
-            headers.append(responses.integer_header(b"stream-id", parse_numeric_id(info.stream_id)))
+            headers.append((b"stream-id", info.stream_id.encode()))
             headers.append(responses.metadata_version(info.metadata_version))
             if info.user_metadata != user_metadata.EMPTY:
                 headers.append((b"stream-metadata", info.user_metadata.encode()))

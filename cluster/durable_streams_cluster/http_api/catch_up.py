@@ -9,7 +9,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import BytePosition, Page, ReadRejected, ReadSource, parse_numeric_id
+from durable_streams_cluster.api.interface import BytePosition, Page, ReadRejected, ReadSource
 from durable_streams_cluster.api.page_hold import release_page
 from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.common.clock import Clock
@@ -125,7 +125,7 @@ class CatchUpReads:
             page, read, wall_ms, cache_all_pages=self._cache_all_pages, is_negotiated=True, coding=coding
         )
         if read.reports_stream_id:
-            response.headers.append(responses.integer_header(b"stream-id", parse_numeric_id(page.stream_id)))
+            response.headers.append((b"stream-id", page.stream_id.encode()))
         return response
 
 

@@ -19,7 +19,7 @@ _HEADER_NAMES: Mapping[bytes, str] = {
         "If-Match",
         "If-None-Match",
         "If-Unmodified-Since",
-        "Max-Stream-Id",
+        "Stream-Expected-Id",
         "Stream-Expected-Offset",
         "Stream-Incarnation",
         "Stream-Record-Match",
@@ -85,5 +85,5 @@ class Conditions:
 
 
 NO_CONDITIONS = Conditions()
-APPEND_CONDITIONS = Conditions(("If-Match", "Max-Stream-Id", "Stream-Expected-Offset"))
+APPEND_CONDITIONS = Conditions(("If-Match", "Stream-Expected-Id", "Stream-Expected-Offset"))
 """The conditions that become part of an append command."""

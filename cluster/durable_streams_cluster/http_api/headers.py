@@ -38,7 +38,7 @@ SINGLE_VALUED = frozenset(
         b"if-match",
         b"stream-expected-offset",
         b"last-event-id",
-        b"max-stream-id",
+        b"stream-expected-id",
         b"stream-closed",
         b"stream-forked-from",
         b"stream-fork-offset",
@@ -67,7 +67,8 @@ ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
     b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata, Content-Encoding, "
-    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message, Stream-Expected-Offset, Stream-Trim-Before"
+    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message, Stream-Expected-Offset, Stream-Trim-Before, "
+    b"Stream-Expected-Id"
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
@@ -207,6 +208,14 @@ def if_match(headers: Headers) -> Offset | None:
     if value is None or value == b"*":
         return None  # "*" only requires that the stream exists (RFC 9110 13.1.1), as every append does.
     return validation.parse_offset(_unquote(value), "If-Match", _TAIL_RULE)
+
+
+def expected_stream_id(headers: Headers) -> str | None:
+    """Return Stream-Expected-Id, or None if it is absent."""
+    value = headers.get(b"stream-expected-id")
+    if value is None:
+        return None
+    return validation.validate_stream_id(value.decode("latin-1"), "Stream-Expected-Id")
 
 
 def expected_tail(headers: Headers) -> Offset | None:

@@ -31,7 +31,7 @@ from durable_streams_cluster.streams.commands import (
 from durable_streams_cluster.streams.offsets import Offset
 
 _RARE_APPEND_HEADERS = frozenset(
-    {b"if-match", b"max-stream-id", b"stream-expected-offset", b"stream-closed", b"stream-lease", b"stream-seq"}
+    {b"if-match", b"stream-expected-id", b"stream-expected-offset", b"stream-closed", b"stream-lease", b"stream-seq"}
 )
 """Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
 
@@ -217,11 +217,9 @@ def decode_renew_lease(path: str, headers: Headers, body: bytes, limits: Limits)
         if content_type is None:
             raise BadRequest("Content-Type", "is required with a final message")
         message = validation.encode_final_message(message, content_type, field)
-    return RenewLease(path, holder, duration_ms, message, content_type, max_stream_id=_decode_max_stream_id(headers))
-
-
-def _decode_max_stream_id(headers: Headers) -> int | None:
-    return h.integer(headers, b"max-stream-id", "Max-Stream-Id")
+    return RenewLease(
+        path, holder, duration_ms, message, content_type, expected_stream_id=h.expected_stream_id(headers)
+    )
 
 
 def _reject_headers(headers: Headers, names: Iterable[str], rule: str) -> None:
@@ -278,7 +276,7 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
         h.stream_seq(headers, limits),
         producer,
         h.expected_tail(headers),
-        max_stream_id=_decode_max_stream_id(headers),
+        expected_stream_id=h.expected_stream_id(headers),
         release_lease=release_lease,
     )
 

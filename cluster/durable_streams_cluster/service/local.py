@@ -31,7 +31,6 @@ from durable_streams_cluster.api.interface import (
     Since,
     StreamInfo,
     Tail,
-    format_stream_id,
 )
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.watch import PathWatch
@@ -99,7 +98,7 @@ from durable_streams_cluster.streams.commands import (
     CloseSession,
     WriteCommand,
 )
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, format_stream_id, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.streams.seek import MessageCounter
@@ -596,7 +595,7 @@ class LocalStreamService:
         if end is None:
             end = records[-1].end if records else meta.tail
         page = Page(
-            stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
+            stream_id=format_stream_id(ref, meta),
             content_type=meta.content_type,
             is_json=is_json(meta.content_type),
             start=start,

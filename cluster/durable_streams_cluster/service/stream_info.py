@@ -2,9 +2,9 @@
 
 from msgspec.structs import asdict, replace
 
-from durable_streams_cluster.api.interface import ListedStream, StreamInfo, format_stream_id
+from durable_streams_cluster.api.interface import ListedStream, StreamInfo
 from durable_streams_cluster.streams.jobs import format_marker
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, format_stream_id
 from durable_streams_cluster.streams.read import readable_bytes
 from durable_streams_cluster.streams.repeated_create import read_config
 from durable_streams_cluster.streams.view import StreamView
@@ -19,7 +19,7 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
     marker = config.user_metadata.job_marker
     return StreamInfo(
         path=meta.path,
-        stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
+        stream_id=format_stream_id(ref, meta),
         content_type=meta.content_type,
         first_offset=meta.head_offset,
         next_offset=meta.tail_offset,

@@ -23,7 +23,13 @@ from durable_streams_cluster.streams import (
 )
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
-from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, content_types_match
+from durable_streams_cluster.streams.metadata import (
+    ClosingBatch,
+    StreamMeta,
+    StreamRef,
+    content_types_match,
+    format_stream_id,
+)
 from durable_streams_cluster.streams.outcomes import (
     Appended,
     LeaseExpired,
@@ -171,7 +177,8 @@ def _check_append(
 ) -> Outcome | RetryableRejection | None:
     """Return the outcome of an append that must not be stored, or None if the append is accepted.
 
-    The checks run in this order: closed, content type, producer, expected tail, Stream-Seq (PROTOCOL 5.2), limits. The
+    The checks run in this order: expected ID, closed, content type, producer, expected tail, Stream-Seq (PROTOCOL 5.2),
+    limits. The ID comes first because another stream must not report a duplicate or a repeated close as a success. The
     producer check precedes the expected tail and Stream-Seq because a retried batch repeats both, and must be reported
     as a duplicate rather than a conflict. It precedes the limits because a duplicate needs no space.
 
@@ -179,6 +186,8 @@ def _check_append(
     """
     size = len(command.body)
     producer = command.producer
+    if command.expected_stream_id is not None and command.expected_stream_id != format_stream_id(ref, meta):
+        return NotFound()
     if meta.closed:
         return _append_to_closed(meta, command, state)
     content_type = command.content_type

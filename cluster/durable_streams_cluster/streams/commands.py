@@ -169,6 +169,8 @@ class Append(EncodedStruct, frozen=True, array_like=True, tag=2, gc=False):
     """Set if a router has sent the command. The command is applied only while the router's session is open."""
     is_wake_event: bool = False
     """Whether the server makes the append on behalf of a subscription (see ``wake_events``)."""
+    expected_stream_id: str | None = None
+    """Treat a stream with another public ID as missing (see ``metadata.format_stream_id``)."""
 
 
 class RenewLease(EncodedStruct, frozen=True, array_like=True, tag=27):
@@ -189,6 +191,8 @@ class RenewLease(EncodedStruct, frozen=True, array_like=True, tag=27):
     """Same meaning as ``Append.max_stream_id``."""
     session: SessionTag | None = None
     """Same meaning as ``Append.session``."""
+    expected_stream_id: str | None = None
+    """Same meaning as ``Append.expected_stream_id``."""
 
     @property
     def is_heartbeat(self) -> bool:
@@ -559,7 +563,7 @@ Command = WriteCommand | InternalCommand
 # ---------------------------------------------------------------------------------------------------------- properties
 
 FIXED_FIELD_BYTES = 1024
-"""Size charged for a command's numbers, an ASCII content type, a Stream-Seq and a metadata version."""
+"""Size charged for a command's numbers, an ASCII content type, a Stream-Seq and a metadata version or stream ID."""
 COMPACTED_RECORD_OVERHEAD_BYTES = 100
 """Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
 

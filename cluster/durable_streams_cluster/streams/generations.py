@@ -5,8 +5,8 @@ See docs/design/consistency.md#offsets-and-generations.
 
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER
 from durable_streams_cluster.streams.metadata import Generation, StreamMeta
-from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
 from durable_streams_cluster.streams.view import GroupState
 
 MAX_LOST_GENERATIONS = 10**13
@@ -14,6 +14,22 @@ MAX_LOST_GENERATIONS = 10**13
 
 At 10,000 new generations per second, reaching it takes 45 days on one of several shards, whose numbers step by 256.
 """
+SEED_EPOCH_MS = 1_767_225_600_000
+"""The wall time from which ``seed_counters`` counts: 2026-01-01T00:00:00Z."""
+SEED_RANGE = 3 * 10**15
+"""The number of microseconds (95 years) after which seeds wrap, which leaves room for hundreds of recoveries."""
+
+
+def seed_counters(state: GroupState, wall_ms: int) -> GroupState:
+    """Return the state in which to create a stream. A group's first stream starts both counters at the current time.
+
+    The unit is the microsecond, so the clock outpaces the counters. A deployment that replaces a wiped one therefore
+    does not issue its offsets and stream IDs again.
+    """
+    if state.next_stream_id > 1:
+        return state
+    seed = max(0, wall_ms - SEED_EPOCH_MS) * 1000 % SEED_RANGE
+    return replace(raise_generation_floor(state, seed), next_stream_id=seed + 1)
 
 
 def needs_new_generation(state: GroupState, meta: StreamMeta) -> bool:
@@ -54,7 +70,7 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     floor by less than ``MAX_LOST_GENERATIONS``. The new floor is above both. A lost fork may have raised the floor to
     that of another shard, so this must also be done with the highest floor of all shards (see ``recovery``).
 
-    One of several shards also skips stream IDs, because forks and pins on other shards may refer to lost streams.
+    The group skips as many stream IDs, because clients, and forks and pins on other shards, may refer to lost streams.
 
     Args:
         state: The state in the surviving data directory.
@@ -66,9 +82,10 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     """
     assert 0 <= jitter < MAX_LOST_GENERATIONS
     floor = state.generation_floor + 1 + MAX_LOST_GENERATIONS + jitter
-    if floor + MAX_LOST_GENERATIONS > MAX_OFFSET_PART:
+    # Fencing tokens start at the floor, and they are JSON numbers.
+    if floor + MAX_LOST_GENERATIONS > MAX_SAFE_INTEGER:
         raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
-    next_stream_id = state.next_stream_id + (floor - state.generation_floor if state.shard_count > 1 else 0)
+    next_stream_id = state.next_stream_id + floor - state.generation_floor
     return mark_lost(replace(state, next_stream_id=next_stream_id), floor)
 
 

@@ -422,3 +422,11 @@ def content_types_match(requested: str | None, stored: str) -> bool:
 def is_json(content_type: str) -> bool:
     """Return whether a stream of this type holds JSON messages (PROTOCOL 9.1)."""
     return media_type(content_type) == "application/json"
+
+
+def format_stream_id(ref: StreamRef, meta: StreamMeta) -> str:
+    """Return the stream's public ID. Clients store it, so the format must never change.
+
+    A restore, an unsafe recovery and a split change none of its parts.
+    """
+    return f"{ref.slot:x}-{ref.id:x}-{meta.created_at:x}"

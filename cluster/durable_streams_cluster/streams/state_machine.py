@@ -65,13 +65,14 @@ from durable_streams_cluster.streams.commands import (
     Unpin,
     WriteCommand,
 )
-from durable_streams_cluster.streams.generations import raise_generation_floor, start_generation
+from durable_streams_cluster.streams.generations import raise_generation_floor, seed_counters, start_generation
 from durable_streams_cluster.streams.metadata import (
     DEFAULT_CONTENT_TYPE,
     ForkOrigin,
     RequestedConfig,
     StreamMeta,
     StreamRef,
+    format_stream_id,
 )
 from durable_streams_cluster.streams.outcomes import (
     Created,
@@ -187,7 +188,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     existing = view.meta(ref) if ref is not None else None
     if ref is not None and existing is not None and not (existing.deleted and command.reuses_deleted_path):
         return Applied(_compare_existing(view, ref, existing, command))
-    stream_id, state = view.group_state().allocate_stream_id()
+    stream_id, state = seed_counters(view.group_state(), stamp.wall_ms).allocate_stream_id()
     ref = StreamRef(view.slot_of(command.path), stream_id)
     origin: ForkOrigin | None = None
     writes: Sequence[Write] = ()
@@ -345,6 +346,8 @@ def _renew_lease(view: StreamView, command: RenewLease, stamp: Stamp) -> Applied
         return Applied(NotFound())
     if meta.deleted:
         return Applied(SoftDeleted())
+    if command.expected_stream_id is not None and command.expected_stream_id != format_stream_id(ref, meta):
+        return Applied(NotFound())
     return Applied(*leases.renew(view, ref, meta, command, stamp))
 
 

@@ -54,8 +54,8 @@ class UserMetadata(EncodedStruct, frozen=True, array_like=True, gc=False):
     def version(self, ref: StreamRef) -> str:
         """Return the opaque value that the precondition of a replacement is compared with.
 
-        It contains the stream ID, so a recreated stream never has a version of its predecessor. A restored backup or a
-        new cluster can reuse IDs and revisions; the time keeps their versions distinct.
+        It contains the stream ID, so a recreated stream never has a version of its predecessor. A restored stream can
+        reuse revisions; the time keeps its versions distinct.
         """
         return f"{ref.id:x}-{self.revision:x}-{self.set_wall_ms:x}"
 

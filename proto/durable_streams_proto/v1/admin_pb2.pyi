@@ -311,6 +311,7 @@ class CheckpointManifest(_message.Message):
     SEAL_ID_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
+    HAS_PREDECESSOR_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     node: _builtins.str
     instance_id: _builtins.int
@@ -332,6 +333,8 @@ class CheckpointManifest(_message.Message):
     """The random ID of the shard's seal, or empty if it was not sealed. The shard accepts no write while it has this seal."""
     origin: _builtins.str
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
+    has_predecessor: _builtins.bool
+    """Whether the shard comes from a restore, a split or an unsafe recovery."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckpointFile]: ...
     @_builtins.property
@@ -355,10 +358,11 @@ class CheckpointManifest(_message.Message):
         seal_id: _builtins.str = ...,
         origin: _builtins.str = ...,
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        has_predecessor: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "seal_id", b"seal_id", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "has_predecessor", b"has_predecessor", "index", b"index", "instance_id", b"instance_id", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "seal_id", b"seal_id", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

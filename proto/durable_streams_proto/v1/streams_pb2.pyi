@@ -447,6 +447,7 @@ class AppendRequest(_message.Message):
     IF_MATCH_FIELD_NUMBER: _builtins.int
     MAX_STREAM_ID_FIELD_NUMBER: _builtins.int
     RELEASE_LEASE_FIELD_NUMBER: _builtins.int
+    EXPECTED_STREAM_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     content_type: _builtins.str
     """Required with a body. Must match the stream's content type."""
@@ -461,11 +462,13 @@ class AppendRequest(_message.Message):
     if_match: _builtins.str
     """Appends only if this is the stream's tail offset. A producer's duplicate succeeds regardless."""
     max_stream_id: _builtins.int
-    """Fails with NOT_FOUND if the stream has a higher ID, unless the batch is a duplicate. If all attempts of an append
-    carry the same WriteResponseBatch.last_stream_id, none reaches a stream that was created after the first attempt.
+    """A value of WriteResponseBatch.last_stream_id, for retries by a writer that does not know the stream's ID. Fails with
+    NOT_FOUND if the stream was created after the deployment reported the value, unless the batch is a duplicate.
     """
     release_lease: _builtins.bool
     """Releases the lease of `producer` atomically with this append. The request takes a sequence number even without a body."""
+    expected_stream_id: _builtins.str
+    """Fails with NOT_FOUND unless this is the stream's `stream_id`, even if the batch would be a duplicate."""
     @_builtins.property
     def producer(self) -> Global___Producer:
         """Makes the append idempotent: a retried batch is stored only once (PROTOCOL 5.2.1)."""
@@ -482,13 +485,16 @@ class AppendRequest(_message.Message):
         if_match: _builtins.str | None = ...,
         max_stream_id: _builtins.int | None = ...,
         release_lease: _builtins.bool = ...,
+        expected_stream_id: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "content_type", b"content_type", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "producer", b"producer", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expected_stream_id", b"_expected_stream_id", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "content_type", b"content_type", "expected_stream_id", b"expected_stream_id", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "producer", b"producer", "stream_seq", b"stream_seq"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "body", b"body", "close", b"close", "content_type", b"content_type", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "path", b"path", "producer", b"producer", "release_lease", b"release_lease", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expected_stream_id", b"_expected_stream_id", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "body", b"body", "close", b"close", "content_type", b"content_type", "expected_stream_id", b"expected_stream_id", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "path", b"path", "producer", b"producer", "release_lease", b"release_lease", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
     _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
+    _WhichOneofReturnType__expected_stream_id: _TypeAlias = _typing.Literal["expected_stream_id"]  # noqa: Y015
+    _WhichOneofArgType__expected_stream_id: _TypeAlias = _typing.Literal["_expected_stream_id", b"_expected_stream_id"]  # noqa: Y015
     _WhichOneofReturnType__if_match: _TypeAlias = _typing.Literal["if_match"]  # noqa: Y015
     _WhichOneofArgType__if_match: _TypeAlias = _typing.Literal["_if_match", b"_if_match"]  # noqa: Y015
     _WhichOneofReturnType__max_stream_id: _TypeAlias = _typing.Literal["max_stream_id"]  # noqa: Y015
@@ -497,6 +503,8 @@ class AppendRequest(_message.Message):
     _WhichOneofArgType__stream_seq: _TypeAlias = _typing.Literal["_stream_seq", b"_stream_seq"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__content_type) -> _WhichOneofReturnType__content_type | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_stream_id) -> _WhichOneofReturnType__expected_stream_id | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__if_match) -> _WhichOneofReturnType__if_match | None: ...
     @_typing.overload
@@ -715,7 +723,7 @@ class RenewLeaseRequest(_message.Message):
     DURATION_MS_FIELD_NUMBER: _builtins.int
     FINAL_MESSAGE_FIELD_NUMBER: _builtins.int
     CONTENT_TYPE_FIELD_NUMBER: _builtins.int
-    MAX_STREAM_ID_FIELD_NUMBER: _builtins.int
+    EXPECTED_STREAM_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     duration_ms: _builtins.int
     """The new duration, as in WriterLease. With it, a `holder` that has no lease acquires one."""
@@ -723,7 +731,7 @@ class RenewLeaseRequest(_message.Message):
     """The new final message, as in WriterLease. Empty removes the message, and unset keeps it."""
     content_type: _builtins.str
     """Required with a non-empty `final_message`. Must match the stream's content type."""
-    max_stream_id: _builtins.int
+    expected_stream_id: _builtins.str
     """As in AppendRequest."""
     @_builtins.property
     def holder(self) -> Global___LeaseHolder:
@@ -739,28 +747,28 @@ class RenewLeaseRequest(_message.Message):
         duration_ms: _builtins.int | None = ...,
         final_message: _builtins.bytes | None = ...,
         content_type: _builtins.str | None = ...,
-        max_stream_id: _builtins.int | None = ...,
+        expected_stream_id: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_duration_ms", b"_duration_ms", "_final_message", b"_final_message", "_max_stream_id", b"_max_stream_id", "content_type", b"content_type", "duration_ms", b"duration_ms", "final_message", b"final_message", "holder", b"holder", "max_stream_id", b"max_stream_id"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_duration_ms", b"_duration_ms", "_expected_stream_id", b"_expected_stream_id", "_final_message", b"_final_message", "content_type", b"content_type", "duration_ms", b"duration_ms", "expected_stream_id", b"expected_stream_id", "final_message", b"final_message", "holder", b"holder"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_duration_ms", b"_duration_ms", "_final_message", b"_final_message", "_max_stream_id", b"_max_stream_id", "content_type", b"content_type", "duration_ms", b"duration_ms", "final_message", b"final_message", "holder", b"holder", "max_stream_id", b"max_stream_id", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_duration_ms", b"_duration_ms", "_expected_stream_id", b"_expected_stream_id", "_final_message", b"_final_message", "content_type", b"content_type", "duration_ms", b"duration_ms", "expected_stream_id", b"expected_stream_id", "final_message", b"final_message", "holder", b"holder", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
     _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
     _WhichOneofReturnType__duration_ms: _TypeAlias = _typing.Literal["duration_ms"]  # noqa: Y015
     _WhichOneofArgType__duration_ms: _TypeAlias = _typing.Literal["_duration_ms", b"_duration_ms"]  # noqa: Y015
+    _WhichOneofReturnType__expected_stream_id: _TypeAlias = _typing.Literal["expected_stream_id"]  # noqa: Y015
+    _WhichOneofArgType__expected_stream_id: _TypeAlias = _typing.Literal["_expected_stream_id", b"_expected_stream_id"]  # noqa: Y015
     _WhichOneofReturnType__final_message: _TypeAlias = _typing.Literal["final_message"]  # noqa: Y015
     _WhichOneofArgType__final_message: _TypeAlias = _typing.Literal["_final_message", b"_final_message"]  # noqa: Y015
-    _WhichOneofReturnType__max_stream_id: _TypeAlias = _typing.Literal["max_stream_id"]  # noqa: Y015
-    _WhichOneofArgType__max_stream_id: _TypeAlias = _typing.Literal["_max_stream_id", b"_max_stream_id"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__content_type) -> _WhichOneofReturnType__content_type | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__duration_ms) -> _WhichOneofReturnType__duration_ms | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__final_message) -> _WhichOneofReturnType__final_message | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_stream_id) -> _WhichOneofReturnType__expected_stream_id | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_stream_id) -> _WhichOneofReturnType__max_stream_id | None: ...
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__final_message) -> _WhichOneofReturnType__final_message | None: ...
 
 Global___RenewLeaseRequest: _TypeAlias = RenewLeaseRequest  # noqa: Y015
 
@@ -837,8 +845,8 @@ class HeadResponse(_message.Message):
     """Whether the expiry of its stream lease closed the stream."""
     job_marker: _builtins.str
     """The last marker of the stream's job, as the JSON object of the HTTP header Stream-Job-Marker. Empty if there is none."""
-    stream_id: _builtins.int
-    """The stream's ID, for AppendRequest.max_stream_id. A later stream at this path has a higher one."""
+    stream_id: _builtins.str
+    """The stream's opaque ID, as in Page. Use it for AppendRequest.expected_stream_id."""
     def __init__(
         self,
         *,
@@ -853,7 +861,7 @@ class HeadResponse(_message.Message):
         lease_duration_ms: _builtins.int | None = ...,
         lease_expired: _builtins.bool = ...,
         job_marker: _builtins.str = ...,
-        stream_id: _builtins.int = ...,
+        stream_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "lease_duration_ms", b"lease_duration_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1683,7 +1691,7 @@ class WriteResponseBatch(_message.Message):
     already sent still receive responses.
     """
     last_stream_id: _builtins.int
-    """The highest stream ID that the node has applied. Streams that are created later have higher IDs."""
+    """The highest internal stream ID that the node has applied, for AppendRequest.max_stream_id."""
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___WriteResponse]: ...
     @_builtins.property

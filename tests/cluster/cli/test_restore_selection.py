@@ -8,18 +8,16 @@ from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.cli.restore import _select_backup
-from durable_streams_cluster.streams.generations import skip_lost_generations
-from durable_streams_cluster.streams.view import GroupState
 from tests.client.admin.backup.fakes import FakeCheckpoint, back_up
 
 
 def back_up_clusters(path: Path, *clusters: str) -> list[Manifest]:
-    """Back up each cluster in turn, with falling times and log indexes. Only ``restored`` has skipped generations."""
+    """Back up each cluster in turn, with falling times and log indexes. Only ``restored`` has a predecessor."""
     backups = []
     for number, cluster in enumerate(clusters):
         checkpoint = FakeCheckpoint(index=100 - number, cluster=cluster)
         if cluster == "restored":
-            checkpoint.manifest.generation_floor = skip_lost_generations(GroupState(), 0).generation_floor
+            checkpoint.manifest.has_predecessor = True
         backups.append(back_up(checkpoint, FileRepository(path), delay_s=-number))
     return backups
 

@@ -38,7 +38,7 @@ async def find_accepted(header: str = "x-unknown: 1", parameter: str = "") -> se
         ("if-none-match: *", READS | {f"{method} {STREAM}" for method in METHODS}),
         ('if-none-match: "tag"', READS),
         ("if-unmodified-since: Sat, 01 Jan 2000 00:00:00 GMT", READS),
-        ("max-stream-id: 1", {f"POST {STREAM}", f"POST {DOC}"}),
+        ("stream-expected-id: 1", {f"POST {STREAM}", f"POST {DOC}"}),
         ("stream-record-match: 1", set()),
         ("stream-incarnation: 1", set()),
         ("x-unknown: 1", set(REQUESTS)),

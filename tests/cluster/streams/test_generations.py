@@ -1,19 +1,26 @@
-"""The generation floor after an unsafe recovery: above all lost generations, and within the range of offsets."""
+"""The counters of a new or recovered group: above all lost values, and within the range of offsets."""
 
 import pytest
 
-from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS, skip_lost_generations
-from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset, parse
+from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER
+from durable_streams_cluster.streams.generations import (
+    MAX_LOST_GENERATIONS,
+    SEED_EPOCH_MS,
+    SEED_RANGE,
+    seed_counters,
+    skip_lost_generations,
+)
+from durable_streams_cluster.streams.offsets import Offset, parse
 from durable_streams_cluster.streams.view import GroupState
 
-MAX_RECOVERABLE_FLOOR = MAX_OFFSET_PART - 3 * MAX_LOST_GENERATIONS
+MAX_RECOVERABLE_FLOOR = MAX_SAFE_INTEGER - 3 * MAX_LOST_GENERATIONS
 """The highest floor from which a recovery with the largest jitter still leaves enough generations."""
 
 
 def test_new_floor_is_above_all_lost_generations() -> None:
     state = skip_lost_generations(GroupState(7, 41), 0)
     floor = 42 + MAX_LOST_GENERATIONS
-    assert state == GroupState(7, floor, floor, fencing_floor=floor)
+    assert state == GroupState(8 + MAX_LOST_GENERATIONS, floor, floor, fencing_floor=floor)
     assert (
         skip_lost_generations(state, 3).highest_lost_generation
         == state.highest_lost_generation + MAX_LOST_GENERATIONS + 4
@@ -28,3 +35,18 @@ def test_recovery_fails_when_generations_are_exhausted() -> None:
     assert parse(str(Offset(newest, 0))) == Offset(newest, 0)
     with pytest.raises(ValueError, match=f"offset generations are exhausted at generation {MAX_RECOVERABLE_FLOOR + 1}"):
         skip_lost_generations(GroupState(1, MAX_RECOVERABLE_FLOOR + 1), MAX_LOST_GENERATIONS - 1)
+
+
+def test_only_first_stream_seeds_counters() -> None:
+    stream_id, state = seed_counters(GroupState(shard=3, shard_count=4), SEED_EPOCH_MS + 256).allocate_stream_id()
+    assert stream_id == 256_003
+    assert state.generation_floor == 256_000
+    assert seed_counters(state, SEED_EPOCH_MS + 10**6) == state
+
+
+@pytest.mark.parametrize("wall_ms", [0, SEED_EPOCH_MS + SEED_RANGE // 1000 - 1, 2**62])
+def test_any_clock_leaves_room_for_hundreds_of_recoveries(wall_ms: int) -> None:
+    state = seed_counters(GroupState(), wall_ms)
+    for _ in range(299):
+        state = skip_lost_generations(state, MAX_LOST_GENERATIONS - 1)
+    assert state.next_stream_id < MAX_SAFE_INTEGER

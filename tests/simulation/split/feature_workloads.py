@@ -179,7 +179,7 @@ class YjsWorkload(Workload):
         url, writer = self.random.choice(list(self._writers.items()))
         writer.text.insert(0, "x" * 100)
         writer.edit_randomly(self.random)
-        headers = {"content-type": BINARY, "max-stream-id": self._stream_ids[url]}
+        headers = {"content-type": BINARY, "stream-expected-id": self._stream_ids[url]}
         response = await self.send(f"POST {url}", headers, b"".join(map(lib0.frame, self._updates)))
         self._offsets[url].append(response.offset)
         self._updates.clear()

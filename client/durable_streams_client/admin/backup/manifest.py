@@ -45,6 +45,8 @@ class ShardBackup:
     """The ID of the seal that the shard had when the checkpoint was taken. Empty if it was not sealed."""
     origin: str = ""
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
+    has_predecessor: bool = False
+    """Whether the shard comes from a restore, a split or an unsafe recovery."""
 
     @property
     def size(self) -> int:

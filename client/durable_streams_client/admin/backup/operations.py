@@ -362,6 +362,7 @@ class _Uploader:
             next_stream_id=source.next_stream_id,
             seal_id=source.seal_id,
             origin=source.origin,
+            has_predecessor=source.has_predecessor,
         )
 
     async def _store(

@@ -58,7 +58,7 @@ def encode_renew_lease(request: types.RenewLeaseRequest) -> pb.RenewLeaseRequest
         duration_ms=request.duration_ms,
         final_message=request.final_message,
         content_type=request.content_type,
-        max_stream_id=request.max_stream_id,
+        expected_stream_id=request.expected_stream_id,
     )
 
 
@@ -79,8 +79,8 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
         producer.seq = batch.seq
     if request.if_match is not None:
         message.if_match = request.if_match
-    if request.max_stream_id is not None:
-        message.max_stream_id = request.max_stream_id
+    if request.expected_stream_id is not None:
+        message.expected_stream_id = request.expected_stream_id
     if request.release_lease:
         message.release_lease = True
 

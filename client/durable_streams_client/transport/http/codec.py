@@ -125,8 +125,8 @@ def append_headers(request: types.AppendRequest) -> Headers:
         headers.append(_encode_header("stream-seq", request.stream_seq))
     if request.if_match is not None:
         headers.append(_encode_header("if-match", f'"{request.if_match}"'))
-    if request.max_stream_id is not None:
-        headers.append(_encode_header("max-stream-id", str(request.max_stream_id)))
+    if request.expected_stream_id is not None:
+        headers.append(_encode_header("stream-expected-id", request.expected_stream_id))
     if request.producer is not None:
         batch = request.producer
         headers.append(_encode_header("producer-id", batch.id))
@@ -196,8 +196,8 @@ def renew_lease_headers(request: types.RenewLeaseRequest) -> Headers:
         headers.append(_encode_header("producer-epoch", str(holder.epoch)))
     if request.content_type is not None:
         headers.append(_encode_header("content-type", request.content_type))
-    if request.max_stream_id is not None:
-        headers.append(_encode_header("max-stream-id", str(request.max_stream_id)))
+    if request.expected_stream_id is not None:
+        headers.append(_encode_header("stream-expected-id", request.expected_stream_id))
     if request.final_message == b"":  # An empty body alone would keep the current message.
         headers.append(_final_message_header(b""))
     return headers
@@ -277,7 +277,7 @@ def decode_head(response: Response) -> types.HeadResult:
         float(duration) if (duration := response.headers.get("stream-lease-duration")) else None,
         response.headers.get("stream-lease-expired") == "true",
         response.headers.get("stream-job-marker", ""),
-        _parse_int(response.headers.get("stream-id")),
+        response.headers.get("stream-id"),
     )
 
 

@@ -69,9 +69,9 @@ SECTION = Section(
             parameters=[
                 *_TARGET,
                 Header(
-                    "Max-Stream-Id",
-                    "Respond with 404 if the document's `Stream-Id` is higher. Awareness streams reject it.",
-                    streams.COUNTER,
+                    "Stream-Expected-Id",
+                    "Respond with 404 if the document's `Stream-Id` differs. Awareness streams reject it.",
+                    streams.STREAM_ID,
                 ),
                 Header("Producer-Id", "Accepted for compatibility. A repeated update is harmless without it."),
                 *_ECHOED,
@@ -108,7 +108,7 @@ SECTION = Section(
             responses={
                 **streams.describe_page(
                     "Updates, events, or a snapshot as one update without a length prefix.",
-                    [Header("Stream-Id", "The document's numeric ID.", streams.COUNTER)],
+                    [Header("Stream-Id", "The document's opaque ID.", streams.STREAM_ID)],
                     _UPDATES,
                 ),
                 307: Success("The response to `offset=snapshot`.", [Header("Location", "Where to start reading.")]),

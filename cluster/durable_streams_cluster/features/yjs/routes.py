@@ -74,7 +74,7 @@ class YjsApi:
             "yjs.document.post": Route(
                 require("append"),
                 self._append,
-                conditions=Conditions(["Max-Stream-Id"]),
+                conditions=Conditions(["Stream-Expected-Id"]),
                 allows_any_origin=True,
                 fallback=Route(_authorize_disconnect, self._disconnect),
             ),
@@ -97,8 +97,8 @@ class YjsApi:
         append = partial(self._writer.append, document, request.headers, body)
         return await self._host.holder.retry(append, request.headers, body_bytes=len(body))
 
-    async def _disconnect(self, _request: Request, document: Document, _principal: Principal) -> Response:
-        return await self._writer.ignore_close(document)
+    async def _disconnect(self, request: Request, document: Document, _principal: Principal) -> Response:
+        return await self._writer.ignore_close(document, request.headers)
 
     async def _create(self, request: Request, document: Document, principal: Principal) -> Response:
         """Create a document, which implicitly has the awareness stream ``default`` (YJS-PROTOCOL 5.1)."""

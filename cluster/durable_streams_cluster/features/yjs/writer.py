@@ -28,10 +28,10 @@ from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.http_api import responses
-from durable_streams_cluster.http_api.headers import COMMON, Headers, integer
+from durable_streams_cluster.http_api.headers import COMMON, Headers, expected_stream_id
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
-from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
 from durable_streams_cluster.telemetry.metrics import Metric, counter
 
 MAX_INLINE_VALIDATION_BYTES = 2 * KIB
@@ -76,13 +76,13 @@ class UpdateWriter:
         """Validate and store length-prefixed updates.
 
         Raises:
-            BadRequest: The body is empty or invalid, or ``Max-Stream-Id`` is malformed.
+            BadRequest: The body is empty or invalid, or ``Stream-Expected-Id`` is malformed.
             ClusterError: The updates could not be validated or stored.
         """
         if not body and is_close(headers):
-            return await self.ignore_close(document)
-        max_stream_id = integer(headers, b"max-stream-id", "Max-Stream-Id")
-        command = Append(document.log_path, BINARY, body, False, None, None, max_stream_id=max_stream_id)
+            return await self.ignore_close(document, headers)
+        stream_id = expected_stream_id(headers)
+        command = Append(document.log_path, BINARY, body, False, None, None, expected_stream_id=stream_id)
         with self._reserve(len(body)):
             try:
                 await self._validate(body)
@@ -103,10 +103,14 @@ class UpdateWriter:
             response.headers += [(name, headers[name]) for name in echoed if name in headers]
         return response
 
-    async def ignore_close(self, document: Document) -> Response:
+    async def ignore_close(self, document: Document, headers: Headers) -> Response:
         """Acknowledge a close without a body, and leave the document open."""
         info = await self._streams.head(document.log_path)
-        return Response(204, [*COMMON]) if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
+        if not isinstance(info, StreamInfo):
+            return responses.from_read_rejection(info)
+        if expected_stream_id(headers) not in (None, info.stream_id):
+            return responses.from_read_rejection(NotFound())
+        return Response(204, [*COMMON])
 
     async def validate_initial_body(self, body: bytes) -> None:
         """Validate the initial content of a document, which may be empty.
@@ -144,7 +148,7 @@ class UpdateWriter:
             except ClusterError as error:
                 if error.maybe_applied and unknown is None:
                     unknown = error
-                    if command.max_stream_id is None:
+                    if command.expected_stream_id is None:
                         command = replace(command, max_stream_id=last_stream_id)
                 if not (error.retryable or error.maybe_applied) or self._clock.monotonic_ms() >= deadline_ms:
                     raise unknown or error from None

@@ -2,7 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 
-from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, MAX_READ_COUNT, MAX_TAIL_BYTES
+from durable_streams_cluster.api.validation import (
+    DEFAULT_LIST_LIMIT,
+    MAX_LIST_LIMIT,
+    MAX_READ_COUNT,
+    MAX_TAIL_BYTES,
+    STREAM_ID_PATTERN,
+)
 from durable_streams_cluster.common.limits import (
     MAX_FINAL_MESSAGE_BYTES,
     MAX_LEASE_MS,
@@ -40,6 +46,7 @@ POSITION = matching(f"-1|now|{OFFSET_PATTERN}")
 _CHARACTER = r"[^/\x00-\x1f\x7f]"
 PATH = matching(f"{_CHARACTER}+(/{_CHARACTER}+)*")
 COUNTER = integer(0, MAX_SAFE_INTEGER)
+STREAM_ID = matching(STREAM_ID_PATTERN)
 _NOT_EMPTY = {**STRING, "minLength": 1}
 TRUE = one_of("true")
 
@@ -281,7 +288,7 @@ _APPEND = Operation(
         Header("Producer-Epoch", "The producer's epoch. A higher one fences all lower ones.", COUNTER),
         Header("Producer-Seq", "The number of this request in its epoch, starting at 0.", COUNTER),
         Header("Stream-Lease", "Release the producer's lease atomically with this request.", one_of("release")),
-        Header("Max-Stream-Id", "Append only if the stream's `Stream-Id` is not higher.", COUNTER),
+        Header("Stream-Expected-Id", "Append only if this is the stream's `Stream-Id`.", STREAM_ID),
         Header("Stream-Expected-Offset", "Append only if this offset is still the tail, or respond with 409.", OFFSET),
         Header(
             "If-Match",
@@ -354,7 +361,7 @@ _HEAD = Operation(
                 _LEASE_DURATION,
                 Header("Stream-Lease-Expired", "The expiry of its stream lease closed the stream.", TRUE),
                 Header("Stream-Job-Marker", "The last marker of the stream's job, as a JSON object."),
-                Header("Stream-Id", "The stream's ID. A later stream at this path has a higher one.", COUNTER),
+                Header("Stream-Id", "The stream's opaque ID, which no other stream has.", STREAM_ID),
             ],
         )
     },
@@ -377,7 +384,7 @@ _UPDATE = Operation(
         Header("Stream-Lease", "Acquire a producer lease, or renew a lease.", one_of("acquire", "renew")),
         Header("Producer-Id", "The holder of a producer lease. Omit it for the stream lease.", _NOT_EMPTY),
         Header("Producer-Epoch", "The holder's epoch.", COUNTER),
-        Header("Max-Stream-Id", "With `Stream-Lease`, respond with 404 if the `Stream-Id` is higher.", COUNTER),
+        Header("Stream-Expected-Id", "With `Stream-Lease`, respond with 404 if the `Stream-Id` differs.", STREAM_ID),
         Header("Stream-Lease-Duration", f"With `acquire`, the duration {_LEASE_RULE}", _SECONDS),
         _FINAL_MESSAGE,
         BODY_CODING,
