@@ -37,8 +37,8 @@ _CHECKOUT = (
     "tests",
 )
 _COMMAND = re.compile(r"^\$ (?P<command>(?:.*\\\n)*.*)\n(?P<output>(?:(?!\$ ).*\n)*)", re.MULTILINE)
-_VOLATILE = re.compile(r'(?<="streamCursor":")\d+|(?<=\bpid )\d+')
-"""Values that differ between runs: the cursor, which counts 20-second intervals, and process IDs."""
+_VOLATILE = re.compile(r'(?<="streamCursor":")\d+|(?<=\bpid )\d+|(?!0{16})\d{16}(?=_\d{16})')
+"""Values that differ between runs: the cursor, which counts 20-second intervals, process IDs and generations."""
 _END_MARKER = "-- end of command, exit status "
 
 

@@ -121,8 +121,8 @@ class StreamState(EncodedStruct, frozen=True, array_like=True, gc=False):
         """Return ``acked_position`` as it would be without retention.
 
         A restore or an unsafe recovery can take the stream's shard back to before the cursor was stored. New data then
-        reuses acknowledged positions, and a new stream can reuse the ID. All such data is in a later generation than
-        the cursor's (``streams.generations``), so the cursor is clamped to the start of that generation.
+        reuses acknowledged positions. All such data is in a later generation than the cursor's
+        (``streams.generations``), so the cursor is clamped to the start of that generation.
         """
         if link is None or link.stream_id != self.id:
             return self.fork_position
