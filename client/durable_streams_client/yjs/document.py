@@ -17,6 +17,7 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, AppendRequest, Page, Token
+from durable_streams_client.yjs.sources import document_path, encode_source
 from durable_streams_client.yjs.updates import UpdateApplier, merge_all
 from durable_streams_proto import lib0
 
@@ -64,6 +65,7 @@ class YjsDocument:
             documents_url(base_url), token=token, headers=headers, tls=tls, timeout_s=ATTEMPT_TIMEOUT_S
         )
         self._stream = self._client.stream(name, content_type=BINARY_TYPE)
+        self._path = document_path(base_url, name)
 
     async def read(self) -> Doc[Any]:
         """Download the current document.
@@ -86,6 +88,7 @@ class YjsDocument:
         async for page in read_all_pages(self._stream, RETRY_TIMEOUT_S):
             applier.apply(lib0.split(page.data))
             stream_id = page.stream_id
+        applier.apply([encode_source(self._path, stream_id)])
         return doc, stream_id
 
     @asynccontextmanager
@@ -185,10 +188,10 @@ async def append_updates(
     Yjs updates are idempotent within one document. If the server reports no stream ID, they are not resent after an
     ambiguous failure, because they could reach a recreated document.
     """
-    max_stream_id = int(stream_id) if stream_id.isdecimal() else None
-    request = AppendRequest(name, lib0.frame(merge_all(updates)), BINARY_TYPE, max_stream_id=max_stream_id)
+    expected_stream_id = stream_id or None
+    request = AppendRequest(name, lib0.frame(merge_all(updates)), BINARY_TYPE, expected_stream_id=expected_stream_id)
     append = partial(client.session.transport.begin_append, request, ATTEMPT_TIMEOUT_S)
-    await call_with_retries(append, retry_timeout_s, is_idempotent=max_stream_id is not None)
+    await call_with_retries(append, retry_timeout_s, is_idempotent=expected_stream_id is not None)
 
 
 async def call_with_retries(

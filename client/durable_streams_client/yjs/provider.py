@@ -12,7 +12,7 @@ from typing import Any, Self
 from pycrdt import Awareness, Doc, TransactionEvent
 
 from durable_streams_client.client import Client
-from durable_streams_client.errors import ClientClosedError, DurableStreamError, UnavailableError
+from durable_streams_client.errors import ClientClosedError, DurableStreamError, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, Offset, Token
@@ -27,6 +27,7 @@ from durable_streams_client.yjs.document import (
     read_all_pages,
     split_batches,
 )
+from durable_streams_client.yjs.sources import document_path, encode_source, read_sources
 from durable_streams_client.yjs.updates import UpdateApplier, diff_update
 from durable_streams_proto import lib0
 
@@ -45,6 +46,9 @@ class YjsProvider:
 
     Use it with ``async with``, or call ``open`` and ``aclose``. Changes made while the cluster is unreachable are sent
     when it is available again. Content that the document already had and that the server lacks is also sent.
+
+    The provider records in ``doc`` which document it has loaded. A copy of a deleted document keeps its content, but
+    is not uploaded: the provider fails with ``StreamNotFoundError``, even if the name is in use again.
     """
 
     def __init__(
@@ -64,7 +68,7 @@ class YjsProvider:
             doc: The document. Modify it only on the event loop that opens the provider. Remote updates are applied in
                 transactions with the origin ``"durable-streams"``.
             base_url: The URL of the Yjs service, ``http(s)://HOST/v1/yjs/SERVICE``, as used by browsers.
-            name: The document name. The document is created if it does not exist.
+            name: The document name. A missing document is created, unless ``doc`` is a copy of it.
             awareness: The awareness state (names and cursors, for example) to synchronize. If None, other participants
                 do not see this one.
             token: A bearer token, or a function that returns one; see ``Client``.
@@ -91,6 +95,9 @@ class YjsProvider:
         self._offset: Offset = START
         self._stream_id = ""
         """The stream ID of the downloaded document. Local updates are stored only in that document."""
+        self._path = document_path(base_url, name)
+        self._server_sources: set[str] = set()
+        """The sources of the server's document. The local document must have no others."""
         self._progress = asyncio.Event()
         """An event that is set when updates are applied or stored, and when the provider stops."""
         self._subscription: Any = None
@@ -212,19 +219,10 @@ class YjsProvider:
         self._has_unsent.set()
 
     async def _run(self) -> None:
-        # An unknown outcome is not final here: the provider starts over, as a new provider would.
-        await call_with_retries(partial(ensure_document, self._stream), inf)
-        server_doc: Doc[Any] = Doc()
-        server_applier = UpdateApplier(server_doc)
-        async for page in read_all_pages(self._stream):
-            self._apply_remote(page.data, page.next_offset)
-            server_applier.apply(lib0.split(page.data))
-            self._stream_id = page.stream_id
-        if (diff := diff_update(self._doc, server_doc)) is not None:
-            self._enqueue(diff)
-        self._is_loaded = True
-        self._progress.set()
-        del server_doc, server_applier
+        if not read_sources(self._doc, self._path):
+            # An unknown outcome is not final here: the provider starts over, as a new provider would.
+            await call_with_retries(partial(ensure_document, self._stream), inf)
+        await self._load()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._receive_loop())
@@ -234,11 +232,41 @@ class YjsProvider:
         except ExceptionGroup as errors:  # The first failure cancels the other tasks.
             raise errors.exceptions[0] from None
 
+    async def _load(self) -> None:
+        """Download the document, and exchange the differences between it and the local document."""
+        server_doc: Doc[Any] = Doc()
+        server_applier = UpdateApplier(server_doc)
+        pages = []
+        async for page in read_all_pages(self._stream):
+            server_applier.apply(lib0.split(page.data))
+            pages.append(page)
+            self._stream_id = page.stream_id
+        record = encode_source(self._path, self._stream_id)
+        server_applier.apply([record])
+        self._server_sources = read_sources(server_doc, self._path)
+        # The record comes first, so that a store never holds remote content without it.
+        self._apply_remote(lib0.frame(record), START)
+        for page in pages:
+            self._apply_remote(page.data, page.next_offset)
+        if (diff := diff_update(self._doc, server_doc)) is not None:
+            self._enqueue(diff)
+        self._is_loaded = True
+        self._progress.set()
+
+    def _check_sources(self) -> None:
+        """Raise StreamNotFoundError if the local document has content from another document of the same name."""
+        if not read_sources(self._doc, self._path) <= self._server_sources:
+            raise StreamNotFoundError(
+                f"cannot synchronize document {self._path!r}: the local copy came from a deleted document of the "
+                "same name; to save its content, open it under another name"
+            )
+
     async def _receive_loop(self) -> None:
         async for page in self._stream.consume(self._offset):
             self._apply_remote(page.data, page.next_offset)
 
     def _apply_remote(self, data: bytes, next_offset: Offset) -> None:
+        self._check_sources()
         self._is_applying_remote = True
         try:
             self._applier.apply(lib0.split(data))
@@ -246,6 +274,7 @@ class YjsProvider:
             log.exception("document observer failed", extra={"fields": {"document": self._stream.path}})
         finally:
             self._is_applying_remote = False
+        self._server_sources |= read_sources(self._doc, self._path)
         self._offset = next_offset
         self._progress.set()
 
@@ -254,6 +283,7 @@ class YjsProvider:
             await self._has_unsent.wait()
             await asyncio.sleep(LINGER_S)
             self._has_unsent.clear()
+            self._check_sources()  # An update can be a stored copy that has loaded late.
             for batch in split_batches(list(self._unsent)):
                 await append_updates(self._client, self._stream.path, self._stream_id, batch)
                 del self._unsent[: len(batch)]

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate as settle } from "node:timers/promises";
+import * as Y from "yjs";
 import { DocumentError } from "../yjs/errors.js";
 import { Outbox } from "../yjs/outbox.js";
 import { frameUpdates } from "../yjs/updates.js";
@@ -56,6 +57,27 @@ test("divides a batch that is too large for the server", async () => {
   const stored = requests.flatMap(({ body }) => body);
   assert.deepEqual(stored, [1, 7, 1, 8, 1, 9]);
   assert.deepEqual([requests.length, events], [2, ["empty"]]);
+});
+
+/** Send one update with values of 1 MiB each. Return the sizes of the requests, in whole MiB. */
+async function sendLargeUpdate(valueCount, firstError) {
+  const doc = new Y.Doc();
+  doc.getArray("list").push(Array.from({ length: valueCount }, () => new Uint8Array(2 ** 20)));
+  const sizes = [];
+  async function append(body) {
+    sizes.push(Math.floor(body.length / 2 ** 20));
+    if (firstError && sizes.length === 1) throw firstError;
+  }
+  await new Promise((onEmpty, onError) => new Outbox({ append, onEmpty, onError }).push(Y.encodeStateAsUpdate(doc)));
+  return sizes;
+}
+
+test("divides an update above 8 MiB without an attempt to send it", async () => {
+  assert.deepEqual(await sendLargeUpdate(9), [3, 3, 2, 1]);
+});
+
+test("divides a rejected update that is large enough to have too many values", async () => {
+  assert.deepEqual(await sendLargeUpdate(2, new DocumentError("save", { status: 400 })), [2, 1, 1]);
 });
 
 for (const problem of [{ status: 413, code: "quota_exceeded" }, { status: 400 }, { status: 403 }]) {

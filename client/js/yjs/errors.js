@@ -1,13 +1,13 @@
-// The error of a request that the server has refused.
+// The permanent errors of a document.
 
 /** @type {Record<number, string>} By status. */
 const HINTS = {
   403: " (a viewer needs the option `readOnly: true`)",
-  404: " (if it is not meant to stay deleted, connect again with the option `create: true`)",
-  410: " (it was recreated or restored; connect again with a new Y.Doc, or with this one to merge its content)",
+  404: " (to save local content, connect it under another name, or under this one with the option `create: true`)",
+  410: " (it was recreated or restored; connect again with the same Y.Doc)",
 };
 
-/** An error that the server reported for a Yjs document. */
+/** An error that the server reported for a Yjs document, or the discovery that the document was replaced. */
 export class DocumentError extends Error {
   /**
    * @param {string} operation What failed, such as `save document demo/plan`.
@@ -18,7 +18,7 @@ export class DocumentError extends Error {
     this.name = "DocumentError";
     /** The HTTP status, such as 404 if the document was deleted. */
     this.status = status;
-    /** The server's error code, in lower case. */
+    /** The server's error code in lower case, or `document_replaced`. */
     this.code = code.toLowerCase();
   }
 }

@@ -59,6 +59,11 @@ export class DocumentClient {
     return this.#failing.size > 0 || this.#connection.state === "reconnecting";
   }
 
+  /** The ID of the document that was read. It is empty if the server has not reported one. */
+  get streamId() {
+    return this.#streamId ?? "";
+  }
+
   /** End all requests. */
   stop() {
     this.#stopped.abort();
@@ -72,7 +77,7 @@ export class DocumentClient {
   /** @param {Uint8Array<ArrayBuffer>} body */
   async append(body) {
     const headers = new Headers(BINARY);
-    if (this.#streamId) headers.set("max-stream-id", this.#streamId);
+    if (this.#streamId) headers.set("stream-expected-id", this.#streamId);
     await this.#request("save", new URLSearchParams(), { method: "POST", headers, body });
   }
 

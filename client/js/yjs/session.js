@@ -6,9 +6,11 @@
 
 import { YjsProvider } from "@durable-streams/y-durable-streams";
 import * as Y from "yjs";
+import { DocumentError } from "./errors.js";
 import { Outbox } from "./outbox.js";
 import { ignoreRequest, interceptRequests } from "./provider-fetch.js";
 import { DocumentClient } from "./requests.js";
+import { encodeSource, readSources } from "./sources.js";
 
 /** @import { Awareness } from "y-protocols/awareness" */
 /** @import { Connection } from "../connection/connect.js" */
@@ -19,9 +21,6 @@ const NAME_PATTERN = /^[\w-]+(\/[\w-]+)*$/;
 /** The provider does not send updates with this origin. */
 const PROVIDER_ORIGIN = "server";
 
-/** @type {WeakSet<Y.Doc>} */
-const loadedDocs = new WeakSet();
-
 /**
  * @typedef {object} YjsOptions
  * @property {Connection} connection The result of `connect`. It provides the URLs and the token.
@@ -30,8 +29,8 @@ const loadedDocs = new WeakSet();
  * @property {Y.Doc} doc The local document. It may already have content, for example from IndexedDB.
  * @property {Awareness} [awareness] The names and cursors to exchange with the other participants.
  * @property {boolean} [create] Whether to create the document if it is missing at the start. By default, it is created
- *   unless `doc` is a copy, which would bring a deleted document back. `doc` is a copy if an earlier session has
- *   loaded it, or if it has content from another `Y.Doc`.
+ *   unless `doc` is a copy: a session has loaded a document of this name into it. A copy of a deleted document fails
+ *   with status 404, even if the name is in use again. Pass true to upload such a copy anyway.
  * @property {boolean} [readOnly] Whether to only read the document, and never to create or change it. Pass true if the
  *   token lacks the `append` scope, because Yjs and editors can make changes of their own.
  * @property {(state: YjsState, error?: Error) => void} [onStateChange] Receives each new state, and with `failed` the
@@ -85,6 +84,8 @@ class Session {
   /** @type {ReturnType<Awareness["getLocalState"]>} The local awareness state while the page is in the history cache. */
   #hiddenAwarenessState = null;
   #options;
+  /** `SERVICE/NAME`. */
+  #path;
   #client;
   #outbox;
   #replica;
@@ -95,6 +96,7 @@ class Session {
   constructor(options) {
     const { connection, service, name, doc, awareness } = options;
     this.#options = options;
+    this.#path = `${service}/${name}`;
     this.awareness = awareness;
     this.#client = new DocumentClient(connection, service, name, () => this.#report());
     this.#outbox = new Outbox({
@@ -187,8 +189,9 @@ class Session {
     if (this.#isStopped) return ignoreRequest(init);
     try {
       if (init.method === "PUT") {
-        const { doc, create = !isCopy(doc), readOnly } = this.#options;
-        if (create && !readOnly) await this.#client.create();
+        const { doc, create, readOnly } = this.#options;
+        const isDraft = readSources(doc, this.#path).length === 0;
+        if ((create ?? isDraft) && !readOnly) await this.#client.create();
         return new Response();
       }
       // Without a redirect, the provider reads from the start, which includes the snapshot.
@@ -209,24 +212,41 @@ class Session {
     if (this.#isStopped) return;
     const { doc, readOnly } = this.#options;
     const replica = this.#replica;
+    // The record reaches `doc` together with the remote content, and before the outbox sends anything.
+    Y.applyUpdate(replica, encodeSource(this.#path, this.#client.streamId), PROVIDER_ORIGIN);
+    this.#stopIfReplaced();
+    if (this.#isStopped) return;
     const remoteChanges = Y.encodeStateAsUpdate(replica, Y.encodeStateVector(doc));
     if (!readOnly) {
       // A difference includes all deletions. The replica's event has only those that the server lacks.
       replica.on("update", this.#onLocalUpdate);
       Y.applyUpdate(replica, Y.encodeStateAsUpdate(doc, Y.encodeStateVector(replica)), PROVIDER_ORIGIN);
       replica.off("update", this.#onLocalUpdate);
-      doc.on("update", this.#onLocalUpdate);
     }
+    doc.on("update", this.#onLocalUpdate);
     this.#isLoaded = true;
-    loadedDocs.add(doc);
     replica.on("update", this.#onRemoteUpdate);
     this.#onRemoteUpdate(remoteChanges);
     this.#report();
   }
 
+  /** Fail if `doc` has content from another document of the same name. */
+  #stopIfReplaced() {
+    const { doc, create, readOnly } = this.#options;
+    if (create && !readOnly) return;
+    const serverSources = readSources(this.#replica, this.#path);
+    if (readSources(doc, this.#path).every((source) => serverSources.includes(source))) return;
+    const message = "the local copy came from a deleted document of the same name";
+    const problem = { status: 404, code: "document_replaced", message };
+    this.#stop(new DocumentError(`synchronize document ${this.#path}`, problem));
+  }
+
   /** @type {(update: Uint8Array, origin: unknown) => void} */
   #onLocalUpdate = (update, origin) => {
     if (origin === this) return;
+    // The update can be a stored copy that has loaded late, or that another tab has written.
+    this.#stopIfReplaced();
+    if (this.#options.readOnly) return;
     this.#outbox.push(update);
     // The user can edit after a failure. One unsent update is enough for `hasUnsavedChanges`.
     if (this.#isStopped) this.#options.doc.off("update", this.#onLocalUpdate);
@@ -295,11 +315,6 @@ class Session {
     setTimeout(this.#releaseRequests);
     this.#report();
   }
-}
-
-/** @param {Y.Doc} doc */
-function isCopy(doc) {
-  return loadedDocs.has(doc) || [...doc.store.clients.keys()].some((client) => client !== doc.clientID);
 }
 
 /** @param {YjsOptions} options */

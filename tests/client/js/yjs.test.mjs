@@ -1,6 +1,7 @@
 // `connectYjs` against a real node, through a network that the tests break.
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
+import { readFileSync } from "node:fs";
 import { afterEach, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "durable-streams-cluster";
@@ -10,8 +11,10 @@ import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
 import { createRandom, describe, editRandomly } from "./yjs_edits.mjs";
 
-const [origin, key, expiredToken, firstSeed, seedCount] = process.argv.slice(2);
+const [origin, key, expiredToken, maxAppendMib, firstSeed, seedCount] = process.argv.slice(2);
+const copyCases = JSON.parse(readFileSync(new URL("copies.json", import.meta.url), "utf8"));
 const MIB = 1024 * 1024;
+const OVERSIZED_MIB = Number(maxAppendMib) + 1;
 const plainFetch = globalThis.fetch;
 const adminToken = await mint(key, { all: "*" });
 const pages = [];
@@ -128,6 +131,16 @@ function installWindow(context) {
   return (type) => !window.dispatchEvent(new Event(type, { cancelable: true }));
 }
 
+/** Return a function that runs the latest timer with a given delay at once. Other timers keep their real time. */
+function watchTimers(context) {
+  const { mock } = context.mock.method(globalThis, "setTimeout");
+  return (delayMs) => {
+    const call = mock.calls.findLast((each) => each.arguments[1] === delayMs);
+    clearTimeout(call.result);
+    call.arguments[0]();
+  };
+}
+
 function openWithAwareness(name, state) {
   const doc = new Y.Doc();
   const awareness = new Awareness(doc);
@@ -194,14 +207,15 @@ test("uploads and loads a document that exceeds the size of a request, as one ch
   const lengths = [];
   reader.doc.on("update", () => lengths.push(reader.doc.getArray("list").length));
   const doc = new Y.Doc();
-  for (let index = 0; index < 20; index++) doc.getArray("list").push([String(index % 10).repeat(MIB)]);
+  for (let index = 0; index < OVERSIZED_MIB; index++) doc.getArray("list").push([String(index % 10).repeat(MIB)]);
   await open("large", { doc });
   await until(() => lengths.length > 0);
-  assert.deepEqual(lengths, [20]);
+  assert.deepEqual(lengths, [OVERSIZED_MIB]);
   assert.deepEqual(describe((await open("large")).doc), describe(doc));
 });
 
-test("divides an update that has too many values", async () => {
+// The update has 4.2 MB. A lower limit on the size would reject it before its values are counted.
+test("divides an update that has too many values", { skip: Number(maxAppendMib) < 5 }, async () => {
   const page = await open("values");
   page.doc.transact(() => {
     for (let index = 0; index < 21; index++) page.doc.getArray("list").push([new Array(100_000).fill(1)]);
@@ -212,7 +226,7 @@ test("divides an update that has too many values", async () => {
 
 test("fails if a single value exceeds the size of a request", async () => {
   const page = await open("image");
-  page.doc.getArray("list").push([new Uint8Array(17 * MIB)]);
+  page.doc.getArray("list").push([new Uint8Array(OVERSIZED_MIB * MIB)]);
   await assert.rejects(page.session.whenSynced(), { name: "DocumentError", status: 413 });
   assert.ok(page.session.hasUnsavedChanges);
 });
@@ -234,6 +248,77 @@ test("does not bring a deleted document back", async () => {
 
   await open("deleted", { doc: offline.doc, create: true });
   assert.equal(`${(await open("deleted")).text}`, "private");
+});
+
+for (const [index, { title, isSaved, requests, isLate, isRenamed, isAccepted, stored }] of copyCases.entries()) {
+  test(title, async () => {
+    const name = `copies/${index}`;
+    const original = new Y.Doc();
+    original.getText("text").insert(0, "a");
+    if (isSaved) await (await open(name, { doc: original })).session.close();
+    original.getText("text").insert(1, "b");
+    for (const method of requests) await administer(method, name);
+
+    const target = isRenamed ? `${name}-renamed` : name;
+    const page = isLate ? await open(target) : new Page(target, { doc: copy(original) });
+    if (isLate) Y.applyUpdate(page.doc, Y.encodeStateAsUpdate(original));
+    if (isAccepted) await page.session.whenSynced();
+    else await assert.rejects(page.session.whenSynced(), { status: 404 });
+    assert.equal(`${page.text}`, "ab");
+    assert.equal(page.session.hasUnsavedChanges, !isAccepted);
+    if (stored === null) assert.equal(await administer("HEAD", target), 404);
+    else assert.equal(`${(await open(target)).text}`, stored);
+  });
+}
+
+test("records the document before the first upload", async () => {
+  const page = new Page("crash");
+  page.text.insert(0, "private");
+  let doc;
+  page.intercept = (url, { method }) => {
+    if (method === "POST" && url.endsWith("/crash")) doc ??= copy(page.doc);
+  };
+  await page.session.whenSynced();
+  await administer("DELETE", "crash");
+  await assert.rejects(open("crash", { doc }), { status: 404 });
+});
+
+test("accepts a store that two tabs have written", async () => {
+  const tabs = [new Page("tabs"), new Page("tabs")];
+  const doc = new Y.Doc();
+  for (const tab of tabs) {
+    tab.doc.on("update", (update) => Y.applyUpdate(doc, update));
+    tab.text.insert(0, "a");
+  }
+  for (const tab of tabs) await tab.session.whenSynced();
+  const page = await open("tabs", { doc });
+  assert.equal(`${page.text}`, "aa");
+  assert.deepEqual(page.writes, []);
+});
+
+test("keeps a viewer's copy apart from a new document, until an editor uploads the old one", async () => {
+  const author = await open("replaced");
+  author.text.insert(0, "old");
+  await author.session.close();
+  const viewer = await open("replaced", { readOnly: true });
+  await viewer.session.close();
+  await administer("DELETE", "replaced");
+  const visitor = await open("replaced");
+  visitor.text.insert(0, "new");
+  await visitor.session.whenSynced();
+
+  await assert.rejects(open("replaced", { doc: viewer.doc, readOnly: true }), { code: "document_replaced" });
+  assert.equal(`${viewer.text}`, "old");
+  const late = await open("replaced", { readOnly: true });
+  Y.applyUpdate(late.doc, Y.encodeStateAsUpdate(viewer.doc));
+  assert.equal(late.session.state, "failed");
+
+  await open("replaced", { doc: author.doc, create: true });
+  await open("replaced", { doc: viewer.doc, readOnly: true });
+  assert.match(`${viewer.text}`, /^(oldnew|newold)$/);
+  await until(() => `${visitor.text}` === `${viewer.text}`);
+  visitor.text.insert(0, "a");
+  await visitor.session.whenSynced();
 });
 
 test("does not write to a recreated document", async () => {
@@ -384,8 +469,11 @@ test("does not take the response of a captive portal for an acknowledgement", as
   assert.equal(`${(await open("portal")).text}`, "a");
 });
 
-test("repeats a write that hangs, on the next server", async () => {
+test("repeats a write that hangs, on the next server", async (context) => {
+  const expireTimer = watchTimers(context);
   const page = new Page("hang", { url: ["http://dead.invalid", origin] });
+  await until(() => page.requestCount > 0);
+  expireTimer(10_000);
   page.text.insert(0, "a");
   await page.session.whenSynced();
   assert.equal(page.states[0], "reconnecting");
@@ -433,7 +521,7 @@ test("an observer's exception loses no update", async (context) => {
   assert.equal(logged.mock.callCount(), 3);
 });
 
-test("close stores the last edit, or rejects", async () => {
+test("close stores the last edit, or rejects", async (context) => {
   const page = await open("close");
   page.text.insert(0, "a");
   await page.session.close();
@@ -441,7 +529,10 @@ test("close stores the last edit, or rejects", async () => {
   assert.equal(`${offline.text}`, "a");
   offline.goOffline();
   offline.text.insert(0, "b");
-  await assert.rejects(offline.session.close(), /unsaved changes/);
+  const expireTimer = watchTimers(context);
+  const closing = offline.session.close();
+  expireTimer(5000);
+  await assert.rejects(closing, /unsaved changes/);
   assert.equal(offline.session.state, "closed");
 });
 

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import json
 import logging
 from collections.abc import Callable, Iterator
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -19,6 +21,9 @@ from tests.support import server_process
 from tests.support.server_process import Server, running, running_server
 
 pytestmark = pytest.mark.integration
+
+COPY_CASES = json.loads(Path(__file__).with_name("copies.json").read_text())
+"""The JavaScript tests run the same cases."""
 
 _names = map("doc-{}".format, count())
 
@@ -95,6 +100,67 @@ async def test_document_read_and_edit(url: str) -> None:
                 get_text(doc).insert(0, "never")
                 raise KeyError
         assert sorted(str(get_text(await document.read())).split()) == ["one", "two"]
+
+
+@pytest.mark.parametrize("case", COPY_CASES, ids=lambda case: case["title"])
+async def test_uploads_stored_copy_unless_its_document_was_deleted(url: str, case: dict[str, Any]) -> None:
+    name = next(_names)
+    original = Participant(url, name)
+    original.text += "a"
+    if case["isSaved"]:
+        original.provider.open()
+    await original.provider.aclose()
+    original.text += "b"
+    for method in case["requests"]:
+        await asyncio.to_thread(httpx.request, method, f"{url}/docs/{name}")
+
+    target = f"{name}-renamed" if case["isRenamed"] else name
+    participant = Participant(url, target)
+    if case["isLate"]:
+        participant.provider.open()
+        await participant.provider.wait_synced()
+    participant.doc.apply_update(original.doc.get_update())
+    with contextlib.nullcontext() if case["isAccepted"] else pytest.raises(StreamNotFoundError):
+        async with participant.provider:
+            await participant.provider.wait_synced()
+    assert str(participant.text) == "ab"
+    with pytest.raises(StreamNotFoundError) if case["stored"] is None else contextlib.nullcontext():
+        assert await read_stored_text(url, target) == case["stored"]
+
+
+async def test_keeps_copy_apart_from_new_document_until_old_one_is_uploaded(url: str) -> None:
+    name = next(_names)
+    async with YjsDocument(url, name) as document:
+        await document.create()
+        async with document.edit() as copy:
+            get_text(copy).insert(0, "old")
+    await asyncio.to_thread(httpx.delete, f"{url}/docs/{name}")
+    visitor = Participant(url, name)
+    async with visitor.provider:
+        visitor.text += "new"
+        await visitor.provider.wait_synced()
+        with pytest.raises(StreamNotFoundError, match="came from a deleted document"):
+            async with YjsProvider(copy, url, name) as provider:
+                await provider.wait_synced()
+        assert str(get_text(copy)) == "old"
+
+        async with YjsDocument(url, name) as document, document.edit() as current:
+            current.apply_update(copy.get_update())
+        await visitor.provider.wait_synced()
+        visitor.text += "!"
+    async with YjsProvider(copy, url, name) as provider:
+        await provider.wait_synced()
+    assert str(get_text(copy)) in ("oldnew!", "newold!")
+
+
+async def test_opening_a_document_writes_nothing(url: str) -> None:
+    name = next(_names)
+    doc: Doc[Any] = Doc()
+    for _ in range(2):
+        async with YjsProvider(doc, url, name) as provider:
+            await provider.wait_synced()
+    response = await asyncio.to_thread(httpx.get, f"{url}/docs/{name}?offset=-1")
+    assert response.content == b""
 
 
 def lose_next_response(monkeypatch: pytest.MonkeyPatch, method: str, *concurrent_methods: str) -> None:
