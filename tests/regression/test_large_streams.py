@@ -1,5 +1,6 @@
 """Positions are 64 bits wide everywhere. The tests simulate large streams by inserting a gap into the store."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -51,12 +52,15 @@ def extend_with_gap(kv: Kv, path: str, tail: int) -> None:
     kv.write(batch)
 
 
-def offset_at(position: int) -> str:
-    return f"{1:016d}_{position:016d}"
+async def read_offset_format(node: Any) -> Callable[[int], str]:
+    """Return a function that formats a position of the stream as an offset."""
+    generation, _ = response_offset(await head(node, "s")).split("_")
+    return lambda position: f"{generation}_{position:016d}"
 
 
 async def exercise_stream(node: Any, tail: int) -> None:
     """Append, read, wait and fork at positions after the gap."""
+    offset_at = await read_offset_format(node)
     assert response_offset(await head(node, "s")) == offset_at(tail)
     assert summarize(await get(node, "s", f"offset={offset_at(tail)}")) == (200, b"", False)
     poll = await long_poll(node, "s", offset_at(tail))
@@ -82,6 +86,7 @@ async def exercise_stream(node: Any, tail: int) -> None:
 
 async def verify_stream(node: Any, tail: int) -> None:
     """Check the state that ``exercise_stream`` left. The check must also pass after a restart."""
+    offset_at = await read_offset_format(node)
     assert response_offset(await head(node, "s")) == offset_at(tail + 3)
     assert (await get(node, "s")).body == b"oneendtwo"
     assert (await get(node, "s", f"offset={offset_at(3)}")).body == b"endtwo"

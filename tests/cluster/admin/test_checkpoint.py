@@ -106,7 +106,9 @@ async def test_next_checkpoint_waits_for_cleanup_of_previous_one(tmp_path: Path)
         await has_finished.wait()
         await checkpoints.serve(second.read, second.send)
         await serve_task
-        assert second.responses[0].manifest.next_stream_id == 2
+        manifest = second.responses[0].manifest
+        assert manifest.next_stream_id == manifest.generation_floor + 1 > 1
+        assert not manifest.has_predecessor
 
 
 async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

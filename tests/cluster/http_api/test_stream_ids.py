@@ -1,11 +1,13 @@
 """The offsets and the ID of a stream never match another stream."""
 
+import asyncio
+
 import pytest
 
 from durable_streams_cluster.streams.generations import SEED_EPOCH_MS
 from tests.cluster.features.yjs.test_auth import DOC, AuthenticatedYjsApp
 from tests.regression.http_helpers import get, put, response_offset
-from tests.support.virtual_time_node import WALL_START_MS, start_node
+from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -14,12 +16,12 @@ CONTENT = "content-type: application/octet-stream\n\n\\x02\\0\\0"
 PRODUCER = "producer-id: p\nproducer-epoch: 0"
 
 
-async def test_rejects_offset_of_wiped_deployment() -> None:
+async def test_rejects_offset_of_wiped_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.support.virtual_time_node.WALL_START_MS", SEED_EPOCH_MS)
     old = await start_node()
-    old.clock.wall_offset_ms = SEED_EPOCH_MS - WALL_START_MS
     offset = response_offset(await put(old, "s", "old"))
+    await asyncio.sleep(1)
     new = await start_node()
-    new.clock.wall_offset_ms = old.clock.wall_offset_ms + 1_000
     assert response_offset(await put(new, "s", "new")) > offset
     assert (await get(new, "s", f"offset={offset}")).status == 410
 
