@@ -12,7 +12,6 @@ const PROBE_INTERVAL_MS = 500;
 const PROBE_TIMEOUT_MS = 30_000;
 /** The shortest time between the starts of two requests of a tab. */
 const TAB_INTERVAL_MS = 1000;
-const PRECONNECT_COUNT = 400;
 const SMALL_CHAT = ["Hello"];
 /** 3.6 MB of text. */
 const LARGE_CHAT = Array(2000).fill("word ".repeat(360));
@@ -95,13 +94,6 @@ async function openIdleTabs() {
   await Promise.all(starts);
 }
 
-/** Open connections in advance, with requests that get status 404. A busy event loop accepts only one per iteration. */
-async function preconnect() {
-  for (const user of ["measured", "hostile", undefined]) {
-    await Promise.allSettled(Array.from({ length: PRECONNECT_COUNT }, () => openPage(user).download("/")));
-  }
-}
-
 /** Create the attackers' chats, and return a function that starts all attacks at once. */
 async function prepareAttacks() {
   const user = "hostile";
@@ -141,7 +133,6 @@ async function measureFirstTokens() {
 }
 
 const startAttacks = await prepareAttacks();
-if (options.shouldPreconnect) await preconnect();
 await openIdleTabs();
 await createChat("measured", SMALL_CHAT);
 console.log("ready to measure");

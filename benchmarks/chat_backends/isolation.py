@@ -81,7 +81,6 @@ def launch_load(name: str, port: int, workspace: Path, options: argparse.Namespa
         "seconds": options.seconds,
         "attackPattern": options.attacks,
         "attackRate": options.attack_rate,
-        "shouldPreconnect": options.preconnect,
         "hasChatLists": options.chat_lists,
     }
     command = [*npm.commands()[0], "isolation.mjs", json.dumps(settings)]
@@ -170,7 +169,6 @@ def main() -> None:
         "--attack-rate", type=float, default=1, help="requests per second on each attacking connection (default: 1)"
     )
     parser.add_argument("--attacks", default="", metavar="REGEX", help="run only the attacks whose names match")
-    parser.add_argument("--preconnect", action="store_true", help="open connections first, to bypass the accept queue")
     options = parser.parse_args()
     _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))

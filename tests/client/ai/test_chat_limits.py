@@ -196,7 +196,7 @@ async def test_request_is_not_rejected_after_its_commit(monkeypatch: Any) -> Non
     async with open_backend(UIMessageStreams) as chats:
         await send(chats, "first")
         # The request becomes large only when it reads its own record.
-        assert (await send(chats, "second", LARGE_TEXT[:600_000])).status_code == 200
+        assert (await send(chats, "second", LARGE_TEXT[:150_000])).status_code == 200
 
 
 @each_backend

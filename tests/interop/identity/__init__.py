@@ -1,0 +1,1 @@
+"""The clients of ``test_stream_identity.py``."""
