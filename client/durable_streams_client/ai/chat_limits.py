@@ -30,7 +30,7 @@ READ_COST_S = 0.02
 WRITE_COST_S = 0.05
 STORED_BYTE_COST_S = 1e-6
 LOAD_COST_FACTOR = 4
-"""A large load costs this multiple of its duration, which limits a user to a quarter of the process's time."""
+"""A large request costs this multiple of its work, which limits a user to a quarter of the process's time."""
 BURST_S = 10.0
 VALUE_BYTES = 32
 """The estimated memory of a parsed JSON value, in addition to its text."""
@@ -38,7 +38,7 @@ LARGE_REQUEST_BYTES = 256 * 1024
 """The estimated memory above which a request needs its user's permit, and one of the process's."""
 MAX_LARGE_LOADS = 4
 """The number of the process's permits."""
-MAX_UNPARSED_PAGES = 4
+MAX_UNPARSED_PAGES = 16
 """The number of one user's requests that may read a page, or hold one while they wait for the permits."""
 MAX_USER_BYTES = 256 * 1024 * 1024
 """The estimated memory of a user's requests above which a further large request is rejected."""
@@ -65,6 +65,28 @@ def estimate_value_bytes(root: object) -> int:
     return size_bytes
 
 
+class RateLimiter:
+    """A rate limit that delays excess requests, with the generic cell rate algorithm (ITU-T I.371)."""
+
+    def __init__(self) -> None:
+        self._paid_at_s = 0.0
+
+    @property
+    def debt_s(self) -> float:
+        """The time until the whole burst is available again."""
+        return max(0.0, self._paid_at_s - loop_time())
+
+    def charge(self, cost_s: float) -> None:
+        """Charge a cost, up to the burst, so that one request alone never waits."""
+        self._paid_at_s = max(self._paid_at_s, loop_time()) + min(cost_s, BURST_S)
+
+    async def throttle(self, cost_s: float) -> None:
+        """Charge a cost, and wait for the part of the debt that exceeds the burst."""
+        self.charge(cost_s)
+        if self.debt_s > BURST_S:
+            await asyncio.sleep(self.debt_s - BURST_S)
+
+
 class ChatUsage:
     """The resources that one user's requests hold, and their rate."""
 
@@ -75,23 +97,9 @@ class ChatUsage:
         self.permit = asyncio.Lock()
         self.thread_lock = asyncio.Lock()
         self.unparsed_pages = asyncio.Semaphore(MAX_UNPARSED_PAGES)
-        self._paid_at_s = 0.0
-        """The time at which the whole burst is available again: the theoretical arrival time of GCRA."""
-
-    def charge(self, cost_s: float) -> float:
-        """Charge a cost, and return the user's debt in seconds."""
-        now_s = loop_time()
-        self._paid_at_s = max(self._paid_at_s, now_s) + cost_s
-        debt_s = self._paid_at_s - now_s
-        # ChatLimits has only a weak reference. The timer keeps the debt while the user has no open request.
-        asyncio.get_running_loop().call_later(debt_s, lambda: self)
-        return debt_s
-
-    async def throttle(self, cost_s: float) -> None:
-        """Charge a cost, and wait for the part of the user's debt that exceeds the burst."""
-        debt_s = self.charge(cost_s)
-        if debt_s > BURST_S:
-            await asyncio.sleep(debt_s - BURST_S)
+        self.rate = RateLimiter()
+        self.load_rate = RateLimiter()
+        """It delays only large requests, so that a user can always open, stop and delete other chats."""
 
 
 class Meter:
@@ -145,6 +153,9 @@ class RequestMeter(Meter):
         self._process_permits = process_permits
         self._permits = AsyncExitStack()
         self._needs_permits = True
+        self._needs_process_permit = False
+        self._work_started_at_s = 0.0
+        """The time at which the request got its user's permit, plus the time for which it has waited since."""
         self._is_writing = False
         self._answer = ExitStack()
         self._size_bytes = 0
@@ -153,15 +164,11 @@ class RequestMeter(Meter):
 
     async def charge_read(self) -> None:
         """Wait until the user's rate allows one more read."""
-        await self._usage.throttle(READ_COST_S)
+        await self._usage.rate.throttle(READ_COST_S)
 
     async def charge_upload(self, body: object) -> None:
         """Charge the memory of the request's parsed body. Raises UserLimitError."""
         await self._grow(await self.to_thread(estimate_value_bytes, body))
-
-    async def charge_page(self, page: Page) -> None:
-        """Charge the memory of a page that the request has read. Raises UserLimitError."""
-        await self._grow(sum(map(estimate_json_bytes, page.bodies)))
 
     async def read(
         self, stream: Stream, offset: Offset = START, *, tail: int | None = None, limit: int | None = None
@@ -170,8 +177,14 @@ class RequestMeter(Meter):
         async with AsyncExitStack() as held:
             if self._needs_permits:  # Otherwise, the holders of the semaphore may be waiting for this request.
                 await held.enter_async_context(self._usage.unparsed_pages)
-            page = await super().read(stream, offset, tail=tail, limit=limit)
-            await self.charge_page(page)
+            with self._exclude_from_work():
+                page = await super().read(stream, offset, tail=tail, limit=limit)
+            await self._grow(sum(map(estimate_json_bytes, page.bodies)))
+            # Only now has the shard responded. An unavailable one must not delay other users.
+            if self._needs_process_permit:
+                self._needs_process_permit = False
+                with self._exclude_from_work():
+                    await self._permits.enter_async_context(self._process_permits)
         return page
 
     async def begin_write(self, size_bytes: int) -> None:
@@ -181,7 +194,7 @@ class RequestMeter(Meter):
         """
         if not self._is_writing:
             self._is_writing = True
-            await self._usage.throttle(size_bytes * STORED_BYTE_COST_S)
+            await self._usage.rate.throttle(size_bytes * STORED_BYTE_COST_S)
 
     def reserve_answer(self) -> None:
         """Count an answer until the handler returns, unless it calls ``hold_until_done``. Raises UserLimitError."""
@@ -224,6 +237,7 @@ class RequestMeter(Meter):
     async def finish_loading(self) -> None:
         """Release the permits, so that a slow callback or write delays no other load. The memory stays charged."""
         self._needs_permits = False
+        self._needs_process_permit = False
         await self._permits.aclose()
 
     async def end_handler(self) -> None:
@@ -234,18 +248,26 @@ class RequestMeter(Meter):
     async def _grow(self, size_bytes: int) -> None:
         if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES and self._needs_permits:
             await self._permits.enter_async_context(self._usage.permit)
-            await self._usage.throttle(0)  # Earlier large requests have been charged since this one was admitted.
+            await self._usage.load_rate.throttle(0)
             if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
                 raise UserLimitError("Your open chats are too large together. Close one, or try again later.")
-            await self._permits.enter_async_context(self._process_permits)
-            self._permits.callback(self._charge_load, loop_time())
+            self._needs_process_permit = True
+            self._work_started_at_s = loop_time()
+            self._permits.callback(self._charge_work)
             self._needs_permits = False
         self._size_bytes += size_bytes
         self._usage.size_bytes += size_bytes
 
-    def _charge_load(self, started_at_s: float) -> None:
-        # The upper bound keeps an outage during a load from locking the user out.
-        self._usage.charge(min(LOAD_COST_FACTOR * (loop_time() - started_at_s), BURST_S))
+    @contextmanager
+    def _exclude_from_work(self) -> Iterator[None]:
+        started_at_s = loop_time()
+        try:
+            yield
+        finally:
+            self._work_started_at_s += loop_time() - started_at_s
+
+    def _charge_work(self) -> None:
+        self._usage.load_rate.charge(LOAD_COST_FACTOR * (loop_time() - self._work_started_at_s))
 
     @contextmanager
     def _hold_answer(self) -> Iterator[None]:
@@ -285,10 +307,13 @@ class ChatLimits:
         meter = RequestMeter(usage, self._permits)
         with meter.hold_request():
             try:
-                await usage.throttle(cost_s)
+                await usage.rate.throttle(cost_s)
                 yield meter
             finally:
                 await meter.end_handler()
+                # The dictionary has only a weak reference. The timer keeps the debt while the user has no request.
+                debt_s = max(usage.rate.debt_s, usage.load_rate.debt_s)
+                asyncio.get_running_loop().call_later(debt_s, lambda: usage)
 
 
 class MeteredResponse(Response):

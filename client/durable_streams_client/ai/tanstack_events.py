@@ -2,10 +2,10 @@
 
 import asyncio
 from contextlib import suppress
-from weakref import WeakValueDictionary
 
 from durable_streams_client.ai.chat_limits import RequestMeter
 from durable_streams_client.ai.chat_watcher import ChatWatcher
+from durable_streams_client.ai.live_tails import LiveTails
 from durable_streams_client.client import Client
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL
 from durable_streams_client.streams.stream import Stream
@@ -18,7 +18,7 @@ class EventPoller:
     def __init__(self, client: Client, ttl_s: int | None) -> None:
         self._watcher = ChatWatcher(client)
         self._ttl_s = ttl_s
-        self._live_read_locks: WeakValueDictionary[tuple[str, Offset], asyncio.Lock] = WeakValueDictionary()
+        self._tails = LiveTails()
 
     async def wait_for_commit(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
         """Return the events after an offset at which no response is in flight. The wait holds no cluster request."""
@@ -36,21 +36,21 @@ class EventPoller:
                 await meter.charge_read()
 
     async def wait_for_append(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
-        """Return the events after any offset. The wait holds one live read per chat."""
-        page = await meter.read(stream, offset)
-        if _ends_poll(page):
-            return page
-        # The polls take turns. Otherwise, each would receive a copy of a large append before any is charged.
-        async with self._live_read_locks.setdefault((stream.path, page.next_offset), asyncio.Lock()):
-            async with stream.consume(page.next_offset) as consumer:
-                async for page in consumer:
-                    if _ends_poll(page):
-                        break
-            await meter.charge_page(page)
-        return page
+        """Return the events after any offset. The polls of a chat share one live read."""
+        while True:
+            if self._tails.find(stream, offset) is None:
+                page = await meter.read(stream, offset)
+                if _ends_poll(page):
+                    return page
+                offset = page.next_offset
+            tail = self._tails.find(stream, offset) or self._tails.open(stream, offset)
+            if (buffered := await tail.read(offset)) is not None:
+                return buffered
+            await meter.charge_read()
 
     async def close(self) -> None:
-        """End the watch."""
+        """End the watch and the live reads."""
+        await self._tails.close()
         await self._watcher.close()
 
 

@@ -319,6 +319,6 @@ function retryIfExpired(error) {
  * @returns {never}
  */
 function rejectInvalidOffset(error) {
-  if (!(error instanceof ClusterError && error.status === 400)) throw error;
+  if (!(error instanceof ClusterError && [400, 414, 431].includes(error.status))) throw error;
   throw new RequestError('"offset" must be the offset of the history, or the Stream-Next-Offset of the previous poll');
 }

@@ -5,8 +5,11 @@ import { test } from "node:test";
 import { setImmediate as settle } from "node:timers/promises";
 import { ChatBackend } from "../server/chats/backend.js";
 import { Notification } from "../server/chats/notification.js";
+import { UserLimits } from "../server/chats/user-limits.js";
 import { Cluster } from "../server/cluster.js";
 import { LiveTails } from "../server/tanstack/live-tails.js";
+
+const CHAT = { path: "chat", meter: new UserLimits().admit("ann") };
 
 /** One stream, whose offsets are the numbers of its events. */
 class Store {
@@ -22,7 +25,7 @@ class Store {
 
   async *readPages(_chat, _path, offset) {
     this.requests.push("read");
-    yield { items: this.events.slice(Number(offset)), nextOffset: `${this.events.length}` };
+    yield { items: this.events.slice(Number(offset)), nextOffset: `${Math.max(offset, this.events.length)}` };
   }
 
   follow() {
@@ -35,7 +38,7 @@ test("one live read serves the polls of an answer, except for large pages", asyn
   t.mock.timers.enable({ apis: ["setTimeout"] });
   const store = new Store();
   const tails = new LiveTails(store);
-  const poll = (offset) => tails.read({ path: "chat" }, offset, new AbortController().signal);
+  const poll = (offset) => tails.read(CHAT, offset, new AbortController().signal);
   const first = poll("0");
   await settle();
   await store.append("a");
@@ -49,6 +52,16 @@ test("one live read serves the polls of an answer, except for large pages", asyn
   await store.append("d".repeat(100_000));
   assert.deepEqual(await last, { events: store.events.slice(3), nextOffset: "4" });
   assert.deepEqual(store.requests, ["read", "follow", "read"]);
+});
+
+test("polls beyond the tail do not wake each other", async () => {
+  const store = new Store();
+  const tails = new LiveTails(store);
+  for (const offset of ["5", "6"]) {
+    tails.read(CHAT, offset, new AbortController().signal);
+    await settle();
+  }
+  assert.deepEqual(store.requests, ["read", "follow", "read", "follow"]);
 });
 
 test("SIGTERM ends a poll and its connection, if the web server handles the signal", async (t) => {

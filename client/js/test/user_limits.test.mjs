@@ -92,18 +92,19 @@ test("further answers of a user append less often", () => {
 test("a user's large loads run one at a time, and few of the waiting ones hold a page", async () => {
   const limits = new UserLimits();
   const requests = [];
-  for (let count = 0; count < 6; count++) requests.push(await startLoad(limits, "eve", LARGE));
+  for (let count = 0; count < suite.maxUnparsedPages + 2; count++) requests.push(await startLoad(limits, "eve", LARGE));
+  const unparsed = Array(suite.maxUnparsedPages).fill("read");
   const states = () => requests.map(({ state }) => state);
-  assert.deepEqual(states(), ["loaded", "read", "read", "read", "read", "queued"]);
+  assert.deepEqual(states(), ["loaded", ...unparsed, "queued"]);
   assert.equal((await startLoad(limits, "ann", LARGE)).state, "loaded");
   requests[0].meter.finishLoading();
   await settle();
-  assert.deepEqual(states(), ["loaded", "loaded", "read", "read", "read", "read"]);
+  assert.deepEqual(states(), ["loaded", "loaded", ...unparsed]);
 });
 
 test("all users share a few large loads, which neither uploads nor small loads need", async () => {
   const limits = new UserLimits();
-  await limits.admit("uploader").addUpload(LARGE);
+  limits.admit("0").addUpload(LARGE);
   const requests = [];
   for (let user = 0; user <= suite.maxLargeLoads; user++) requests.push(await startLoad(limits, `${user}`, LARGE));
   assert.deepEqual([requests.at(-2).state, requests.at(-1).state], ["loaded", "read"]);
@@ -135,6 +136,7 @@ for (const { name, durationsMs, delayMs } of suite.loads) {
       nowMs += durationMs;
       meter.close();
     }
+    await limits.admit("eve").charge(READ_COST_MS); // A small request never waits for large ones.
     const next = await startLoad(limits, "eve", LARGE);
     let waitedMs = 0;
     for (; next.state !== "loaded"; waitedMs += 1000) {
@@ -144,6 +146,21 @@ for (const { name, durationsMs, delayMs } of suite.loads) {
     assert.equal(waitedMs, delayMs);
   });
 }
+
+test("does not charge the time in which a load waits for the cluster", async (t) => {
+  let nowMs = 0;
+  t.mock.method(performance, "now", () => nowMs);
+  const limits = new UserLimits();
+  for (let count = 0; count < 5; count++) {
+    const { meter, state } = await startLoad(limits, "ann", LARGE);
+    assert.equal(state, "loaded");
+    await meter.load(async () => {
+      nowMs += 2000;
+      return { body: SMALL };
+    });
+    meter.close();
+  }
+});
 
 const ENDS_OF_DOWNLOADS = {
   read: async (response) => assert.equal((await response.arrayBuffer()).byteLength, LARGE.length),

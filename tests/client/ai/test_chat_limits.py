@@ -12,7 +12,7 @@ import pytest
 from starlette.responses import Response
 
 from durable_streams_client.ai import ChatSessions, UIMessageStreams, chat_limits
-from durable_streams_client.ai.chat_limits import READ_COST_S, WRITE_COST_S, ChatLimits, ChatUsage
+from durable_streams_client.ai.chat_limits import READ_COST_S, WRITE_COST_S, ChatLimits, RateLimiter
 from durable_streams_client.ai.user_limits import SMALL_BUFFER_BYTES
 from durable_streams_client.transport.clock import loop_time
 from tests.client.ai.apps import FakeResponse, wait_until_idle
@@ -72,6 +72,7 @@ def test_constants_match_vectors() -> None:
     assert VECTORS["maxOpenRequests"] == chat_limits.MAX_OPEN_REQUESTS
     assert VECTORS["maxAnswers"] == chat_limits.MAX_ANSWERS
     assert VECTORS["largeRequestBytes"] == chat_limits.LARGE_REQUEST_BYTES
+    assert VECTORS["maxUnparsedPages"] == chat_limits.MAX_UNPARSED_PAGES
     assert VECTORS["maxLargeLoads"] == chat_limits.MAX_LARGE_LOADS
     assert VECTORS["maxUserBytes"] == chat_limits.MAX_USER_BYTES
 
@@ -86,13 +87,13 @@ def test_memory_estimate_matches_vectors(case: Any) -> None:
 
 @pytest.mark.parametrize("case", VECTORS["rate"], ids=lambda case: case["name"])
 async def test_rate_matches_vectors(case: Any) -> None:
-    usage = ChatUsage()
+    limiter = RateLimiter()
     for step in case["steps"]:
         await asyncio.sleep(step.get("pauseMs", 0) / 1000)
         costs_s = [READ_COST_S] * step.get("reads", 0) + [WRITE_COST_S] * step.get("writes", 0)
         costs_s.append(step.get("storedBytes", 0) * chat_limits.STORED_BYTE_COST_S)
         start_s = loop_time()
-        await asyncio.gather(*map(usage.throttle, costs_s))
+        await asyncio.gather(*map(limiter.throttle, costs_s))
     assert round((loop_time() - start_s) * 1000) == case["lastDelayMs"]
 
 
@@ -104,7 +105,9 @@ async def test_cost_of_large_loads_matches_vectors(case: Any) -> None:
             await meter.charge_upload(LARGE_TEXT)
             await asyncio.sleep(duration_ms / 1000)
     start_s = loop_time()
-    async with limits.admit("ann", 0):
+    async with limits.admit("ann", READ_COST_S) as meter:
+        assert loop_time() == start_s
+        await meter.charge_upload(LARGE_TEXT)
         assert round((loop_time() - start_s) * 1000) == case["delayMs"]
 
 
@@ -226,7 +229,7 @@ async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]
         sending = asyncio.create_task(send(chats, "other", LARGE_TEXT, before_send=lambda _: Response(status_code=403)))
         await wait_until_idle()
         page_sizes = count_read_bytes(client)
-        loads = [asyncio.create_task(load(chats, "large")) for _ in range(6)]
+        loads = [asyncio.create_task(load(chats, "large")) for _ in range(chat_limits.MAX_UNPARSED_PAGES + 2)]
         await wait_until_idle()
         assert len(page_sizes) == chat_limits.MAX_UNPARSED_PAGES
         assert await load(chats, "large", "bob") == 200
@@ -234,7 +237,7 @@ async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]
         loads.pop(0).cancel()
         may_read.set()
         await sending
-        assert await asyncio.gather(*loads) == [200] * 5
+        assert await asyncio.gather(*loads) == [200] * len(loads)
 
 
 async def test_process_limits_only_large_loads() -> None:

@@ -52,6 +52,21 @@ async def replace_messages(chats: ChatSessions, messages: list[Any]) -> None:
     await chats.update_messages("chat", lambda _: messages, tenant="ann")
 
 
+async def test_consecutive_polls_of_answer_share_one_live_read() -> None:
+    async with virtual_time_client() as client, ChatSessions(client) as chats:
+        polling = await start_poll(chats, idle=False)
+        counts = count_reads(client)
+        stream = client.stream(chats.stream_path("chat", tenant="ann"), content_type="application/json")
+        await stream.append("a")
+        offset = (await polling).headers["Stream-Next-Offset"]
+        await stream.append("b")
+        await stream.append("c")
+        await asyncio.sleep(0.5)
+        response = await chats.events_response("chat", offset, tenant="ann")
+        assert json.loads(bytes(response.body)) == ["b", "c"]
+        assert counts["read"] == counts["follow"] == 0
+
+
 async def test_other_polls_hold_one_live_read_and_are_charged_for_their_page(monkeypatch: Any) -> None:
     async with virtual_time_client() as client, ChatSessions(client) as chats:
         counts = count_reads(client)

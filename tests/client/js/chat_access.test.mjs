@@ -195,25 +195,21 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       assert.equal(requests.length, 2);
     });
 
-    it("limits the lookups of many revoked share IDs, and still serves current visitors", async (context) => {
-      const { app } = await createSharedChat();
-      const revokedIds = [];
-      for (let index = 0; index < 21; index++) {
-        revokedIds.push(await app.share("c"));
-        await app.call("DELETE", "/c/share");
-      }
+    it("charges the lookups of share IDs to the visitors of their owner", async () => {
+      const { app, shareId: revokedId } = await createSharedChat();
+      await app.call("DELETE", "/c/share");
       const shareId = await app.share("c");
-      context.mock.timers.enable({ apis: ["Date"], now: Date.now() });
+      const chargedUsers = new Set();
+      app.fetch = (target, init) => {
+        chargedUsers.add(init.headers.get("stream-user"));
+        return fetch(target, init);
+      };
+      await app.assertRefused(revokedId);
       await app.readAll(shareId);
-      context.mock.timers.tick(1000);
-      const requests = app.recordRequests();
-      const lastId = revokedIds.pop();
-      for (const id of revokedIds) await app.assertRefused(id);
-      assert.equal((await app.call("GET", `/shared/${lastId}`)).status, 429);
-      assert.equal(requests.length, 20);
-      await app.readAll(shareId);
-      context.mock.timers.tick(1000);
-      await app.assertRefused(lastId);
+      assert.equal(chargedUsers.size, 1);
+      await app.call("GET", "/c");
+      assert.equal(chargedUsers.size, 2);
+      assert.ok(!chargedUsers.has(null));
     });
 
     it("does not open a shared chat through the routes for chat IDs", async () => {

@@ -199,6 +199,7 @@ export class ChatBackend {
     const timer = setTimeout(abort, termination.hasBegun ? TERMINATING_POLL_TIMEOUT_MS : timeoutMs);
     if (this.#polls.size === 0) termination.listeners.add(this.#endPolls);
     request.signal.addEventListener("abort", abort);
+    if (request.signal.aborted) abort();
     this.#polls.add(controller);
     try {
       return await wait(controller.signal);
@@ -283,7 +284,7 @@ export class ChatBackend {
       // The visitors of all of an owner's links count as one user, so that more links give no more resources.
       return this.#serveMetered(`visitors ${user}`, request, (meter) => {
         const chat = { ...share.chat, isShared: true, meter };
-        const read = () => route({ request, query, params, user, meter, chat });
+        const read = () => route({ request, query, params, user, meter, chat }).finally(() => meter.finishLoading());
         return shares.serve(params.shareId, { ...share, chat }, read);
       });
     }

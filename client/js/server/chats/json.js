@@ -37,17 +37,18 @@ export async function readJsonObject(request, meter) {
   requireJsonContentType(request);
   let sizeBytes = 0;
   const limit = new TransformStream({
-    async transform(chunk, controller) {
+    transform(chunk, controller) {
       sizeBytes += chunk.byteLength;
       if (sizeBytes > MAX_CHAT_BYTES)
         throw new RequestError(`The request exceeds ${MAX_CHAT_BYTES / 2 ** 20} MiB.`, 413);
-      await meter.addUpload(chunk);
+      meter.addUpload(chunk);
       controller.enqueue(chunk);
     },
   });
   let body;
   try {
     const text = await new Response(request.body?.pipeThrough(limit)).text();
+    await meter.finishUpload();
     validateValueCount(text);
     body = JSON.parse(text);
   } catch (error) {

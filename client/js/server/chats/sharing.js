@@ -1,7 +1,7 @@
 // Share IDs, with which visitors read a chat without a login.
 //
 // A share ID is a signed `Share`, so a forged one costs the cluster nothing. Only the cluster knows whether a share was
-// revoked. The process therefore remembers the revoked IDs, and limits the rate at which it looks up unknown ones.
+// revoked. The process therefore remembers the revoked IDs.
 import { decodeBase64Url, encodeBase64Url, encodeHex, encodeUtf8 } from "../encoding.js";
 import { RequestError } from "./errors.js";
 import { digest } from "./store.js";
@@ -11,9 +11,8 @@ import { digest } from "./store.js";
 const MIN_SECRET_LENGTH = 32;
 /** The number of hexadecimal digits with which a share ID starts. */
 const SIGNATURE_LENGTH = 32;
-const MAX_UNKNOWN_IDS_PER_SECOND = 20;
-/** How long the result of a lookup is remembered. */
-const RESULT_TTL_MS = 60_000;
+/** How long a revoked ID is remembered. */
+const REVOKED_TTL_MS = 60_000;
 const NOT_SHARED_TEXT = "This chat does not exist, or is no longer shared.";
 
 /** The issuer and verifier of one handler's share IDs. */
@@ -21,11 +20,10 @@ export class ShareAuthority {
   #store;
   #secret;
   #prefix;
-  /** @type {Map<string, {isActive: boolean, expiresAtMs: number}>} The latest lookup of each ID, oldest first. */
-  #results = new Map();
+  /** @type {Map<string, number>} The time at which each revoked ID is forgotten, earliest first. */
+  #revokedIds = new Map();
   /** @type {Map<string, Promise<void>>} The lookups that new requests can join. */
   #admissions = new Map();
-  #unknownIds = { second: 0, count: 0 };
 
   /**
    * @param {ChatStore} store
@@ -56,7 +54,7 @@ export class ShareAuthority {
    * @param {string} shareId
    * @param {Share} share The result of `verify`.
    * @param {() => Promise<Response>} read
-   * @throws {RequestError} The ID is revoked, its chat no longer exists, or there are too many lookups.
+   * @throws {RequestError} The ID is revoked, or its chat no longer exists.
    */
   async serve(shareId, share, read) {
     await this.#admit(shareId, share);
@@ -83,8 +81,8 @@ export class ShareAuthority {
     const expected = await this.#sign(payload);
     // Comparing the digests keeps the duration from revealing the signature.
     if ((await digest(signature)) !== (await digest(expected))) throw new RequestError(NOT_SHARED_TEXT, 404);
-    this.#evictExpiredResults();
-    if (this.#results.get(shareId)?.isActive === false) throw new RequestError(NOT_SHARED_TEXT, 404);
+    this.#evictExpiredIds();
+    if (this.#revokedIds.has(shareId)) throw new RequestError(NOT_SHARED_TEXT, 404);
     const [user, chatId, nonce, version] = JSON.parse(new TextDecoder().decode(decodeBase64Url(payload)));
     return { chat: this.#store.open(user, chatId), nonce, version };
   }
@@ -107,7 +105,6 @@ export class ShareAuthority {
   async #admit(shareId, share) {
     let admission = this.#admissions.get(shareId);
     if (!admission) {
-      if (!this.#results.has(shareId)) this.#countUnknownId();
       admission = this.#requireActive(shareId, share).finally(() => this.#admissions.delete(shareId));
       this.#admissions.set(shareId, admission);
     }
@@ -119,25 +116,15 @@ export class ShareAuthority {
    * @param {Share} share
    */
   async #requireActive(shareId, share) {
-    const isActive = await this.#store.isShareActive(share);
-    this.#results.delete(shareId);
-    this.#results.set(shareId, { isActive, expiresAtMs: Date.now() + RESULT_TTL_MS });
-    if (!isActive) throw new RequestError(NOT_SHARED_TEXT, 404);
+    if (await this.#store.isShareActive(share)) return;
+    this.#revokedIds.set(shareId, Date.now() + REVOKED_TTL_MS);
+    throw new RequestError(NOT_SHARED_TEXT, 404);
   }
 
-  #evictExpiredResults() {
-    for (const [shareId, { expiresAtMs }] of this.#results) {
+  #evictExpiredIds() {
+    for (const [shareId, expiresAtMs] of this.#revokedIds) {
       if (expiresAtMs > Date.now()) return;
-      this.#results.delete(shareId);
+      this.#revokedIds.delete(shareId);
     }
-  }
-
-  #countUnknownId() {
-    const second = Math.floor(Date.now() / 1000);
-    if (second !== this.#unknownIds.second) this.#unknownIds = { second, count: 0 };
-    if (this.#unknownIds.count >= MAX_UNKNOWN_IDS_PER_SECOND) {
-      throw new RequestError("Too many shared chats are being opened. Try again.", 429);
-    }
-    this.#unknownIds.count++;
   }
 }

@@ -397,8 +397,9 @@ export class ChatStore {
    * @param {AbortSignal} [signal]
    */
   async #head(path, meter, signal) {
+    const options = { headers: await meter?.readHeaders(), signal, timeoutMs: signal && Infinity };
     try {
-      const { headers } = await this.#load("HEAD", path, { signal, timeoutMs: signal && Infinity }, meter);
+      const { headers } = await this.cluster.send("HEAD", path, options);
       return headers;
     } catch (error) {
       // The response has no body, and therefore no error code.

@@ -9,7 +9,7 @@ import { digest } from "./store.js";
 export const READ_COST_MS = 20;
 export const WRITE_COST_MS = 50;
 export const STORED_BYTES_PER_MS = 1000;
-/** A large load costs this multiple of its duration, which limits a user to a quarter of the process's time. */
+/** A large request costs this multiple of its work, which limits a user to a quarter of the process's time. */
 const LOAD_COST_FACTOR = 4;
 const BURST_MS = 10_000;
 const MAX_OPEN_REQUESTS = 100;
@@ -21,7 +21,7 @@ const LARGE_REQUEST_BYTES = 256 * 1024;
 const MAX_LARGE_LOADS = 4;
 const MAX_USER_BYTES = 256 * 2 ** 20;
 /** The limit on a user's concurrent reads without a permit. Each one can return an append of the maximum size. */
-const MAX_SMALL_READS = 4;
+const MAX_SMALL_READS = 16;
 /** The approximate memory of a parsed JSON value, in addition to its text. */
 const VALUE_BYTES = 32;
 const VALUE_STARTS = encodeUtf8(",[{");
@@ -44,12 +44,12 @@ export class RateLimiter {
   refilledAtMs = 0;
 
   /**
-   * Charge a request, and return how long it must wait, in milliseconds.
+   * Charge a request, and return how long it must wait, in milliseconds. One request alone never waits.
    * @param {number} costMs
    * @param {number} nowMs
    */
   charge(costMs, nowMs) {
-    this.refilledAtMs = Math.max(this.refilledAtMs, nowMs) + costMs;
+    this.refilledAtMs = Math.max(this.refilledAtMs, nowMs) + Math.min(costMs, BURST_MS);
     return Math.max(0, this.refilledAtMs - nowMs - BURST_MS);
   }
 }
@@ -61,6 +61,8 @@ class Usage {
   answers = 0;
   memoryBytes = 0;
   rate = new RateLimiter();
+  /** It delays only large requests, so that a user can always open, stop and delete other chats. */
+  loadRate = new RateLimiter();
   smallReads = new Semaphore(MAX_SMALL_READS);
   largeRequests = new Semaphore(1);
 
@@ -97,8 +99,9 @@ export class UserLimits {
     const nowMs = performance.now();
     if (nowMs < this.#nextEvictionMs) return;
     this.#nextEvictionMs = nowMs + BURST_MS;
-    for (const [name, { openRequests, answers, rate }] of this.#usages) {
-      if (openRequests === 0 && answers === 0 && rate.refilledAtMs <= nowMs) this.#usages.delete(name);
+    for (const [name, { openRequests, answers, rate, loadRate }] of this.#usages) {
+      const isRefilled = Math.max(rate.refilledAtMs, loadRate.refilledAtMs) <= nowMs;
+      if (openRequests === 0 && answers === 0 && isRefilled) this.#usages.delete(name);
     }
   }
 }
@@ -110,10 +113,10 @@ export class RequestMeter {
   #usage;
   #largeLoads;
   #memoryBytes = 0;
-  /** @type {number | undefined} When the work on a large request has begun. The time of an upload is not work. */
+  /** @type {number | undefined} When a large request last stopped waiting for its page or for the cluster. */
   #workStartedAtMs;
-  /** @type {Set<Semaphore>} */
-  #permits = new Set();
+  #hasUserPermit = false;
+  #hasSharedPermit = false;
   /** @type {"loading" | "loaded" | "closed"} */
   #state = "loading";
   /** @type {"none" | "reserved" | "running"} */
@@ -156,38 +159,23 @@ export class RequestMeter {
   }
 
   /**
-   * Count a piece of the request's body.
+   * Count a piece of the request's body. An upload holds no permit, because it can stall.
    * @param {Uint8Array} json
    * @throws {RequestError} The user's other requests hold too much memory.
    */
-  async addUpload(json) {
-    await this.#addJson(json);
-    if (this.isLarge) this.#workStartedAtMs = performance.now();
+  addUpload(json) {
+    this.#addMemory(estimateMemory(json));
+  }
+
+  /** Wait until the request may parse its body. */
+  async finishUpload() {
+    if (!this.isLarge) return;
+    await this.#acquireUserPermit();
+    this.#workStartedAtMs = performance.now();
   }
 
   /**
-   * Count JSON that the request is about to parse. A large request waits for the user's other large requests.
-   * @param {Uint8Array} json
-   * @throws {RequestError} The user's other requests hold too much memory.
-   */
-  async #addJson(json) {
-    const usage = this.#usage;
-    const sizeBytes = estimateMemory(json);
-    if (this.#memoryBytes + sizeBytes > LARGE_REQUEST_BYTES) {
-      await this.#acquire(usage.largeRequests);
-      // The user's earlier large requests have been charged since this one was admitted.
-      if (!this.isLarge) await this.charge(0);
-      if (this.#state === "closed") return;
-      if (usage.memoryBytes - this.#memoryBytes > MAX_USER_BYTES) {
-        throw new RequestError("Too many large chats are in use at once. Try again.", 429);
-      }
-    }
-    this.#memoryBytes += sizeBytes;
-    usage.memoryBytes += sizeBytes;
-  }
-
-  /**
-   * Read JSON from the cluster, and wait until the request may parse it.
+   * Read JSON from the cluster, and wait until the request may parse it. The loads of a request must not overlap.
    * @template {{body: Uint8Array}} Result
    * @param {() => Promise<Result>} read
    * @throws {RequestError} The user's other requests hold too much memory.
@@ -195,17 +183,18 @@ export class RequestMeter {
   async load(read) {
     // The limit on answers bounds the later reads.
     if (this.#state !== "loading") return read();
-    const smallReads = this.isLarge ? undefined : this.#usage.smallReads;
+    this.#chargeWork();
+    const smallReads = this.#hasUserPermit ? undefined : this.#usage.smallReads;
     await smallReads?.acquire();
     try {
-      const sentAtMs = performance.now();
       const result = await read();
-      const readDurationMs = performance.now() - sentAtMs;
-      await this.#addJson(result.body);
-      if (!this.isLarge) return result;
-      // An upload does not take this permit, because a slow one would delay other users.
-      await this.#acquire(this.#largeLoads);
-      this.#workStartedAtMs ??= performance.now() - readDurationMs;
+      const sizeBytes = estimateMemory(result.body);
+      if (this.#memoryBytes + sizeBytes > LARGE_REQUEST_BYTES) {
+        await this.#acquireUserPermit();
+        await this.#acquireSharedPermit();
+        this.#workStartedAtMs = performance.now();
+      }
+      this.#addMemory(sizeBytes);
       return result;
     } finally {
       smallReads?.release();
@@ -272,24 +261,44 @@ export class RequestMeter {
     if (this.#state === "closed") this.#releaseMemory();
   }
 
-  /** @param {Semaphore} semaphore */
-  async #acquire(semaphore) {
-    if (this.#permits.has(semaphore)) return;
-    await semaphore.acquire();
-    // An upload can fail while it waits.
-    if (this.#state === "closed") semaphore.release();
-    else this.#permits.add(semaphore);
+  async #acquireUserPermit() {
+    if (this.#hasUserPermit) return;
+    await this.#usage.largeRequests.acquire();
+    this.#hasUserPermit = true;
+    const delayMs = this.#usage.loadRate.charge(0, performance.now());
+    if (delayMs > 0) await sleep(delayMs);
+  }
+
+  /** Call this only after the chat's shard has responded, so that an unavailable shard does not delay other users. */
+  async #acquireSharedPermit() {
+    if (this.#hasSharedPermit) return;
+    await this.#largeLoads.acquire();
+    this.#hasSharedPermit = true;
+  }
+
+  #chargeWork() {
+    if (this.#workStartedAtMs === undefined) return;
+    const nowMs = performance.now();
+    this.#usage.loadRate.charge(LOAD_COST_FACTOR * (nowMs - this.#workStartedAtMs), nowMs);
+    this.#workStartedAtMs = undefined;
   }
 
   #releasePermits() {
-    if (this.#workStartedAtMs !== undefined) {
-      const nowMs = performance.now();
-      // The upper bound keeps an outage during a load from locking the user out.
-      this.#usage.rate.charge(Math.min(LOAD_COST_FACTOR * (nowMs - this.#workStartedAtMs), BURST_MS), nowMs);
-      this.#workStartedAtMs = undefined;
+    this.#chargeWork();
+    if (this.#hasUserPermit) this.#usage.largeRequests.release();
+    if (this.#hasSharedPermit) this.#largeLoads.release();
+    this.#hasUserPermit = false;
+    this.#hasSharedPermit = false;
+  }
+
+  /** @param {number} sizeBytes */
+  #addMemory(sizeBytes) {
+    const otherBytes = this.#usage.memoryBytes - this.#memoryBytes;
+    this.#memoryBytes += sizeBytes;
+    this.#usage.memoryBytes += sizeBytes;
+    if (this.isLarge && otherBytes > MAX_USER_BYTES) {
+      throw new RequestError("Too many large chats are in use at once. Try again.", 429);
     }
-    for (const semaphore of this.#permits) semaphore.release();
-    this.#permits.clear();
   }
 
   #releaseMemory() {

@@ -50,8 +50,11 @@ export class ChatWatcher {
   async #run() {
     this.#watch = new AbortController();
     const { signal } = this.#watch;
+    const onRetry = (/** @type {Error} */ error) => console.warn(`retrying the watch of the chats: ${error.message}`);
     try {
-      for await (const event of this.#cluster.connect().follow(WATCHED_PREFIX, { include: "changes", signal })) {
+      for await (const event of this.#cluster
+        .connect({ onRetry })
+        .follow(WATCHED_PREFIX, { include: "changes", signal })) {
         if (event.type === "listed") this.#wakeAll();
         else this.#reportChange(event.path);
       }

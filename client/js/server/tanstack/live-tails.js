@@ -2,6 +2,7 @@
 // sends no request to the cluster.
 import { ReadError } from "../../connection/errors.js";
 import { Notification } from "../chats/notification.js";
+import { READ_COST_MS } from "../chats/user-limits.js";
 
 /** @import { ChatStore, MeteredChat } from "../chats/store.js" */
 /** @import { Event } from "./events.js" */
@@ -34,7 +35,7 @@ export async function readEvents(store, chat, offset, signal) {
 /** The live reads of one handler. */
 export class LiveTails {
   #store;
-  /** @type {Map<string, LiveTail>} */
+  /** @type {Map<string, Set<LiveTail>>} */
   #tails = new Map();
 
   /** @param {ChatStore} store */
@@ -53,28 +54,40 @@ export class LiveTails {
     // The owner must not depend on a read that is charged to visitors.
     const key = JSON.stringify([chat.path, chat.isShared]);
     for (;;) {
-      if (!this.#tails.get(key)?.has(offset)) {
+      if (!this.#findTail(key, offset)) {
         const page = await readEvents(this.#store, chat, offset, signal);
         if (page.events.length > 0) return page;
         offset = page.nextOffset;
       }
-      const page = await this.#openTail(key, chat, offset).read(offset, signal);
+      const tail = this.#findTail(key, offset) ?? this.#openTail(key, chat, offset);
+      const page = await tail.read(offset, signal);
       if (page.events.length > 0) return page;
+      await chat.meter.charge(READ_COST_MS);
     }
   }
 
   /**
-   * Return a live read that has an offset. It replaces one that does not.
+   * Return the oldest live read that has an offset. The others then lose their polls, and end.
+   * @param {string} key
+   * @param {string} offset
+   */
+  #findTail(key, offset) {
+    return [...(this.#tails.get(key) ?? [])].find((tail) => tail.has(offset));
+  }
+
+  /**
    * @param {string} key
    * @param {MeteredChat} chat
    * @param {string} offset
    */
   #openTail(key, chat, offset) {
-    const existing = this.#tails.get(key);
-    if (existing?.has(offset)) return existing;
-    existing?.end();
-    const tail = new LiveTail(offset, () => this.#tails.delete(key));
-    this.#tails.set(key, tail);
+    const tails = this.#tails.get(key) ?? new Set();
+    const tail = new LiveTail(offset, () => {
+      tails.delete(tail);
+      if (tails.size === 0) this.#tails.delete(key);
+    });
+    tails.add(tail);
+    this.#tails.set(key, tails);
     tail.follow(this.#store, chat);
     return tail;
   }
@@ -120,7 +133,7 @@ class LiveTail {
       if (offset === this.#nextOffset) await notification.wait(signal);
     } finally {
       this.#waiters.delete(notification);
-      if (this.#waiters.size === 0) this.#lingerTimer = setTimeout(() => this.end(), LINGER_MS);
+      if (this.#waiters.size === 0) this.#lingerTimer = setTimeout(() => this.#end(), LINGER_MS);
     }
     const events = [];
     for (let page = this.#pages.get(offset); page; page = this.#pages.get(page.nextOffset)) events.push(...page.events);
@@ -139,12 +152,12 @@ class LiveTail {
     } catch (error) {
       // A plain read tells a deletion from a compaction.
       const isGone = error instanceof ReadError && [404, 410].includes(error.status);
-      this.end(isGone ? undefined : error);
+      this.#end(isGone ? undefined : error);
     }
   }
 
   /** @param {unknown} [error] */
-  end(error) {
+  #end(error) {
     if (this.#reading.signal.aborted) return;
     this.#reading.abort();
     for (const notification of this.#waiters) notification.notify(error);

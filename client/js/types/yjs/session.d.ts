@@ -24,8 +24,8 @@ export type YjsOptions = {
     awareness?: Awareness;
     /**
      * Whether to create the document if it is missing at the start. By default, it is created
-     * unless `doc` is a copy, which would bring a deleted document back. `doc` is a copy if an earlier session has
-     * loaded it, or if it has content from another `Y.Doc`.
+     * unless `doc` is a copy: a session has loaded a document of this name into it. A copy of a deleted document fails
+     * with status 404, even if the name is in use again. Pass true to upload such a copy anyway.
      */
     create?: boolean;
     /**
@@ -77,8 +77,8 @@ export type YjsSession = {
  * @property {Y.Doc} doc The local document. It may already have content, for example from IndexedDB.
  * @property {Awareness} [awareness] The names and cursors to exchange with the other participants.
  * @property {boolean} [create] Whether to create the document if it is missing at the start. By default, it is created
- *   unless `doc` is a copy, which would bring a deleted document back. `doc` is a copy if an earlier session has
- *   loaded it, or if it has content from another `Y.Doc`.
+ *   unless `doc` is a copy: a session has loaded a document of this name into it. A copy of a deleted document fails
+ *   with status 404, even if the name is in use again. Pass true to upload such a copy anyway.
  * @property {boolean} [readOnly] Whether to only read the document, and never to create or change it. Pass true if the
  *   token lacks the `append` scope, because Yjs and editors can make changes of their own.
  * @property {(state: YjsState, error?: Error) => void} [onStateChange] Receives each new state, and with `failed` the

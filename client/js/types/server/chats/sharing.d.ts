@@ -19,7 +19,7 @@ export declare class ShareAuthority {
      * @param {string} shareId
      * @param {Share} share The result of `verify`.
      * @param {() => Promise<Response>} read
-     * @throws {RequestError} The ID is revoked, its chat no longer exists, or there are too many lookups.
+     * @throws {RequestError} The ID is revoked, or its chat no longer exists.
      */
     serve(shareId: string, share: Share, read: () => Promise<Response>): Promise<Response>;
     /**

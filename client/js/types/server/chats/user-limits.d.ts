@@ -12,7 +12,7 @@ export declare class RateLimiter {
     /** The time at which the whole burst is available again. */
     refilledAtMs: number;
     /**
-     * Charge a request, and return how long it must wait, in milliseconds.
+     * Charge a request, and return how long it must wait, in milliseconds. One request alone never waits.
      * @param {number} costMs
      * @param {number} nowMs
      */
@@ -27,6 +27,8 @@ declare class Usage {
     answers: number;
     memoryBytes: number;
     rate: RateLimiter;
+    /** It delays only large requests, so that a user can always open, stop and delete other chats. */
+    loadRate: RateLimiter;
     smallReads: Semaphore;
     largeRequests: Semaphore;
     /** @param {string} name */
@@ -68,13 +70,15 @@ export declare class RequestMeter {
      */
     chargeAppend(sizeBytes: number): Promise<void>;
     /**
-     * Count a piece of the request's body.
+     * Count a piece of the request's body. An upload holds no permit, because it can stall.
      * @param {Uint8Array} json
      * @throws {RequestError} The user's other requests hold too much memory.
      */
-    addUpload(json: Uint8Array): Promise<void>;
+    addUpload(json: Uint8Array): void;
+    /** Wait until the request may parse its body. */
+    finishUpload(): Promise<void>;
     /**
-     * Read JSON from the cluster, and wait until the request may parse it.
+     * Read JSON from the cluster, and wait until the request may parse it. The loads of a request must not overlap.
      * @template {{body: Uint8Array}} Result
      * @param {() => Promise<Result>} read
      * @throws {RequestError} The user's other requests hold too much memory.
