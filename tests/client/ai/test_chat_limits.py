@@ -138,7 +138,8 @@ async def test_debt_outlasts_its_request_and_delays_only_its_user() -> None:
 async def test_message_is_stored_only_when_rate_allows_its_size(backend: type[Helper], monkeypatch: Any) -> None:
     monkeypatch.setattr(chat_limits, "STORED_BYTE_COST_S", 0.001)
     async with open_backend(backend) as chats:
-        sending = asyncio.create_task(send(chats, "chat", "x" * 15_000))
+        await send(chats, "first", "x" * 8_000)
+        sending = asyncio.create_task(send(chats, "chat", "x" * 8_000))
         await wait_until_idle()
         assert await chats.messages("chat", tenant="ann") == []
         assert (await sending).status_code < 300
@@ -243,19 +244,24 @@ async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]
 async def test_process_limits_only_large_loads() -> None:
     limits = ChatLimits()
 
-    async def upload(user: str, body: str) -> None:
+    async def read(user: str, path: str) -> None:
         async with limits.admit(user, 0) as meter:
-            await meter.charge_upload(body)
+            await meter.read(client.stream(path))
 
-    async with AsyncExitStack() as handlers:
-        for index in range(chat_limits.MAX_LARGE_LOADS):
-            meter = await handlers.enter_async_context(limits.admit(str(index), 0))
-            await meter.charge_upload(LARGE_TEXT)
-        large = asyncio.create_task(upload("ann", LARGE_TEXT))
-        await wait_until_idle()
-        await upload("bob", "small")
-        assert not large.done()
-    await large
+    async with virtual_time_client() as client:
+        for path, text in {"large": LARGE_TEXT, "small": "x"}.items():
+            await client.stream(path, content_type="text/plain").create(body=text)
+        async with AsyncExitStack() as handlers:
+            for index in range(chat_limits.MAX_LARGE_LOADS):
+                meter = await handlers.enter_async_context(limits.admit(str(index), 0))
+                await meter.read(client.stream("large"))
+            large = asyncio.create_task(read("ann", "large"))
+            await wait_until_idle()
+            await read("bob", "small")
+            async with limits.admit("bob", 0) as meter:
+                await meter.charge_upload(LARGE_TEXT)
+            assert not large.done()
+        await large
 
 
 async def test_user_occupies_one_thread(monkeypatch: Any) -> None:
