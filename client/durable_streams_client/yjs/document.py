@@ -157,11 +157,20 @@ async def ensure_document(stream: Stream, retry_timeout_s: float = inf) -> None:
 
 
 async def read_all_pages(stream: Stream, retry_timeout_s: float = inf) -> AsyncIterator[Page]:
-    """Yield the pages from the start to the current tail. An empty document yields one empty page."""
+    """Yield the pages from the start to the current tail. An empty document yields one empty page.
+
+    Raises:
+        DurableStreamError: A read failed, or a page has no stream ID.
+    """
     offset = START
     has_more = True
     while has_more:
         page = await call_with_retries(partial(stream.read, offset), retry_timeout_s)
+        if not page.stream_id:
+            raise DurableStreamError(
+                f"cannot read document {stream.path!r}: the response lacks the Stream-Id header; "
+                "a proxy must forward it"
+            )
         yield page
         offset = page.next_offset
         has_more = not page.up_to_date
@@ -185,13 +194,11 @@ async def append_updates(
 ) -> None:
     """Append updates to a document, unless it was recreated since a read reported ``stream_id``.
 
-    Yjs updates are idempotent within one document. If the server reports no stream ID, they are not resent after an
-    ambiguous failure, because they could reach a recreated document.
+    Yjs updates are idempotent within one document, so they are resent after an ambiguous failure.
     """
-    expected_stream_id = stream_id or None
-    request = AppendRequest(name, lib0.frame(merge_all(updates)), BINARY_TYPE, expected_stream_id=expected_stream_id)
+    request = AppendRequest(name, lib0.frame(merge_all(updates)), BINARY_TYPE, expected_stream_id=stream_id)
     append = partial(client.session.transport.begin_append, request, ATTEMPT_TIMEOUT_S)
-    await call_with_retries(append, retry_timeout_s, is_idempotent=expected_stream_id is not None)
+    await call_with_retries(append, retry_timeout_s)
 
 
 async def call_with_retries(

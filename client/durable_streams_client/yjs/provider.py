@@ -222,7 +222,11 @@ class YjsProvider:
         if not read_sources(self._doc, self._path):
             # An unknown outcome is not final here: the provider starts over, as a new provider would.
             await call_with_retries(partial(ensure_document, self._stream), inf)
-        await self._load()
+        try:
+            await self._load()
+        except StreamNotFoundError:
+            self._check_sources()  # The server's advice to create the document does not apply to a copy.
+            raise
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._receive_loop())
@@ -257,8 +261,8 @@ class YjsProvider:
         """Raise StreamNotFoundError if the local document has content from another document of the same name."""
         if not read_sources(self._doc, self._path) <= self._server_sources:
             raise StreamNotFoundError(
-                f"cannot synchronize document {self._path!r}: the local copy came from a deleted document of the "
-                "same name; to save its content, open it under another name"
+                f"cannot synchronize document {self._path!r}: the local copy came from another document of this "
+                "name, which the server does not have; to save its content, open it under another name"
             )
 
     async def _receive_loop(self) -> None:

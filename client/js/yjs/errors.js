@@ -3,7 +3,7 @@
 /** @type {Record<number, string>} By status. */
 const HINTS = {
   403: " (a viewer needs the option `readOnly: true`)",
-  404: " (to save local content, connect it under another name, or under this one with the option `create: true`)",
+  404: " (to save local content, connect it under another name)",
   410: " (it was recreated or restored; connect again with the same Y.Doc)",
 };
 

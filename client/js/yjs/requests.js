@@ -17,8 +17,8 @@ export class DocumentClient {
   /** Aborted and replaced when the live reads recover. A request from before may hang on a dead connection. */
   #recovery = new AbortController();
   #stopped = new AbortController();
-  /** @type {string | null} The ID of the document that was read first. Updates are stored only in that document. */
-  #streamId = null;
+  /** The ID of the document that was read first. Updates are stored only in that document. */
+  #streamId = "";
   #connection;
   #transport;
   #label;
@@ -59,9 +59,9 @@ export class DocumentClient {
     return this.#failing.size > 0 || this.#connection.state === "reconnecting";
   }
 
-  /** The ID of the document that was read. It is empty if the server has not reported one. */
+  /** The ID of the document that was read. It is empty until the first read has succeeded. */
   get streamId() {
-    return this.#streamId ?? "";
+    return this.#streamId;
   }
 
   /** End all requests. */
@@ -76,8 +76,7 @@ export class DocumentClient {
 
   /** @param {Uint8Array<ArrayBuffer>} body */
   async append(body) {
-    const headers = new Headers(BINARY);
-    if (this.#streamId) headers.set("stream-expected-id", this.#streamId);
+    const headers = { ...BINARY, "stream-expected-id": this.#streamId };
     await this.#request("save", new URLSearchParams(), { method: "POST", headers, body });
   }
 
@@ -89,7 +88,12 @@ export class DocumentClient {
     if (!query.has("live")) query.set("paged", "true");
     // A cached page could belong to a deleted document.
     const response = await this.#request("read", query, { cache: "no-store" });
-    if (!query.has("awareness")) this.#streamId ??= response.headers.get("stream-id");
+    if (query.has("awareness")) return response;
+    this.#streamId ||= response.headers.get("stream-id") ?? "";
+    if (!this.#streamId) {
+      const hint = "a proxy must forward it, and list it in Access-Control-Expose-Headers";
+      throw new Error(`cannot read ${this.#label}: the response lacks the Stream-Id header (${hint})`);
+    }
     return response;
   }
 

@@ -28,9 +28,9 @@ const PROVIDER_ORIGIN = "server";
  * @property {string} name The document's name: ASCII letters, digits, `_`, `-` and `/`.
  * @property {Y.Doc} doc The local document. It may already have content, for example from IndexedDB.
  * @property {Awareness} [awareness] The names and cursors to exchange with the other participants.
- * @property {boolean} [create] Whether to create the document if it is missing at the start. By default, it is created
- *   unless `doc` is a copy: a session has loaded a document of this name into it. A copy of a deleted document fails
- *   with status 404, even if the name is in use again. Pass true to upload such a copy anyway.
+ * @property {boolean} [create] Whether to create the document if it is missing at the start. The default is true.
+ *   It has no effect if `doc` is a copy, which means that a session has loaded a document of this name into it. A copy
+ *   of a deleted document fails with status 404, even if the name is in use again.
  * @property {boolean} [readOnly] Whether to only read the document, and never to create or change it. Pass true if the
  *   token lacks the `append` scope, because Yjs and editors can make changes of their own.
  * @property {(state: YjsState, error?: Error) => void} [onStateChange] Receives each new state, and with `failed` the
@@ -189,9 +189,9 @@ class Session {
     if (this.#isStopped) return ignoreRequest(init);
     try {
       if (init.method === "PUT") {
-        const { doc, create, readOnly } = this.#options;
+        const { doc, create = true, readOnly } = this.#options;
         const isDraft = readSources(doc, this.#path).length === 0;
-        if ((create ?? isDraft) && !readOnly) await this.#client.create();
+        if (create && isDraft && !readOnly) await this.#client.create();
         return new Response();
       }
       // Without a redirect, the provider reads from the start, which includes the snapshot.
@@ -232,11 +232,10 @@ class Session {
 
   /** Fail if `doc` has content from another document of the same name. */
   #stopIfReplaced() {
-    const { doc, create, readOnly } = this.#options;
-    if (create && !readOnly) return;
+    const { doc } = this.#options;
     const serverSources = readSources(this.#replica, this.#path);
     if (readSources(doc, this.#path).every((source) => serverSources.includes(source))) return;
-    const message = "the local copy came from a deleted document of the same name";
+    const message = "the local copy came from another document of this name";
     const problem = { status: 404, code: "document_replaced", message };
     this.#stop(new DocumentError(`synchronize document ${this.#path}`, problem));
   }

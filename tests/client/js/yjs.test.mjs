@@ -29,6 +29,8 @@ class Page {
   writes = [];
   /** Returns a response that replaces the server's, or undefined. */
   intercept = () => undefined;
+  /** A response header that the network removes. */
+  hiddenHeader = "";
   requestCount = 0;
   tokenCount = 0;
   #minValidToken = 1;
@@ -91,7 +93,10 @@ class Page {
     }
     const response = await plainFetch(url, { ...init, headers, signal: request.signal });
     if (isWrite && this.network === "lossy") throw new TypeError("the response was lost");
-    return response;
+    if (!this.hiddenHeader) return response;
+    const filtered = new Response(response.body, response);
+    filtered.headers.delete(this.hiddenHeader);
+    return filtered;
   }
 }
 
@@ -244,10 +249,18 @@ test("does not bring a deleted document back", async () => {
   }
   for (const doc of [offline.doc, copy(offline.doc)]) await assert.rejects(open("deleted", { doc }), { status: 404 });
   await assert.rejects(open("deleted", { create: false }), { status: 404 });
+  await assert.rejects(open("deleted", { doc: offline.doc, create: true }), { status: 404 });
   assert.equal(await administer("HEAD", "deleted"), 404);
+});
 
-  await open("deleted", { doc: offline.doc, create: true });
-  assert.equal(`${(await open("deleted")).text}`, "private");
+test("fails without a record or an upload if a proxy hides Stream-Id", async () => {
+  const page = new Page("hidden-id");
+  page.hiddenHeader = "stream-id";
+  page.text.insert(0, "draft");
+  await assert.rejects(page.session.whenSynced(), /lacks the Stream-Id header/);
+  assert.equal(`${(await open("hidden-id")).text}`, "");
+  await open("hidden-id", { doc: page.doc });
+  assert.equal(`${(await open("hidden-id")).text}`, "draft");
 });
 
 for (const [index, { title, isSaved, requests, isLate, isRenamed, isAccepted, stored }] of copyCases.entries()) {
@@ -296,7 +309,7 @@ test("accepts a store that two tabs have written", async () => {
   assert.deepEqual(page.writes, []);
 });
 
-test("keeps a viewer's copy apart from a new document, until an editor uploads the old one", async () => {
+test("keeps a copy apart from a new document, whatever the options are", async () => {
   const author = await open("replaced");
   author.text.insert(0, "old");
   await author.session.close();
@@ -313,12 +326,8 @@ test("keeps a viewer's copy apart from a new document, until an editor uploads t
   Y.applyUpdate(late.doc, Y.encodeStateAsUpdate(viewer.doc));
   assert.equal(late.session.state, "failed");
 
-  await open("replaced", { doc: author.doc, create: true });
-  await open("replaced", { doc: viewer.doc, readOnly: true });
-  assert.match(`${viewer.text}`, /^(oldnew|newold)$/);
-  await until(() => `${visitor.text}` === `${viewer.text}`);
-  visitor.text.insert(0, "a");
-  await visitor.session.whenSynced();
+  await assert.rejects(open("replaced", { doc: author.doc, create: true }), /another document of this name/);
+  assert.equal(`${(await open("replaced")).text}`, "new");
 });
 
 test("does not write to a recreated document", async () => {

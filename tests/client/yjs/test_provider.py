@@ -13,7 +13,13 @@ import httpx
 import pytest
 from pycrdt import Awareness, Doc, Text, UndoManager
 
-from durable_streams_client.errors import ClientClosedError, OutcomeUnknownError, StreamNotFoundError, UnavailableError
+from durable_streams_client.errors import (
+    ClientClosedError,
+    DurableStreamError,
+    OutcomeUnknownError,
+    StreamNotFoundError,
+    UnavailableError,
+)
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from durable_streams_client.yjs import provider as module
@@ -120,7 +126,7 @@ async def test_uploads_stored_copy_unless_its_document_was_deleted(url: str, cas
         participant.provider.open()
         await participant.provider.wait_synced()
     participant.doc.apply_update(original.doc.get_update())
-    with contextlib.nullcontext() if case["isAccepted"] else pytest.raises(StreamNotFoundError):
+    with contextlib.nullcontext() if case["isAccepted"] else pytest.raises(StreamNotFoundError, match="local copy"):
         async with participant.provider:
             await participant.provider.wait_synced()
     assert str(participant.text) == "ab"
@@ -139,7 +145,7 @@ async def test_keeps_copy_apart_from_new_document_until_old_one_is_uploaded(url:
     async with visitor.provider:
         visitor.text += "new"
         await visitor.provider.wait_synced()
-        with pytest.raises(StreamNotFoundError, match="came from a deleted document"):
+        with pytest.raises(StreamNotFoundError, match="another document of this name"):
             async with YjsProvider(copy, url, name) as provider:
                 await provider.wait_synced()
         assert str(get_text(copy)) == "old"
@@ -151,6 +157,30 @@ async def test_keeps_copy_apart_from_new_document_until_old_one_is_uploaded(url:
     async with YjsProvider(copy, url, name) as provider:
         await provider.wait_synced()
     assert str(get_text(copy)) in ("oldnew!", "newold!")
+
+
+async def test_fails_without_record_or_upload_if_proxy_hides_stream_id(url: str) -> None:
+    send = httpx.AsyncClient.send
+
+    async def send_and_hide(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:
+        response = await send(client, request, **options)
+        response.headers.pop("stream-id", None)
+        return response
+
+    name = next(_names)
+    participant = Participant(url, name)
+    participant.text += "draft"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(httpx.AsyncClient, "send", send_and_hide)
+        with pytest.raises(DurableStreamError, match="lacks the Stream-Id header"):
+            async with participant.provider:
+                await participant.provider.wait_synced()
+        with pytest.raises(DurableStreamError, match="lacks the Stream-Id header"):
+            await read_stored_text(url, name)
+    assert await read_stored_text(url, name) == ""
+    async with YjsProvider(participant.doc, url, name) as provider:
+        await provider.wait_synced()
+    assert await read_stored_text(url, name) == "draft"
 
 
 async def test_opening_a_document_writes_nothing(url: str) -> None:
