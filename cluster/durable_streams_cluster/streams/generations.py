@@ -14,8 +14,8 @@ MAX_LOST_GENERATIONS = 10**13
 
 At 10,000 new generations per second, reaching it takes 45 days on one of several shards, whose numbers step by 256.
 """
-SEED_EPOCH_MS = 1_767_225_600_000
-"""The wall time from which ``seed_counters`` counts: 2026-01-01T00:00:00Z."""
+SEED_EPOCH_MS = 1_750_000_000_000
+"""The wall time from which ``seed_counters`` counts, in June 2025. Earlier times wrap to the end of the range."""
 SEED_RANGE = 3 * 10**15
 """The number of microseconds (95 years) after which seeds wrap, which leaves room for hundreds of recoveries."""
 
@@ -28,7 +28,7 @@ def seed_counters(state: GroupState, wall_ms: int) -> GroupState:
     """
     if state.next_stream_id > 1:
         return state
-    seed = max(0, wall_ms - SEED_EPOCH_MS) * 1000 % SEED_RANGE
+    seed = (wall_ms - SEED_EPOCH_MS) * 1000 % SEED_RANGE
     return replace(raise_generation_floor(state, seed), next_stream_id=seed + 1)
 
 
@@ -72,6 +72,9 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
 
     The group skips as many stream IDs, because clients, and forks and pins on other shards, may refer to lost streams.
 
+    Both skips start above every possible seed. A lost entry may have seeded this group, or the shard that held
+    the source of a lost fork.
+
     Args:
         state: The state in the surviving data directory.
         jitter: A random number below ``MAX_LOST_GENERATIONS``. It separates two recoveries from copies of the same
@@ -81,11 +84,12 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
         ValueError: The generations are exhausted, which takes hundreds of recoveries.
     """
     assert 0 <= jitter < MAX_LOST_GENERATIONS
-    floor = state.generation_floor + 1 + MAX_LOST_GENERATIONS + jitter
+    skipped = 1 + MAX_LOST_GENERATIONS + jitter
+    floor = max(state.generation_floor, SEED_RANGE) + skipped
     # Fencing tokens start at the floor, and they are JSON numbers.
     if floor + MAX_LOST_GENERATIONS > MAX_SAFE_INTEGER:
         raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
-    next_stream_id = state.next_stream_id + floor - state.generation_floor
+    next_stream_id = max(state.next_stream_id, SEED_RANGE) + skipped
     return mark_lost(replace(state, next_stream_id=next_stream_id), floor)
 
 

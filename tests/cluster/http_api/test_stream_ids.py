@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.streams.generations import SEED_EPOCH_MS
 from tests.cluster.features.yjs.test_auth import DOC, AuthenticatedYjsApp
 from tests.regression.http_helpers import get, put, response_offset
 from tests.support.virtual_time_node import start_node
@@ -16,8 +15,7 @@ CONTENT = "content-type: application/octet-stream\n\n\\x02\\0\\0"
 PRODUCER = "producer-id: p\nproducer-epoch: 0"
 
 
-async def test_rejects_offset_of_wiped_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.support.virtual_time_node.WALL_START_MS", SEED_EPOCH_MS)
+async def test_rejects_offset_of_wiped_deployment() -> None:
     old = await start_node()
     offset = response_offset(await put(old, "s", "old"))
     await asyncio.sleep(1)

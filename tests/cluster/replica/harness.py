@@ -19,6 +19,7 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Command, Create, estimate_size
+from durable_streams_cluster.streams.generations import SEED_EPOCH_MS
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
 
 _run_ids = itertools.count(1)
@@ -84,7 +85,7 @@ class Node:
         for batch in batches or ():
             self._write(batch)
         self.monotonic_ms = monotonic_ms
-        self.wall_ms = 1_000_000
+        self.wall_ms = SEED_EPOCH_MS  # Generations and stream IDs start at 1.
         self.synced = len(self.batches)
         self.outcomes: dict[object, Outcome | RetryableRejection] = {}
         self.conf_results: dict[object, ConfChangeResult] = {}

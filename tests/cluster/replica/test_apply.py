@@ -96,4 +96,4 @@ def test_state_hash_of_first_level_is_unchanged() -> None:
         store.commit()
     applier.hashes.finish_entry(Index(WINDOW_ENTRIES))
     (window,) = applier.hashes.compare([], is_leader=True)
-    assert window.crc == 1_895_025_049
+    assert window.crc == 1_924_080_499

@@ -16,7 +16,7 @@ from durable_streams_cluster.replica.unsafe_recovery import (
 )
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Create, Hold
-from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
+from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS, SEED_RANGE
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from durable_streams_cluster.streams.packing import build_pack
@@ -186,7 +186,7 @@ def test_lost_offset_is_gone_and_never_reused() -> None:
     assert locate(node, "a", lost) is read.OffsetStatus.GONE, "a different append ends at this position"
     outcome = node.commit(append("a", b" more"))
     assert isinstance(outcome, Appended)
-    assert outcome.next_offset == Offset(MAX_LOST_GENERATIONS + 3, 15)
+    assert outcome.next_offset == Offset(SEED_RANGE + MAX_LOST_GENERATIONS + 2, 15)
     assert locate(node, "a", lost) is read.OffsetStatus.GONE
     assert locate(node, "a", outcome.next_offset) is read.OffsetStatus.BOUNDARY
 
@@ -198,7 +198,7 @@ def test_restore_drops_unapplied_entries_and_holds_and_exceeds_every_floor() -> 
     cluster.partitioned = {"n1"}
     cluster.nodes["n1"].propose(append("a", b"unapplied"))
     cluster.settle()
-    other_floor = 5 * MAX_LOST_GENERATIONS
+    other_floor = SEED_RANGE + 5 * MAX_LOST_GENERATIONS
     node = recover(cluster.nodes["n1"], restore_point=RestorePoint("b-1", other_floor)).boot()
     assert node.content("a") == b""
     state = node.replica.store.group_state()

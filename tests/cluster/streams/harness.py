@@ -61,7 +61,7 @@ class Machine:
         self.kv = MemoryKv()
         self.store = StreamStore(self.kv)
         self.cluster_ms = 1_000
-        self.wall_ms = 1_000_000
+        self.wall_ms = generations.SEED_EPOCH_MS  # Generations and stream IDs start at 1.
         self.woken: list[str] = []
         self._step_length = step_length
         self._batch = WriteBatch()

@@ -18,9 +18,9 @@ MAX_RECOVERABLE_FLOOR = MAX_SAFE_INTEGER - 3 * MAX_LOST_GENERATIONS
 
 
 def test_new_floor_is_above_all_lost_generations() -> None:
-    state = skip_lost_generations(GroupState(7, 41), 0)
-    floor = 42 + MAX_LOST_GENERATIONS
-    assert state == GroupState(8 + MAX_LOST_GENERATIONS, floor, floor, fencing_floor=floor)
+    state = skip_lost_generations(GroupState(SEED_RANGE + 7, SEED_RANGE + 41), 0)
+    floor = SEED_RANGE + 42 + MAX_LOST_GENERATIONS
+    assert state == GroupState(SEED_RANGE + 8 + MAX_LOST_GENERATIONS, floor, floor, fencing_floor=floor)
     assert (
         skip_lost_generations(state, 3).highest_lost_generation
         == state.highest_lost_generation + MAX_LOST_GENERATIONS + 4
@@ -42,6 +42,22 @@ def test_only_first_stream_seeds_counters() -> None:
     assert stream_id == 256_003
     assert state.generation_floor == 256_000
     assert seed_counters(state, SEED_EPOCH_MS + 10**6) == state
+
+
+@pytest.mark.parametrize("wall_ms", [0, SEED_EPOCH_MS - 1, SEED_EPOCH_MS, 2**62])
+def test_seed_changes_with_any_clock(wall_ms: int) -> None:
+    old = seed_counters(GroupState(), wall_ms)
+    new = seed_counters(GroupState(), wall_ms + 1)
+    assert abs(new.generation_floor - old.generation_floor) >= 1000
+    assert abs(new.next_stream_id - old.next_stream_id) >= 1000
+
+
+@pytest.mark.parametrize("survivor", [GroupState(), GroupState(7, 41)], ids=["empty", "seeded earlier"])
+def test_recovery_skips_highest_lost_seed(survivor: GroupState) -> None:
+    lost = seed_counters(GroupState(), SEED_EPOCH_MS - 1)
+    state = seed_counters(skip_lost_generations(survivor, 0), SEED_EPOCH_MS)
+    assert state.generation_floor > lost.generation_floor + MAX_LOST_GENERATIONS
+    assert state.next_stream_id > lost.next_stream_id + MAX_LOST_GENERATIONS
 
 
 @pytest.mark.parametrize("wall_ms", [0, SEED_EPOCH_MS + SEED_RANGE // 1000 - 1, 2**62])

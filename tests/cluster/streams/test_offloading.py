@@ -14,12 +14,13 @@ from durable_streams_cluster.storage.snapshot import SnapshotExport
 from durable_streams_cluster.storage.stream_reader import BlockMissing
 from durable_streams_cluster.streams import blocks, offloading, packing, read
 from durable_streams_cluster.streams import commands as c
+from durable_streams_cluster.streams.generations import SEED_EPOCH_MS
 from durable_streams_cluster.streams.objects import BlockId, ColdExtent, ObjectRow, PrefixClaim
 from tests.cluster.storage.crashes import ManualClock, reopen
 from tests.cluster.streams.test_packing_model import PATHS, Entry, Replica, draw_command, observe, start_reads
 from tests.support.generators import run_to_completion
 
-STAMP = c.Stamp(10**6, 10**6)
+STAMP = c.Stamp(10**6, SEED_EPOCH_MS)
 CLAIM = PrefixClaim("p", "url", "c-1")
 
 
