@@ -1,6 +1,6 @@
 """No client mistakes a new stream for the one that it knew, however the stream was replaced.
 
-The clients are suspended during each event, and the new stream gets appends of the same sizes as the old one. A client
+The readers are suspended during each event, and the new stream gets appends of the same sizes as the old one. A client
 process prints JSON lines: first the names of its ``clients``, and then each ``keys`` that one shows, or its ``error``.
 """
 
@@ -18,7 +18,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from durable_streams_client import RetentionGoneError
+from durable_streams_client import BadRequestError, RetentionGoneError, SequenceGapError
 from durable_streams_client.sync import Client
 from tests.support import npm
 from tests.support.cluster_process import free_base_port
@@ -27,10 +27,15 @@ from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environm
 pytestmark = pytest.mark.integration
 
 CLI = [sys.executable, "-m", "durable_streams_client.cli"]
-OLD_KEYS = ["old-1", "old-2"]
-NEW_KEYS = ["new-1", "new-2", "new-3"]
+OLD_KEYS = ["old-1", "old-2", "old-3", "old-4"]
+"""The event appends the first key, and each of the three producers appends another."""
+NEW_KEYS = ["new-1", "new-2", "new-3", "new-4", "new-5"]
 CLEAR_ERROR = re.compile("404|410|StreamNotFoundError|RetentionGoneError|BadRequestError: .*deployment")
 TTL_S = 20
+
+
+def build_upsert(key: str) -> dict[str, object]:
+    return {"type": "row", "key": key, "value": {"id": key}, "headers": {"operation": "upsert"}}
 
 
 class Deployment:
@@ -69,8 +74,7 @@ class Deployment:
     def fill(self, keys: list[str], headers: dict[str, str] | None = None) -> None:
         assert self.request("PUT", [], headers).status_code == 201
         for key in keys:
-            event = {"type": "row", "key": key, "value": {"id": key}, "headers": {"operation": "upsert"}}
-            self.request("POST", event).raise_for_status()
+            self.request("POST", build_upsert(key)).raise_for_status()
 
 
 # Each event creates the old stream, yields while the clients read it, and then removes it. It always stops the server,
@@ -79,7 +83,7 @@ class Deployment:
 
 def deletion(deployment: Deployment) -> Iterator[None]:
     deployment.serve("data")
-    deployment.fill(OLD_KEYS)
+    deployment.fill(OLD_KEYS[:1])
     yield
     deployment.stop()
     deployment.serve("data")
@@ -88,7 +92,7 @@ def deletion(deployment: Deployment) -> Iterator[None]:
 
 def expiry(deployment: Deployment) -> Iterator[None]:
     deployment.serve("data")
-    deployment.fill(OLD_KEYS, {"Stream-TTL": str(TTL_S)})
+    deployment.fill(OLD_KEYS[:1], {"Stream-TTL": str(TTL_S)})
     yield
     deployment.stop()
     deployment.serve("data")
@@ -97,7 +101,7 @@ def expiry(deployment: Deployment) -> Iterator[None]:
 
 def wipe(deployment: Deployment) -> Iterator[None]:
     deployment.serve("data")
-    deployment.fill(OLD_KEYS)
+    deployment.fill(OLD_KEYS[:1])
     yield
     deployment.stop()
     deployment.serve("empty")
@@ -106,7 +110,7 @@ def wipe(deployment: Deployment) -> Iterator[None]:
 def restore(deployment: Deployment) -> Iterator[None]:
     deployment.serve("data")
     deployment.admin("backup", "create", "backups")
-    deployment.fill(OLD_KEYS)
+    deployment.fill(OLD_KEYS[:1])
     yield
     deployment.stop()
     deployment.admin("restore", "backups", "restored", "--node", "n1")
@@ -118,7 +122,7 @@ def unsafe_recovery(deployment: Deployment) -> Iterator[None]:
     deployment.stop()
     shutil.copytree(deployment.folder / "data" / "n1", deployment.folder / "lagging")
     deployment.start("cluster", "up", "--data-dir", "data")
-    deployment.fill(OLD_KEYS)
+    deployment.fill(OLD_KEYS[:1])
     yield
     deployment.stop()
     cluster_id = re.findall(r"c-[0-9a-f]{16}", deployment.admin("recover", "lagging", check=False))[0]
@@ -128,7 +132,7 @@ def unsafe_recovery(deployment: Deployment) -> Iterator[None]:
 
 def split(deployment: Deployment) -> Iterator[None]:
     deployment.serve("data")
-    deployment.fill(OLD_KEYS)
+    deployment.fill(OLD_KEYS[:1])
     stream_id = deployment.request("HEAD").headers["Stream-Id"]
     yield
     deployment.admin("backup", "create", "backups", "--final")
@@ -150,6 +154,31 @@ def start_clients(deployment: Deployment, stack: ExitStack) -> dict[Process, lis
     python = Process(command, clean_environment(), ROOT, deployment.folder / "python.log")
     stack.callback(python.kill)
     return {process: json.loads(process.wait_line(r"\{"))["clients"] for process in (javascript, python)}
+
+
+def check_official_producer(deployment: Deployment, stack: ExitStack, stream_id: str, key: str) -> Iterator[None]:
+    """Append a key, yield during the event, and assert that the next append fails."""
+    workspace = stack.enter_context(npm.workspace(Path(__file__).parent / "identity" / "producer.mjs"))
+    message = json.dumps(build_upsert(key), separators=(",", ":"))
+    command = [*npm.commands()[0], "producer.mjs", f"{deployment.root}app/rows", stream_id, message]
+    process = Process(command, npm.environment(), workspace, deployment.folder / "producer.log")
+    stack.callback(process.kill)
+    assert process.wait_line("result").strip() == "result: stored"
+    yield
+    os.kill(process.pid, signal.SIGUSR2)
+    assert process.wait_line("result").strip() == "result: 404"
+
+
+def check_sdk_producer(target: str, stack: ExitStack, key: str) -> Iterator[None]:
+    """Append a key, yield during the event, and assert that the next append fails."""
+    client = stack.enter_context(Client(target))
+    producer = client.stream("app/rows", content_type="application/json").producer()
+    producer.append(build_upsert(key))
+    producer.flush()
+    yield
+    producer.append(build_upsert(key))
+    with pytest.raises((SequenceGapError, BadRequestError)):
+        producer.flush()
 
 
 def wait_for_keys(process: Process, clients: list[str], expected: list[str]) -> dict[str, str]:
@@ -179,6 +208,13 @@ def test_clients_show_new_stream_or_fail(event: Callable[[Deployment], Iterator[
         steps = event(deployment)
         next(steps)
         old = deployment.request("HEAD").headers
+        producers = [
+            check_official_producer(deployment, stack, old["Stream-Id"], OLD_KEYS[1]),
+            check_sdk_producer(deployment.target, stack, OLD_KEYS[2]),
+            check_sdk_producer(deployment.root, stack, OLD_KEYS[3]),
+        ]
+        for producer in producers:
+            next(producer)
         processes = start_clients(deployment, stack)
         for process, clients in processes.items():
             assert wait_for_keys(process, clients, OLD_KEYS) == {}
@@ -187,6 +223,10 @@ def test_clients_show_new_stream_or_fail(event: Callable[[Deployment], Iterator[
         next(steps, None)
         deployment.fill(NEW_KEYS)
 
+        tail = deployment.request("HEAD").headers["Stream-Next-Offset"]
+        for producer in producers:
+            next(producer, None)
+        assert deployment.request("HEAD").headers["Stream-Next-Offset"] == tail
         assert deployment.request("POST", {}, {"Stream-Expected-Id": old["Stream-Id"]}).status_code == 404
         # A running SDK client refuses another deployment, but a new one has only its saved offset.
         with Client(deployment.target) as client, pytest.raises(RetentionGoneError):
