@@ -3,15 +3,18 @@
 import pytest
 
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER
+from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.generations import (
     MAX_LOST_GENERATIONS,
     SEED_EPOCH_MS,
     SEED_RANGE,
     seed_counters,
     skip_lost_generations,
+    start_generation,
 )
 from durable_streams_cluster.streams.offsets import Offset, parse
 from durable_streams_cluster.streams.view import GroupState
+from tests.cluster.streams.harness import Machine
 
 MAX_RECOVERABLE_FLOOR = MAX_SAFE_INTEGER - 3 * MAX_LOST_GENERATIONS
 """The highest floor from which a recovery with the largest jitter still leaves enough generations."""
@@ -66,3 +69,14 @@ def test_any_clock_leaves_room_for_hundreds_of_recoveries(wall_ms: int) -> None:
     for _ in range(299):
         state = skip_lost_generations(state, MAX_LOST_GENERATIONS - 1)
     assert state.next_stream_id < MAX_SAFE_INTEGER
+
+
+def test_shards_with_same_floor_start_different_generations() -> None:
+    machine = Machine()
+    machine.apply(Create("s", "text/plain", None, None, False, b"", None))
+    found = machine.store.committed.find_live("s")
+    assert found is not None
+    _, meta = found
+    first, _ = start_generation(GroupState(shard=0, shard_count=2), meta)
+    second, _ = start_generation(GroupState(shard=1, shard_count=2), meta)
+    assert first.generation != second.generation
