@@ -332,3 +332,15 @@ async def test_shows_an_error_after_an_instance_is_killed(application: Applicati
         await call.wait_until_shown(tab, error="The answer was interrupted.")
         await tab.wait_until(f"!{IS_GENERATING}")
         await ask(tab, model)
+
+
+async def test_idle_tab_does_not_keep_instance_alive(application: Application, tmp_path: Path) -> None:
+    async with running_model(application.model_port, ".assistant .text") as model, running_browser(tmp_path) as browser:
+        # Unlike nginx, a browser keeps its connections open between polls.
+        tab = await browser.open_tab(f"http://{application.first.address}")
+        await log_in(tab, "alice", "wonderland")
+        call = await ask(tab, model)
+        call.finish()
+        await wait_until_finished(tab, [call])
+        await asyncio.to_thread(application.first.begin_shutdown)
+        assert await asyncio.to_thread(application.first.process.wait) == 128 + signal.SIGTERM

@@ -11,7 +11,7 @@ export declare class DocumentClient {
     constructor(connection: Connection, service: string, name: string, onChange: () => void);
     /** Whether a failure delays the document's reads or writes. */
     get isFailing(): boolean;
-    /** The ID of the document that was read. It is empty if the server has not reported one. */
+    /** The ID of the document that was read. It is empty until the first read has succeeded. */
     get streamId(): string;
     /** End all requests. */
     stop(): void;

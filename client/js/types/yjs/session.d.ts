@@ -23,9 +23,9 @@ export type YjsOptions = {
      */
     awareness?: Awareness;
     /**
-     * Whether to create the document if it is missing at the start. By default, it is created
-     * unless `doc` is a copy: a session has loaded a document of this name into it. A copy of a deleted document fails
-     * with status 404, even if the name is in use again. Pass true to upload such a copy anyway.
+     * Whether to create the document if it is missing at the start. The default is true.
+     * It has no effect if `doc` is a copy, which means that a session has loaded a document of this name into it. A copy
+     * of a deleted document fails with status 404, even if the name is in use again.
      */
     create?: boolean;
     /**
@@ -76,9 +76,9 @@ export type YjsSession = {
  * @property {string} name The document's name: ASCII letters, digits, `_`, `-` and `/`.
  * @property {Y.Doc} doc The local document. It may already have content, for example from IndexedDB.
  * @property {Awareness} [awareness] The names and cursors to exchange with the other participants.
- * @property {boolean} [create] Whether to create the document if it is missing at the start. By default, it is created
- *   unless `doc` is a copy: a session has loaded a document of this name into it. A copy of a deleted document fails
- *   with status 404, even if the name is in use again. Pass true to upload such a copy anyway.
+ * @property {boolean} [create] Whether to create the document if it is missing at the start. The default is true.
+ *   It has no effect if `doc` is a copy, which means that a session has loaded a document of this name into it. A copy
+ *   of a deleted document fails with status 404, even if the name is in use again.
  * @property {boolean} [readOnly] Whether to only read the document, and never to create or change it. Pass true if the
  *   token lacks the `append` scope, because Yjs and editors can make changes of their own.
  * @property {(state: YjsState, error?: Error) => void} [onStateChange] Receives each new state, and with `failed` the
