@@ -428,7 +428,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
         app.fetch = async (target, init) => {
           const response = await fetch(target, init);
           if (String(target).includes("live=")) liveReads.push(target);
-          else chargedUsers.push(init.headers.get("stream-user"));
+          else if (!String(target).includes("tail=")) chargedUsers.push(init.headers.get("stream-user"));
           // Each poll reads at its start, and again once the watch has begun.
           if (chargedUsers.length === 2 * users.length) resolve();
           return response;

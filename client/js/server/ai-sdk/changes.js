@@ -14,7 +14,7 @@ const MAX_CACHED_TAILS = 20_000;
 /** A record can take megabytes, so its IDs are cached. An unchanged chat without a TTL costs one HEAD request. */
 export class ChangeChecker {
   #store;
-  /** @type {Map<string, Tail>} An LRU cache by path. A stream that is created again never repeats an offset. */
+  /** @type {Map<string, {offset: string, tail: Promise<Tail>}>} An LRU cache. */
   #tails = new Map();
 
   /** @param {ChatStore} store */
@@ -31,7 +31,7 @@ export class ChangeChecker {
     const store = this.#store;
     try {
       const { nextOffset, ttlSeconds } = await store.describe(chat, signal);
-      const { newestId, retainedIds } = await this.#findTail(chat, nextOffset, signal);
+      const { newestId, retainedIds } = await this.#findTail(chat, nextOffset);
       if (!ttlSeconds) return newestId;
       // The log must not outlive its responses.
       for (const id of newestId ? [newestId, ...retainedIds] : []) {
@@ -46,23 +46,38 @@ export class ChangeChecker {
   }
 
   /**
+   * Return a tail that is at least as new as an offset. Concurrent polls share one read.
    * @param {Chat} chat
    * @param {string} offset
-   * @param {AbortSignal} signal
    */
-  async #findTail(chat, offset, signal) {
-    let tail = this.#tails.get(chat.path);
-    if (tail?.offset !== offset) {
-      const page = await this.#store.read(chat, chat.path, { tail: "1" }, signal);
-      const record = page.items.at(-1);
-      tail = { offset: page.nextOffset, newestId: record?.responseId ?? "", retainedIds: record?.retained ?? [] };
+  #findTail(chat, offset) {
+    // The owner must not depend on a read that is charged to visitors.
+    const key = JSON.stringify([chat.path, chat.isShared]);
+    let entry = this.#tails.get(key);
+    if (entry?.offset !== offset) {
+      entry = { offset, tail: this.#readTail(chat) };
+      const evict = () => this.#tails.delete(key);
+      // The log can grow before the read, and all empty streams have the same offset.
+      entry.tail.then((tail) => {
+        if (tail.offset !== offset) evict();
+      }, evict);
     }
-    this.#tails.delete(chat.path);
-    this.#tails.set(chat.path, tail);
+    this.#tails.delete(key);
+    this.#tails.set(key, entry);
     if (this.#tails.size > MAX_CACHED_TAILS) {
-      const [oldestPath] = this.#tails.keys();
-      this.#tails.delete(oldestPath);
+      const [oldestKey] = this.#tails.keys();
+      this.#tails.delete(oldestKey);
     }
-    return tail;
+    return entry.tail;
+  }
+
+  /**
+   * @param {Chat} chat
+   * @returns {Promise<Tail>}
+   */
+  async #readTail(chat) {
+    const page = await this.#store.read(chat, chat.path, { tail: "1" });
+    const record = page.items.at(-1);
+    return { offset: page.nextOffset, newestId: record?.responseId ?? "", retainedIds: record?.retained ?? [] };
   }
 }
