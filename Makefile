@@ -343,7 +343,9 @@ wheel: dev ## Build the wheel and the sdist into dist/
 	$(BIN)/uv build --quiet --out-dir dist .
 	@ls -l dist
 
-release: release-check wheel ## Check versions; build the wheel, the sdist, the chart and the release notes (TAG=v0.1.0)
+release: release-check wheel ## Check versions; build the wheel, the sdist, the npm package, the chart and the release notes (TAG=v0.1.0)
+	mkdir -p build/npm
+	npm pack --loglevel warn --pack-destination build/npm ./client/js
 	helm package $(CHART) --destination build
 	awk '/^## / { selected = ($$2 == "$(VERSION)"); next } selected' CHANGELOG.md >build/release-notes.md
 

@@ -60,7 +60,7 @@ jobs:
             ARGS="--label org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
           helm push build/*.tgz "oci://$namespace/charts"
 
-  # A version can be uploaded to PyPI only once, so this job runs after the steps that can be repeated.
+  # A version can be uploaded to PyPI and npm only once, so these jobs run after the steps that can be repeated.
   pypi:
     needs: registry
     runs-on: ubuntu-24.04
@@ -74,8 +74,26 @@ jobs:
           name: release
       - uses: pypa/gh-action-pypi-publish@release/v1
 
+  npm:
+    needs: registry
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: npm
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          name: release
+      # Trusted publishing needs npm 11.5.1 or later, which Node.js 22 does not include.
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 24
+          package-manager-cache: false
+      - run: npm publish ./build/npm/*.tgz
+
   github:
-    needs: pypi
+    needs: [pypi, npm]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -85,7 +103,9 @@ jobs:
         with:
           name: release
       - name: Create the GitHub release
-        run: gh release create "$GITHUB_REF_NAME" dist/* build/*.tgz --verify-tag --notes-file build/release-notes.md
+        run: |
+          gh release create "$GITHUB_REF_NAME" dist/* build/*.tgz build/npm/*.tgz \
+            --verify-tag --notes-file build/release-notes.md
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
