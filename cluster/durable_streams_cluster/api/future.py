@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from durable_streams_cluster.common.limits import ABANDONED_AFTER_MS
 from durable_streams_cluster.streams.outcomes import Outcome
 
 _log = logging.getLogger(__name__)
@@ -23,6 +24,11 @@ class Client(Protocol):
     def disconnected(self) -> bool:
         """Whether the sender can no longer receive the result."""
         ...
+
+
+def is_abandoned(client: Client | None, waited_ms: float) -> bool:
+    """Return whether a queue should drop a write of ``client`` that has waited in it for ``waited_ms``."""
+    return waited_ms >= ABANDONED_AFTER_MS and client is not None and client.disconnected
 
 
 class WriteFuture(msgspec.Struct, eq=False):
@@ -58,11 +64,6 @@ class WriteFuture(msgspec.Struct, eq=False):
                     _log.exception("write result callback failed")
             self._callbacks = ()  # A callback may refer to this future, and a subclass holds the command.
 
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether the client has disconnected. A queue then drops the write instead of proposing it."""
-        return self.client is not None and self.client.disconnected
-
     def follow(self, next_stage: "WriteFuture") -> None:
         """Pass the client on to the next stage of the write path, and take the result from it."""
         next_stage.client = self.client
@@ -88,8 +89,9 @@ class ClientOf:
 
     @property
     def disconnected(self) -> bool:
-        """Whether that future is abandoned."""
-        return self._future.is_abandoned
+        """Whether the client of that future has disconnected."""
+        client = self._future.client
+        return client is not None and client.disconnected
 
 
 class _Caller:
@@ -97,7 +99,7 @@ class _Caller:
 
 
 async def wait_as_client(future: WriteFuture) -> Outcome:
-    """Return the outcome of a write. If the calling task is cancelled first, the write is abandoned."""
+    """Return the outcome of a write. If the calling task is cancelled first, it counts as disconnected."""
     caller = _Caller()
     future.client = caller
     try:

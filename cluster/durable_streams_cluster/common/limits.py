@@ -34,6 +34,12 @@ MAX_FINAL_MESSAGE_BYTES = 64 * KIB
 MAX_PRODUCER_LEASES = 64
 """Maximum number of producer leases per stream. Every append to the stream rewrites them."""
 
+ABANDONED_AFTER_MS = 1_000
+"""A write or a new connection that has waited this long in a queue is dropped if its client has disconnected.
+
+A shorter wait is no sign of overload, and the client may never have meant to wait for the response.
+"""
+
 URGENT_HEADROOM = 2
 """The factor by which lease heartbeats and expiries may exceed the limits on writes in flight."""
 

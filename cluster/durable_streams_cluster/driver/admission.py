@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult, is_abandoned
 from durable_streams_cluster.common.errors import (
     ClusterError,
     OutcomeUnknown,
@@ -178,7 +178,8 @@ class Admission:
     def maintain(self) -> None:
         """Resize the proposal window, and drop the abandoned writes that are in no log. Call this once per second."""
         self._window_bytes = max(MIN_WINDOW_BYTES, int(WINDOW_S * self._completed_bytes))
-        for write in self._replica.withdraw(lambda write: write[0].is_abandoned):
+        now_ms = self._clock.monotonic_ms()
+        for write in self._replica.withdraw(lambda write, since_ms: is_abandoned(write[0].client, now_ms - since_ms)):
             self.complete(write, Unavailable(ABANDONED))
         self._completed_bytes = 0
 

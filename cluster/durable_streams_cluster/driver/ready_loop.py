@@ -220,8 +220,9 @@ class ReadyLoop:
             abandoned.unknown.extend(write for write, _ in self._stalled.completions)
             self._stalled.completions.clear()
         self._admission.abandon(abandoned, reason)
-        self._admission.backlog.expire(writes_before_ms, reason)
-        if self._admission.backlog.release_writes():  # No commit has made this space, so it is no sign of overload.
+        now_ms = self._clock.monotonic_ms()
+        self._admission.backlog.expire(writes_before_ms, reason, now_ms=now_ms)
+        if self._admission.backlog.release_writes(now_ms):  # No commit made this space, so it is no sign of overload.
             self.schedule_proposals()
         self._notify_if_idle()
 

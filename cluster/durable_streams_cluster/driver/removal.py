@@ -88,5 +88,5 @@ class Removal:
             reads_before_ms=_END_OF_TIME_MS, writes_before_ms=_END_OF_TIME_MS, include_sent=self._is_shutting_down
         )
         self._admission.abandon(abandoned, REMOVED)
-        self._admission.backlog.expire(_END_OF_TIME_MS, REMOVED)
+        self._admission.backlog.expire(_END_OF_TIME_MS, REMOVED, now_ms=_END_OF_TIME_MS)
         self._ready_loop.schedule_step()

@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.deployment import check_deployment
-from durable_streams_cluster.api.future import ABANDONED
+from durable_streams_cluster.api.future import ABANDONED, is_abandoned
 from durable_streams_cluster.api.interface import (
     StreamInfo,
     StreamService,
@@ -425,9 +425,11 @@ class HttpApp:
     async def _submit(self, request: Request, command: WriteCommand) -> Outcome:
         """Submit a write, and hold it while a limit on the writes in flight rejects it."""
         client = request.scope.get(CLIENT_KEY)
+        loop = asyncio.get_running_loop()
+        since_s = loop.time()
 
         async def submit() -> Outcome:
-            if client is not None and client.disconnected:
+            if is_abandoned(client, (loop.time() - since_s) * 1000):
                 raise Unavailable(ABANDONED)
             future = self._streams.submit(command)
             future.client = client

@@ -23,7 +23,7 @@ from typing import Any, Protocol
 
 from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.common.limits import ACCEPT_BATCH, MAX_APPEND_BYTES, transfer_time_s
+from durable_streams_cluster.common.limits import ABANDONED_AFTER_MS, ACCEPT_BATCH, MAX_APPEND_BYTES, transfer_time_s
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
 
 TLS_SHUTDOWN_TIMEOUT_S = transfer_time_s(MAX_APPEND_BYTES)
@@ -33,11 +33,6 @@ _TCP_INFO = struct.Struct("=24xI92xQ16xI")
 _TCP_STATE = struct.Struct("=B51xI")
 """The fields ``tcpi_state`` and ``tcpi_last_data_recv`` of the same structure."""
 _TCP_ESTABLISHED = 1
-ABANDONED_AFTER_MS = 1_000
-"""A connection that has waited this long in the backlog is not served if its client has closed it.
-
-On a saturated event loop, the backlog is full of such connections, and each costs more than several appends.
-"""
 BACKLOG = 2048
 """Maximum number of connections that the kernel queues until they are accepted."""
 RETRY_S = 0.5
@@ -84,7 +79,10 @@ def trim_heap() -> None:
 
 
 def _is_abandoned(connection: socket.socket) -> bool:
-    """Return whether the client of a new connection has timed out and closed it. Only Linux can tell."""
+    """Return whether the client of a new connection has timed out and closed it. Only Linux can tell.
+
+    On a saturated event loop, the backlog is full of such connections, and each costs more than several appends.
+    """
     if sys.platform != "linux":
         return False
     try:

@@ -255,9 +255,12 @@ class Replica(Generic[W, R]):
         """
         self._proposals.add(command, token, encoded_bytes, monotonic_ms)
 
-    def withdraw(self, predicate: Callable[[W], bool]) -> list[W]:
-        """Remove the writes that are certainly in no log and whose tokens match ``predicate``. Return the tokens."""
-        withdrawn = self._proposals.reject_unsent(lambda pending: predicate(pending.token))
+    def withdraw(self, predicate: Callable[[W, int], bool]) -> list[W]:
+        """Remove the writes that are certainly in no log and match ``predicate``. Return their tokens.
+
+        ``predicate`` takes a write's token and the monotonic time, in milliseconds, at which the write was queued.
+        """
+        withdrawn = self._proposals.reject_unsent(lambda pending: predicate(pending.token, pending.since_ms))
         return [pending.token for pending in withdrawn]
 
     def read(self, barrier: ReadBarrier[R]) -> None:

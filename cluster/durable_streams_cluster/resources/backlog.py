@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable
 from itertools import count
 from typing import NamedTuple
 
-from durable_streams_cluster.api.future import ABANDONED, WriteFuture
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture, is_abandoned
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.work_queue import size_class
@@ -83,19 +83,19 @@ class WriteBacklog:
 
     def advance(self, now_ms: int) -> None:
         """Release as many writes as the next stage has space for, and shed load if the backlog is standing."""
-        if self.release_writes() and self._shedder.should_shed(now_ms, self._oldest_wait_ms(now_ms)):
+        if self.release_writes(now_ms) and self._shedder.should_shed(now_ms, self._oldest_wait_ms(now_ms)):
             self.fail_if(
                 lambda write: is_sheddable(write.command, now_ms - write.since_ms),
                 lambda: Overloaded(Limit.WRITE_QUEUE, _OVERLOADED),
             )
 
-    def release_writes(self) -> bool:
+    def release_writes(self, now_ms: int) -> bool:
         """Like ``advance``, but shed no load. Return whether any write has left the backlog."""
         has_advanced = False
         while self._turns and self._has_space(self.writes[self._turns[0].arrival]):
             has_advanced = True
             write = self._pop()
-            if write.future.is_abandoned:
+            if is_abandoned(write.future.client, now_ms - write.since_ms):
                 self._fail(write, Unavailable(ABANDONED))
             else:
                 self._release(write)
@@ -103,9 +103,11 @@ class WriteBacklog:
             self._shedder.reset()
         return has_advanced
 
-    def expire(self, before_ms: int, message: str) -> None:
+    def expire(self, before_ms: int, message: str, *, now_ms: int) -> None:
         """Drop the abandoned writes, and fail those that arrived before ``before_ms`` with ``Unavailable(message)``."""
-        self.fail_if(lambda write: write.future.is_abandoned, lambda: Unavailable(ABANDONED))
+        self.fail_if(
+            lambda write: is_abandoned(write.future.client, now_ms - write.since_ms), lambda: Unavailable(ABANDONED)
+        )
         self.fail_if(lambda write: write.since_ms < before_ms, lambda: Unavailable(message))
 
     def fail_if(self, predicate: Callable[[WaitingWrite], bool], make_error: Callable[[], Exception]) -> None:

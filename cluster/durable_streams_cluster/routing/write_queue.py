@@ -25,7 +25,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture, WriteResult, is_abandoned
 from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
 from durable_streams_cluster.common.errors import (
@@ -310,7 +310,7 @@ class WriteQueue:
         for write in tuple(self._queued):
             path = write.command.path
             must_wait = self._resolution is not None or write.binding is not None or path in blocked_paths
-            if write.is_abandoned:
+            if is_abandoned(write.client, (self._now() - write.submitted_s) * 1000):
                 self._fail_queued(write, Unavailable(ABANDONED))
             elif link is None or (must_wait and not write.is_heartbeat):
                 blocked_paths.add(path)
@@ -401,7 +401,8 @@ class WriteQueue:
             cause = problem if self._link is None else self._explain_wait(write)
             self._fail_queued(write, Unavailable(f"{cause}; nothing was stored"))
         cause = problem if self._link is None else f"the link to {self._name} is saturated"
-        self._backlog.expire(int((now_s - limits.proposal_timeout_s) * 1000), f"{cause}; nothing was stored")
+        before_ms = int((now_s - limits.proposal_timeout_s) * 1000)
+        self._backlog.expire(before_ms, f"{cause}; nothing was stored", now_ms=int(now_s * 1000))
         timeout_s = limits.proposal_timeout_s + TIMEOUT_MARGIN_S
         overdue = [
             (write_id, write) for write_id, write in self._sent.items() if now_s - write.submitted_s >= timeout_s

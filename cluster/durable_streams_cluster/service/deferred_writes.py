@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from durable_streams_cluster.api.future import ABANDONED, WriteFuture
+from durable_streams_cluster.api.future import ABANDONED, WriteFuture, is_abandoned
 from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.commands import WriteCommand, ordered_paths
@@ -41,6 +41,8 @@ class DeferredWrites:
             ClusterError: Admission control rejects the write.
         """
         self._group.reserve(command, size)
+        loop = asyncio.get_running_loop()
+        since_s = loop.time()
         future = WriteFuture()
         paths = ordered_paths(command)
         earlier_tasks = [self.last_by_path[path] for path in paths if path in self.last_by_path]
@@ -54,7 +56,7 @@ class DeferredWrites:
                     for earlier in earlier_tasks:
                         outage = await earlier or outage
                     self._group.release(size)  # Submitting reserves this memory again.
-                if future.is_abandoned:
+                if is_abandoned(future.client, (loop.time() - since_s) * 1000):
                     future.set_result(Unavailable(ABANDONED))
                 elif outage is None:
                     future.follow(submit(prepared, size))

@@ -130,6 +130,7 @@ async def test_drops_waiting_write_whose_client_has_gone() -> None:
     abandoned = world.streams.submit(append("s", b"1"))
     abandoned.client = GoneClient()
     kept = world.streams.submit(append("s", b"2"))
+    await asyncio.sleep(1.1)
     world.disk.release()
     with pytest.raises(Unavailable, match="client disconnected"):
         await abandoned
@@ -146,6 +147,7 @@ async def test_drops_waiting_delete_whose_client_has_gone() -> None:
     world.streams.submit(append("other", bytes(MIN_WINDOW_BYTES)))
     abandoned = world.streams.submit(Delete("s"))
     abandoned.client = GoneClient()
+    await asyncio.sleep(1.1)
     world.disk.release()
     with pytest.raises(Unavailable, match="client disconnected"):
         await abandoned
