@@ -145,11 +145,13 @@ def expire(
 ) -> tuple[StreamMeta, list[Write]]:
     """Append the final message and fence the holder, regardless of quotas and size limits.
 
-    A final message that is the ``failed`` marker of a job also closes the stream.
+    A final message that is the ``failed`` marker of a job also closes the stream. Expiry renews the stream's TTL, so
+    that readers have time to learn of it.
 
     Returns:
         The new metadata and the other writes.
     """
+    meta = replace(meta, touched_at=stamp.cluster_ms)
     writes: list[Write] = []
     if lease.final_message_bytes:
         if needs_new_generation(view.group_state(), meta):
@@ -157,7 +159,7 @@ def expire(
             writes.append(PutGroup(group))
         record = Record(meta.tail + lease.final_message_bytes, view.final_message(ref, lease.producer_id))
         wall_ms = max(meta.appended_wall_ms, stamp.wall_ms)
-        meta = replace(meta, touched_at=stamp.cluster_ms, tail=record.end, appended_wall_ms=wall_ms)
+        meta = replace(meta, tail=record.end, appended_wall_ms=wall_ms)
         writes.append(PutRecord(ref, record, stamp.cluster_ms, wall_ms))
         if (marker := jobs.parse_marker(meta, lease.producer_id, record.body)) is not None:
             meta, write = jobs.store_marker(view, ref, meta, marker, record.start, writes)

@@ -68,14 +68,16 @@ async def test_lease_expires_one_duration_after_last_renewal() -> None:
 
 
 @pytest.mark.parametrize("final_message", [b"died", b""])
-async def test_ttl_does_not_expire_stream_until_its_lease_has_ended(final_message: bytes) -> None:
+async def test_ttl_does_not_expire_stream_until_one_ttl_after_its_lease(final_message: bytes) -> None:
     async with serve() as world:
         lease = LeaseTerms(DURATION_S * 1000, final_message)
         await world.streams.submit(Create("s", TEXT, 1, None, False, b"", None, lease=lease))
         for _ in range(3):
             await asyncio.sleep(DURATION_S - 1)
             assert isinstance(await world.streams.submit(RenewLease("s")), LeaseRenewed)
-        await asyncio.sleep(DURATION_S + 1 + SLACK_S)
+        await asyncio.sleep(DURATION_S + 0.9)
+        assert await has_expired(world), "readers have one TTL to learn why the stream has ended"
+        await asyncio.sleep(0.1 + SLACK_S)
         assert not await stream_exists(world, "s")
 
 
