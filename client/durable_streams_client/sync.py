@@ -1200,9 +1200,12 @@ class Attempt(_blocking.Attempt):
     ) -> None:
         """Run a command, and write its standard output and standard error to the log. POSIX only.
 
-        When the command exits, its background processes may write for two more seconds, and up to 4 MiB. Its process
-        group is then killed. If the attempt stops, the group gets SIGTERM, and SIGKILL at most two seconds later. It is
-        killed at once if the call is interrupted or this process dies.
+        When the command exits, its background processes may write for two more seconds, and up to 4 MiB. They are then
+        killed. If the attempt stops, all processes get SIGTERM, and SIGKILL at most two seconds later. They are killed
+        at once if the call is interrupted or this process dies.
+
+        The command leads a new session. On Linux, the signals reach every process that stays in that session. On other
+        systems, they reach only the command's process group.
 
         Args:
             args: The program and its arguments. Its standard input is empty.

@@ -3,10 +3,9 @@
 import asyncio
 import contextlib
 import os
-import signal
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Self
+from typing import Literal, Self
 
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_S = 0.05
@@ -14,12 +13,43 @@ GRACE_PERIOD_S = 2.0
 """The time that a command has after SIGTERM, and that its background processes have after it has exited."""
 MAX_LATE_BYTES = 4 * 1024 * 1024
 """The most output that is read after the command has exited."""
-_GUARD_SCRIPT = "trap '' TERM; read -r _; kill -s KILL 0"
-"""The leader of the group. Its input ends if this process dies, and it then kills the group."""
+_GUARD_SCRIPT = r"""
+trap '' TERM
+export LC_ALL=C
+read -r session || exit
+
+list_groups() {
+    echo "$session"
+    # The fields after the program's name are the state, the parent, the process group and the session.
+    cat /proc/[0-9]*/stat | sed -n "s/.*) . [0-9]* \([0-9]*\) $session [^)]*\$/\1/p" | sort -u | grep -vx "$session"
+}
+
+while read -r request && [ "$request" = TERM ]; do
+    for group in $(list_groups); do
+        kill -s TERM -- "-$group"
+    done
+done
+
+# A process may start another group before it is killed, so repeat until the list stays the same.
+killed=
+while groups=$(list_groups); [ "$groups" != "$killed" ]; do
+    for group in $groups; do
+        kill -s KILL -- "-$group"
+    done
+    killed=$groups
+done
+"""
+"""The guard, which reads a session ID and then the names of the signals to send to that session.
+
+Its input ends if this process dies, and it then kills the session. Without Linux's ``/proc``, it finds only the
+command's own process group.
+"""
 
 
 class ProcessGroup:
-    """A command in a process group of its own, which is killed at the end of a ``with`` block.
+    """A command in a session of its own, whose process groups are killed at the end of a ``with`` block.
+
+    One process group would not be enough, because GNU ``timeout`` and shells with job control start further groups.
 
     It does not use asyncio's subprocesses, because gevent cannot start one on the blocking client's thread.
     """
@@ -35,8 +65,14 @@ class ProcessGroup:
             self._output = cleanup.enter_context(open(reader, "rb", buffering=0))
             # While this end is open, a command that closes its output causes no EOF.
             self._writer = cleanup.enter_context(open(writer, "wb", buffering=0))
+            guard_reader, guard_writer = os.pipe()
+            # While this end is open, a request to a guard that has exited causes no SIGPIPE.
+            cleanup.callback(os.close, guard_reader)
+            self._guard_input = cleanup.enter_context(open(guard_writer, "wb", buffering=0))
             guard_args = ["/bin/sh", "-c", _GUARD_SCRIPT]
-            self._guard = cleanup.enter_context(subprocess.Popen(guard_args, stdin=subprocess.PIPE, process_group=0))  # noqa: S603
+            guard = subprocess.Popen(guard_args, stdin=guard_reader, stderr=subprocess.DEVNULL, process_group=0)  # noqa: S603
+            cleanup.callback(guard.wait)
+            cleanup.callback(self._guard_input.close)  # This ends the guard if the command cannot be started.
             self._process = subprocess.Popen(  # noqa: S603
                 args,
                 cwd=cwd,
@@ -44,8 +80,9 @@ class ProcessGroup:
                 stdin=subprocess.DEVNULL,
                 stdout=writer,
                 stderr=writer,
-                process_group=self._guard.pid,
+                start_new_session=True,
             )
+            self._guard_input.write(b"%d\n" % self._process.pid)
             self._cleanup = cleanup.pop_all()
 
     def __enter__(self) -> Self:
@@ -53,8 +90,8 @@ class ProcessGroup:
 
     def __exit__(self, *_: object) -> None:
         with self._cleanup:
-            self._signal(signal.SIGKILL)
-            self._process.kill()  # The command may have left the group.
+            self._signal("KILL")
+            self._process.kill()  # Another process may have killed the guard.
             self._process.wait()
 
     async def forward_output(self, write: Callable[[bytes], Awaitable[None]]) -> None:
@@ -72,7 +109,7 @@ class ProcessGroup:
             await self._terminate()
             raise
         data = await self._read_late_output()
-        self._signal(signal.SIGKILL)
+        self._signal("KILL")
         await write(data)
         if self._process.returncode:
             raise subprocess.CalledProcessError(self._process.returncode, self._process.args)
@@ -110,13 +147,12 @@ class ProcessGroup:
             os.close(descriptor)
 
     async def _terminate(self) -> None:
-        self._signal(signal.SIGTERM)
+        self._signal("TERM")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + GRACE_PERIOD_S
         while self._process.poll() is None and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _signal(self, number: int) -> None:
-        if self._guard.returncode is None:  # The group's ID is reserved until the guard is reaped.
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._guard.pid, number)
+    def _signal(self, name: Literal["TERM", "KILL"]) -> None:
+        with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
+            self._guard_input.write(f"{name}\n".encode())

@@ -14,6 +14,9 @@ from durable_streams_client.streams.process_group import ProcessGroup
 
 QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) & wait"]
 """A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
+NEW_GROUP = [sys.executable, "-S", "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], process_group=0)"]
+"""A wrapper that runs its command in another process group, as GNU ``timeout`` does in a script."""
+in_any_group = pytest.mark.parametrize("command", [QUIET_TREE, NEW_GROUP + QUIET_TREE], ids=["same group", "new group"])
 
 
 @pytest.fixture
@@ -44,7 +47,7 @@ async def test_forwards_what_a_filter_writes_after_the_command_has_exited(monkey
     assert b"".join(output.get_nowait() for _ in range(output.qsize())) == b"last line\n"
 
 
-async def test_ends_although_a_process_outside_the_group_keeps_writing(tmp_path: Path) -> None:
+async def test_ends_although_a_process_outside_the_session_keeps_writing(tmp_path: Path) -> None:
     sizes: list[int] = []
 
     async def write(data: bytes) -> None:
@@ -58,9 +61,10 @@ async def test_ends_although_a_process_outside_the_group_keeps_writing(tmp_path:
         await group.forward_output(write)
 
 
-async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int) -> None:
+@in_any_group
+async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int, command: list[str]) -> None:
     output: asyncio.Queue[bytes] = asyncio.Queue()
-    with ProcessGroup(QUIET_TREE, tmp_path, None) as group:
+    with ProcessGroup(command, tmp_path, None) as group:
         task = asyncio.create_task(group.forward_output(output.put))
         await output.get()
         task.cancel()
@@ -68,12 +72,26 @@ async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int) -> Non
     assert os.read(fifo, 1) == b""
 
 
+async def test_cancellation_sends_sigterm_to_every_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    inner = ["sh", "-c", "trap ': >terminated; exit' TERM; (echo started; sleep 600) & wait"]
+    outer = ["sh", "-c", 'trap : TERM; "$@"; until [ -e terminated ]; do :; done', "sh"]
+    with ProcessGroup([*outer, *NEW_GROUP, *inner], tmp_path, None) as group:
+        task = asyncio.create_task(group.forward_output(output.put))
+        await output.get()
+        task.cancel()
+        await asyncio.wait([task])
+    assert (tmp_path / "terminated").exists()
+
+
 @pytest.mark.integration
-def test_death_of_the_worker_ends_all_processes(tmp_path: Path, fifo: int) -> None:
+@in_any_group
+def test_death_of_the_worker_ends_all_processes(tmp_path: Path, fifo: int, command: list[str]) -> None:
     script = f"""
 import asyncio, os
 from durable_streams_client.streams.process_group import ProcessGroup
-group = ProcessGroup({QUIET_TREE!r}, {str(tmp_path)!r}, None)
+group = ProcessGroup({command!r}, {str(tmp_path)!r}, None)
 asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
 """
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == -9
