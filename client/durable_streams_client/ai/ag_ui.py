@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from durable_streams_client.ai.chats import MAX_DEPTH, exceeds_depth
 from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.format_version import FORMAT_VERSION, require_supported_format
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
 
 RESPONSE_STARTED = "durable-streams.response-started"
@@ -45,6 +46,18 @@ _UNNAMED_TYPES = (
 def marker(name: str, response_id: str) -> Chunk:
     """Return the ``RESPONSE_STARTED`` or ``RESPONSE_ENDED`` event of a response."""
     return {"type": "CUSTOM", "name": name, "value": response_id}
+
+
+def start_marker(response_id: str) -> Chunk:
+    """Return the ``RESPONSE_STARTED`` event to store. Its version applies to its whole append and to the response."""
+    return {**marker(RESPONSE_STARTED, response_id), "formatVersion": FORMAT_VERSION}
+
+
+def require_supported_events(events: Sequence[Chunk]) -> None:
+    """Raise ``RequestError`` if stored events have a newer format. An application's events cannot set the version."""
+    for event in events:
+        if event.get("type") == "CUSTOM" and event.get("name") in (RESPONSE_STARTED, COMPACTED):
+            require_supported_format(event)
 
 
 def is_marker(event: Chunk, name: str) -> bool:

@@ -20,7 +20,6 @@ from starlette.responses import Response
 
 from durable_streams_client.ai.ag_ui import (
     RESPONSE_ENDED,
-    RESPONSE_STARTED,
     TERMINAL_TYPES,
     OpenItems,
     WhitespaceBuffer,
@@ -28,6 +27,7 @@ from durable_streams_client.ai.ag_ui import (
     is_compaction,
     marker,
     sanitize_event,
+    start_marker,
     validate_event,
 )
 from durable_streams_client.ai.ag_ui_compaction import is_discardable
@@ -197,7 +197,7 @@ class ChatSessions(ChatBackend):
             events = await meter.to_thread(log.plan_request, request, client_tools)
             await check.run(log, events)
             # Only chatConnection sends `runId`.
-            return [*events, {**marker(RESPONSE_STARTED, sink.producer.id), "requestId": get_text(request, "runId")}]
+            return [*events, {**start_marker(sink.producer.id), "requestId": get_text(request, "runId")}]
 
         try:
             await sink.acquire_lease()
@@ -347,7 +347,7 @@ class ChatSessions(ChatBackend):
             if not events:
                 return []
             # The empty response makes a page stale until it has read the update.
-            return [*events, marker(RESPONSE_STARTED, update_id), marker(RESPONSE_ENDED, update_id)]
+            return [*events, start_marker(update_id), marker(RESPONSE_ENDED, update_id)]
 
         await self._commit(stream, log, plan, update_id, meter)
         if update_id in log.starts:
@@ -592,7 +592,7 @@ class _AgUiSink:
     ) -> None:
         response_id = uuid4().hex
         self._open_items = OpenItems(chat_id)
-        self._open_items.observe(marker(RESPONSE_STARTED, response_id))
+        self._open_items.observe(start_marker(response_id))
         self.has_discardable_events = False
         self._whitespace = WhitespaceBuffer()
         self._earlier_messages: Sequence[Chunk] = ()

@@ -17,10 +17,12 @@ from durable_streams_client.ai.ag_ui import (
     is_compaction,
     is_marker,
     is_replacement,
+    require_supported_events,
 )
 from durable_streams_client.ai.ag_ui_compaction import select_retained
 from durable_streams_client.ai.chats import MAX_CHAT_BYTES, RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, encode_chunks, repair_surrogates
+from durable_streams_client.ai.format_version import FORMAT_VERSION
 from durable_streams_client.ai.page_input import (
     count_values,
     require_capacity,
@@ -143,8 +145,9 @@ class ChatLog:
             messages.pop()
         return messages
 
-    def extend(self, events: Iterable[Chunk], next_offset: Offset) -> None:
+    def extend(self, events: Sequence[Chunk], next_offset: Offset) -> None:
         """Apply the events between ``tail`` and ``next_offset``."""
+        require_supported_events(events)  # The events of a request precede the marker that has their version.
         for count, event in enumerate(events, 1):
             if not is_compaction(event):
                 self._apply(event, count)
@@ -212,7 +215,8 @@ class ChatLog:
             builder.apply(event)
         if builder.messages != self._builder.messages:  # A snapshot can inherit fields from the one that it replaces.
             return None
-        return b'{"type":"CUSTOM","name":"%b","value":%b}' % (COMPACTED.encode(), data)
+        template = b'{"type":"CUSTOM","name":"%b","value":%b,"formatVersion":%d}'
+        return template % (COMPACTED.encode(), data, FORMAT_VERSION)
 
     def find_replay(self, checkpoint: Checkpoint) -> list[Chunk]:
         """Return the events that a page must replay after a checkpoint, unless it can read them from the stream."""

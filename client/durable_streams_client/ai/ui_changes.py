@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from durable_streams_client.ai.chat_limits import RequestMeter
 from durable_streams_client.ai.chat_watcher import ChatWatcher
+from durable_streams_client.ai.format_version import require_supported_format
 from durable_streams_client.ai.ui_log import UIChatLog
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
@@ -76,6 +77,7 @@ class ChangePoller:
             page = await meter.read(log, tail=1)
             records = await meter.to_thread(page.json)
             last = records[-1] if records else {}
+            require_supported_format(last)
             tail = _Tail(page.next_offset, last.get("responseId", ""), last.get("retained", []))
         self._tails[log.path] = tail
         if len(self._tails) > MAX_CACHED_TAILS:

@@ -19,6 +19,7 @@ from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.chat_limits import Meter
 from durable_streams_client.ai.chats import MAX_CHAT_BYTES, WRITE_TIMEOUT_S, RequestError
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunks
+from durable_streams_client.ai.format_version import has_supported_format, require_supported_format
 from durable_streams_client.ai.ui_interruptions import Message
 from durable_streams_client.ai.ui_messages import ABORT_CHUNK, UIMessageBuilder, end_chunks
 from durable_streams_client.ai.ui_transcript import Transcript, encode_compaction
@@ -63,6 +64,8 @@ class Compactor:
             page = await log.read(tail=1, timeout_s=WRITE_TIMEOUT_S)
             records = await meter.to_thread(page.json)
             last = records[-1] if records else {}
+            if not has_supported_format(last):
+                return
             if last.get("responseId") != builder.initial["metadata"]["responseId"] or "terminal" in last:
                 return
             record = await meter.to_thread(encode_compaction, last, builder.initial, builder.message, builder.terminal)
@@ -220,6 +223,7 @@ class UIChatLog:
         with contextlib.suppress(StreamNotFoundError):
             async for page in self.meter.read_pages(self.stream, self._tail):
                 for record in await self.meter.to_thread(page.json):
+                    require_supported_format(record)
                     if self.transcript.retains_result(record):
                         await self._read_response()
                         self._logged_bytes += await self.meter.to_thread(self.transcript.measure_result)

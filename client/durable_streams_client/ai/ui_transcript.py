@@ -2,6 +2,7 @@
 
 Each request of a page and each update by the backend is one record, with these fields:
 
+- ``formatVersion``: The version of the format. A compaction record has it too.
 - ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
 - ``isUpdate``: Whether the backend made the change.
 - ``result``: The message that the previous response has written. It is null if there is none or if it is large.
@@ -19,6 +20,7 @@ import re
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
+from durable_streams_client.ai.format_version import FORMAT_VERSION
 from durable_streams_client.ai.page_input import count_values
 from durable_streams_client.ai.providers.fields import get_object, get_text
 from durable_streams_client.ai.ui_interruptions import Message, Part
@@ -156,6 +158,7 @@ class Transcript:
             keep += 1
         changed = [message for message in messages[keep:] if not is_same(message, self.find(message["id"]))]
         record = {
+            "formatVersion": FORMAT_VERSION,
             "responseId": response_id,
             "isUpdate": is_update,
             "result": None,
@@ -231,8 +234,14 @@ def _is_approved(part: Part) -> bool:
 
 def encode_compaction(request: Chunk, initial: Message, result: Message, terminal: Chunk) -> bytes:
     """Return the compaction record of the response that has extended ``initial`` after the record ``request``."""
-    repeated = {"responseId": request["responseId"], "retained": request["retained"]}
-    return encode_chunk({**repeated, "result": _compress(result, initial), "terminal": terminal})
+    record = {
+        "formatVersion": FORMAT_VERSION,
+        "responseId": request["responseId"],
+        "retained": request["retained"],
+        "result": _compress(result, initial),
+        "terminal": terminal,
+    }
+    return encode_chunk(record)
 
 
 def is_same(first: Any, second: Any) -> bool:

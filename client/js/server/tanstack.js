@@ -5,7 +5,14 @@ import { ignoreMissing, NO_STORE, RequestError, toRefusal } from "./chats/errors
 import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
 import { createId } from "./chats/store.js";
 import { ClusterError } from "./cluster.js";
-import { COMPACTED, customEvent, customName, MESSAGES_REPLACED, STOPPED } from "./tanstack/events.js";
+import {
+  COMPACTED,
+  customEvent,
+  customName,
+  MESSAGES_REPLACED,
+  requireSupportedEvents,
+  STOPPED,
+} from "./tanstack/events.js";
 import { resolveResume } from "./tanstack/input.js";
 import { LiveTails, readEvents } from "./tanstack/live-tails.js";
 import { ChatLog, isTrimmed } from "./tanstack/log.js";
@@ -275,6 +282,7 @@ function returnRefusal(error) {
  * @param {ChatContext["chat"]} chat
  */
 function respondWithEvents(page, chat) {
+  requireSupportedEvents(page.events);
   const isReplaced = page.events.some((event) => customName(event) === MESSAGES_REPLACED);
   let events = page.events.filter((event) => customName(event) !== COMPACTED);
   if (chat.isShared) events = events.map(toVisitorEvent);

@@ -1,17 +1,20 @@
-// The rules that both chat handlers share, against a real node: sharing, isolation, deletion and error responses.
+// The rules that both chat handlers share, against a real node: sharing, isolation, deletion, errors and upgrades.
 import assert from "node:assert/strict";
+import { readdirSync, readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
 import { createChatHandler as createAiSdkHandler } from "durable-streams-cluster/server/ai-sdk";
 import { createChatHandler as createTanStackHandler } from "durable-streams-cluster/server/tanstack";
 
-const [url] = process.argv.slice(2);
+const [url, storedChatsDirectory] = process.argv.slice(2);
 const cluster = new Cluster({ url });
 const SIGNATURE_LENGTH = 32;
+const readFixture = (file) => JSON.parse(readFileSync(`${storedChatsDirectory}/${file}`));
 
 const FRONTENDS = {
   "AI SDK": {
     createHandler: createAiSdkHandler,
+    format: "ai_sdk",
     textPart: (text) => ({ type: "text", text }),
     readRoutes: ["", "/stream", "/changes?after="],
     idleRoute: ({ responseId }) => `/changes?after=${responseId}`,
@@ -20,6 +23,7 @@ const FRONTENDS = {
   },
   "TanStack AI": {
     createHandler: createTanStackHandler,
+    format: "tanstack",
     textPart: (content) => ({ type: "text", content }),
     readRoutes: ["", "/events?offset=-1"],
     idleRoute: ({ offset }) => `/events?offset=${offset}&idle=true`,
@@ -27,6 +31,10 @@ const FRONTENDS = {
     stopRoute: `/stop/${"0".repeat(32)}`,
   },
 };
+
+function escapeCodeUnit(unit) {
+  return `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
+}
 
 /** A handler, and the requests of one new user. */
 class Application {
@@ -109,6 +117,20 @@ class Application {
       return fetch(target, init);
     };
     return methods;
+  }
+
+  /** Store the streams of a fixture, whose chat ID is `chat`. Return the path of the chat's own stream. */
+  async restore({ streams }) {
+    const prefix = tenantPrefix(this.user);
+    for (const { path, metadata, closed, records } of streams) {
+      const asciiMetadata = JSON.stringify(metadata).replace(/[^ -~]/g, escapeCodeUnit);
+      await cluster.request("PUT", prefix + path, {
+        headers: { "Content-Type": "application/json", "Stream-Metadata": asciiMetadata },
+      });
+      const headers = closed ? { "Stream-Closed": "true" } : {};
+      await cluster.request("POST", prefix + path, { headers, body: JSON.stringify(records) });
+    }
+    return prefix + streams[0].path;
   }
 
   async listPaths() {
@@ -465,6 +487,49 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       await Promise.all(visits);
       await app.readAll(await app.share("c"));
     });
+
+    const fixtureName = `typescript_${frontend.format}`;
+    for (const file of readdirSync(storedChatsDirectory).filter((file) => file.startsWith(fixtureName))) {
+      it(`loads and continues the stored chat ${file}`, async () => {
+        const fixture = readFixture(file);
+        const app = new Application(frontend);
+        const path = await app.restore(fixture);
+        const load = async () => (await app.call("GET", "/chat")).json();
+        const history = await load();
+        assert.deepEqual(history.messages, fixture.messages);
+        const removed = await app.handler.removedMessages("chat", { user: app.user });
+        assert.deepEqual(JSON.parse(JSON.stringify(removed)), fixture.removedMessages);
+
+        const messages = [...history.messages, app.question("By train?")];
+        const body = { id: "chat", messages, lastResponseId: history.responseId };
+        const response = await app.call("POST", frontend.sendPath("chat"), { body });
+        assert.ok(response.ok, await response.text());
+        await app.waitForTasks();
+        assert.deepEqual((await load()).messages.slice(0, -1), messages);
+        assert.equal((await app.list())[0].title, fixture.title);
+        assert.deepEqual(app.errors, []);
+        const records = await (await cluster.request("GET", path)).json();
+        assert.ok(records.slice(fixture.streams[0].records.length).some(({ formatVersion }) => formatVersion === 1));
+      });
+    }
+
+    for (const [kind, records] of Object.entries(readFixture("newer.json")[frontend.format])) {
+      it(`refuses a ${kind} in a newer format, and changes nothing`, async () => {
+        const app = new Application(frontend);
+        const path = await app.restore(readFixture(`${fixtureName}.v1.json`));
+        await cluster.request("POST", path, { body: JSON.stringify(records) });
+        const methods = app.recordRequests();
+        const responses = [await app.send("chat", "By train?")];
+        for (const route of frontend.readRoutes) responses.push(await app.call("GET", `/chat${route}`));
+        for (const response of responses) {
+          assert.equal(response.status, 503);
+          assert.match(await response.text(), /stored in format version 2/);
+        }
+        await assert.rejects(app.replaceMessages("chat", "Hi"), /stored in format version 2/);
+        const writes = methods.filter((method) => !["GET", "HEAD", undefined].includes(method));
+        assert.deepEqual(writes, []);
+      });
+    }
 
     for (const status of [429, 503]) {
       it(`reports a ${status} of the cluster instead of a success or a missing chat`, async () => {

@@ -10,6 +10,7 @@ from tests.support.server_process import running_server
 pytestmark = pytest.mark.integration
 
 KEY = "k" * 40
+STORED_CHATS = Path(__file__).parents[1] / "ai" / "stored_chats"
 
 
 def test_chat_handler(tmp_path: Path) -> None:
@@ -22,7 +23,8 @@ def test_chat_handler(tmp_path: Path) -> None:
 
 def test_handlers_control_access_to_chats() -> None:
     with running_server("--in-memory") as node:
-        npm.run_script(Path(__file__).parent / "chat_access.test.mjs", [node.stream("")], timeout_s=300)
+        arguments = [node.stream(""), str(STORED_CHATS)]
+        npm.run_script(Path(__file__).parent / "chat_access.test.mjs", arguments, timeout_s=300)
 
 
 def test_backends_renew_leases_before_model_call() -> None:

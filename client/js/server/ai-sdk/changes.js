@@ -1,5 +1,6 @@
 // The check with which an idle page's poll learns whether its chat has changed.
 import { ignoreMissing } from "../chats/errors.js";
+import { requireSupportedFormat } from "../chats/format-version.js";
 import { childPath } from "../chats/store.js";
 
 /** @import { Chat, ChatStore } from "../chats/store.js" */
@@ -78,6 +79,7 @@ export class ChangeChecker {
   async #readTail(chat) {
     const page = await this.#store.read(chat, chat.path, { tail: "1" });
     const record = page.items.at(-1);
+    if (record) requireSupportedFormat(record);
     return { offset: page.nextOffset, newestId: record?.responseId ?? "", retainedIds: record?.retained ?? [] };
   }
 }

@@ -1,4 +1,5 @@
 // Compaction of a response with progress updates: its message moves to the chat's log, and its stream is deleted.
+import { hasSupportedFormat } from "../chats/format-version.js";
 import { childPath } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { toCompactionRecord } from "./transcript.js";
@@ -25,7 +26,7 @@ export async function compactResponse({ cluster }, chat, builder) {
   try {
     const page = await cluster.request("GET", chat.path, { query: { tail: "1" }, timeoutMs: TIMEOUT_MS });
     const [last] = await page.json();
-    if (last?.responseId !== responseId || last.terminal) return;
+    if (last?.responseId !== responseId || last.terminal || !hasSupportedFormat(last)) return;
     const body = JSON.stringify(toCompactionRecord(last, initial, await builder.build(), terminal));
     const headers = { "Stream-Expected-Offset": String(page.headers.get("stream-next-offset")) };
     await cluster.request("POST", chat.path, { headers, body, timeoutMs: TIMEOUT_MS });

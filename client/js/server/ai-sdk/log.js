@@ -3,6 +3,7 @@
 // Each record includes the result of the previous response, so a reader needs only the log, the newest response and the
 // few responses that were too large to copy. Reads enforce no size limit, so that a chat can always be opened.
 import { ignoreMissing, RequestError } from "../chats/errors.js";
+import { requireSupportedFormat } from "../chats/format-version.js";
 import { isSame, MAX_CHAT_BYTES } from "../chats/json.js";
 import { childPath, createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
@@ -177,6 +178,7 @@ export class ChatLog {
     try {
       for await (const page of this.#store.readPages(this.#chat, this.#chat.path, this.#tail)) {
         for (const record of page.items) {
+          requireSupportedFormat(record);
           if (transcript.retainsResult(record)) {
             await this.#readResponse();
             this.#loggedBytes += transcript.resultBytes;

@@ -1,5 +1,6 @@
 // The messages of an AI SDK chat, and the log records that change them, without I/O.
 
+import { FORMAT_VERSION } from "../chats/format-version.js";
 import { countValues } from "../chats/input.js";
 import { createMatcher, isSame } from "../chats/json.js";
 import { selectRemoved } from "../chats/versions.js";
@@ -11,6 +12,7 @@ import { encodeUtf8 } from "../encoding.js";
  * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
  * previous version has the same part at that position.
  * @typedef {object} LogRecord
+ * @property {number} formatVersion
  * @property {string} responseId The record's ID. The response to a request extends the last message.
  * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
  * @property {Message | null} result The message that the previous response has written, unless it is large.
@@ -24,7 +26,12 @@ import { encodeUtf8 } from "../encoding.js";
 /**
  * The result of the newest response, which replaces that response's stream. It repeats the `responseId` and `retained`
  * of the previous record, because polls read only the last one. `terminal` is the chunk that has ended the response.
- * @typedef {{responseId: string, retained: string[], result: Message, terminal: Chunk}} CompactionRecord
+ * @typedef {object} CompactionRecord
+ * @property {number} formatVersion
+ * @property {string} responseId
+ * @property {string[]} retained
+ * @property {Message} result
+ * @property {Chunk} terminal
  */
 
 /** The conversation of a chat, and the messages that have left it. Callers must not modify the messages. */
@@ -163,6 +170,7 @@ export class Transcript {
     const rest = messages.slice(keep);
     const changed = rest.filter((message) => !isSame(message, this.find(message.id)));
     return {
+      formatVersion: FORMAT_VERSION,
       responseId,
       isUpdate,
       result: this.result && !retainsResult ? compress(this.result, this.#logged.get(this.result.id)) : null,
@@ -266,7 +274,7 @@ function isApproved(part) {
  * @returns {CompactionRecord}
  */
 export function toCompactionRecord({ responseId, retained }, initial, result, terminal) {
-  return { responseId, retained, result: compress(result, initial), terminal };
+  return { formatVersion: FORMAT_VERSION, responseId, retained, result: compress(result, initial), terminal };
 }
 
 /**

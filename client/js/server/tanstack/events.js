@@ -2,6 +2,7 @@
 //
 // A response is one run, whose ID is the response ID. Each model call in it is a turn, and the first message of a turn
 // has a fixed ID. Any process can therefore end the response, and all pages give its messages the same IDs.
+import { requireSupportedFormat } from "../chats/format-version.js";
 import { exceedsDepth, MAX_DEPTH } from "../chats/json.js";
 
 /** @typedef {{type: string, [field: string]: any}} Event */
@@ -46,6 +47,18 @@ export function customEvent(name, value) {
 /** @param {Event} event */
 export function customName(event) {
   return event.type === "CUSTOM" ? event.name : undefined;
+}
+
+/**
+ * Throw a `RequestError` if stored events have a newer format. The version of a start event applies to its whole append
+ * and to the response, so call this before using any of the events. An application's events cannot set the version.
+ * @param {Event[]} events
+ */
+export function requireSupportedEvents(events) {
+  for (const event of events) {
+    const name = customName(event);
+    if (name === RESPONSE_STARTED || name === COMPACTED) requireSupportedFormat(event);
+  }
 }
 
 /**

@@ -2,6 +2,7 @@
 // requests are serialized across processes. Each response has a producer, whose ID is the response ID.
 import { hasEnded } from "../answer-writer.js";
 import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
+import { FORMAT_VERSION } from "../chats/format-version.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
@@ -15,6 +16,7 @@ import {
   interruptionEvents,
   RESPONSE_ENDED,
   RESPONSE_STARTED,
+  requireSupportedEvents,
   STOPPED,
 } from "./events.js";
 import { Transcript } from "./transcript.js";
@@ -120,7 +122,7 @@ export class ChatLog {
    */
   async compact() {
     if (!this.needsCompaction || this.transcript.activeId) return undefined;
-    const body = JSON.stringify(customEvent(COMPACTED, this.#retained.toArray()));
+    const body = JSON.stringify({ ...customEvent(COMPACTED, this.#retained.toArray()), formatVersion: FORMAT_VERSION });
     try {
       await this.#request("POST", { "Stream-Expected-Offset": this.tail }, body);
       return this.tail;
@@ -293,7 +295,7 @@ export class ChatLog {
 
   /** @param {string} id */
   #startEvent(id) {
-    return { ...customEvent(RESPONSE_STARTED, id), appendOffset: this.tail };
+    return { ...customEvent(RESPONSE_STARTED, id), formatVersion: FORMAT_VERSION, appendOffset: this.tail };
   }
 
   /**
@@ -325,6 +327,7 @@ export class ChatLog {
 
   /** @param {Page} page */
   #extend({ items, nextOffset, sizeBytes }) {
+    requireSupportedEvents(items);
     const events = items.flatMap((event, index) => {
       if (customName(event) !== COMPACTED) return event;
       /** @type {Event[]} */

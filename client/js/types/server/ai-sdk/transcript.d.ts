@@ -1,5 +1,6 @@
 import type { Chunk, Message, Part } from "./messages.js";
 export type LogRecord = {
+    formatVersion: number;
     /**
      * The record's ID. The response to a request extends the last message.
      */
@@ -28,6 +29,7 @@ export type LogRecord = {
     ids: string[];
 };
 export type CompactionRecord = {
+    formatVersion: number;
     responseId: string;
     retained: string[];
     result: Message;
@@ -38,6 +40,7 @@ export type CompactionRecord = {
  * One request of a page, or one update by the backend. In `result` and `messages`, a part is null if the message's
  * previous version has the same part at that position.
  * @typedef {object} LogRecord
+ * @property {number} formatVersion
  * @property {string} responseId The record's ID. The response to a request extends the last message.
  * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
  * @property {Message | null} result The message that the previous response has written, unless it is large.
@@ -50,7 +53,12 @@ export type CompactionRecord = {
 /**
  * The result of the newest response, which replaces that response's stream. It repeats the `responseId` and `retained`
  * of the previous record, because polls read only the last one. `terminal` is the chunk that has ended the response.
- * @typedef {{responseId: string, retained: string[], result: Message, terminal: Chunk}} CompactionRecord
+ * @typedef {object} CompactionRecord
+ * @property {number} formatVersion
+ * @property {string} responseId
+ * @property {string[]} retained
+ * @property {Message} result
+ * @property {Chunk} terminal
  */
 /** The conversation of a chat, and the messages that have left it. Callers must not modify the messages. */
 export declare class Transcript {

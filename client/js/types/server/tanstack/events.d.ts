@@ -42,6 +42,12 @@ export declare function customEvent(name: string, value: unknown): Event;
 /** @param {Event} event */
 export declare function customName(event: Event): any;
 /**
+ * Throw a `RequestError` if stored events have a newer format. The version of a start event applies to its whole append
+ * and to the response, so call this before using any of the events. An application's events cannot set the version.
+ * @param {Event[]} events
+ */
+export declare function requireSupportedEvents(events: Event[]): void;
+/**
  * Return the events that end a response in any state. Pages ignore the start of a run or a message that they have.
  * Without a message, they would attach an error to the question, and would stay in the status "streaming".
  * @param {{threadId: string, runId: string}} run
