@@ -99,7 +99,7 @@ class ChatUsage:
         self.unparsed_pages = asyncio.Semaphore(MAX_UNPARSED_PAGES)
         self.rate = RateLimiter()
         self.load_rate = RateLimiter()
-        """It delays only large requests, so that a user can always open, stop and delete other chats."""
+        """The limit on large requests. It is separate, so that a user can always open, stop and delete other chats."""
 
 
 class Meter:

@@ -8,7 +8,7 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset, Page
 
 LINGER_S = 1.0
-"""How long a live read stays open for a page's next poll."""
+"""The time for which a live read stays open for a page's next poll."""
 MAX_BUFFERED_BYTES = 32 * 1024
 """The limit on the pages of one live read. Older and larger ones are read from the cluster, and charged to the user."""
 
