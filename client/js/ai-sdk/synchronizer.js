@@ -307,7 +307,9 @@ export class Synchronizer {
     const isShown = answer && chat.lastMessage?.id === answer.id;
     if (isShown && (isStreaming(answer) || chat.lastMessage?.parts.some(isPendingCall))) {
       // The replay of a finished answer executes the client tools that the page has missed.
-      if (responseId !== this.#reportedId && responseId !== this.#stop.deliveredId) this.#backgroundState = "resuming";
+      // A Stop prevents that only until the user's next request.
+      const isStopped = this.#isStopped && responseId === this.#stop.deliveredId;
+      if (responseId !== this.#reportedId && !isStopped) this.#backgroundState = "resuming";
     } else if (!this.#isStopped && !this.#failure) {
       this.#continue().catch(this.#callbacks.showError);
     }

@@ -271,6 +271,25 @@ test("follows the answer of a lost response if the user retries after a stop", a
   await page.respond("/api/chat/c/stream", new Response(null, { status: 204 }));
 });
 
+test("executes the tools of a finished answer if a failed request has followed the stop", async () => {
+  const page = await new Page({ experimental_queue: true }).load();
+  page.chat.sendMessage({ text: "one" });
+  const { body } = await page.respond("/api/chat", new Response("", { status: 502 }));
+  page.chat.regenerate();
+  await page.respond("/api/chat", new Response("", { status: 409 }));
+  page.chat.regenerate(); // With a queue, the AI SDK calls `stop` first.
+  await page.respond("/api/chat", new Response("", { status: 409 }));
+  const { messages, answerId } = JSON.parse(body);
+  const parts = [{ type: "tool-pay", toolCallId: "call", state: "input-available", input: 1 }];
+  const answer = finish({ id: answerId, role: "assistant", metadata: { responseId: "r1" }, parts });
+  const moderate = (text) => [{ ...question(text), id: messages[0].id }, answer];
+  await page.reload(moderate("first update"), "u1");
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
+  await page.reload(moderate("second update"), "u2");
+  assert.equal(page.chat.status, "ready");
+  await page.respond("/api/chat/c/stream", new Response(null, { status: 204 }));
+});
+
 test("makes no request after it has been disconnected", async () => {
   const page = await new Page().load();
   page.disconnect();
