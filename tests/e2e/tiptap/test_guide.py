@@ -81,7 +81,7 @@ async def test_component_saves_draft_and_keeps_deleted_text_local(tmp_path: Path
             await request("DELETE", url)
             await request("PUT", url)
             await tab.evaluate("show('plan')")
-            await wait_for_editor(tab, "came from a deleted document", "draft")
+            await wait_for_editor(tab, "came from another document", "draft")
             await unmount(tab)
             assert await request("GET", f"{url}?offset=-1") == b""
             assert await tab.evaluate("errors") == []
