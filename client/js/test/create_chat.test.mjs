@@ -272,12 +272,13 @@ test("follows the answer of a lost response if the user retries after a stop", a
 });
 
 test("executes the tools of a finished answer if a failed request has followed the stop", async () => {
-  const page = await new Page({ experimental_queue: true }).load();
+  const page = await new Page().load();
   page.chat.sendMessage({ text: "one" });
   const { body } = await page.respond("/api/chat", new Response("", { status: 502 }));
   page.chat.regenerate();
   await page.respond("/api/chat", new Response("", { status: 409 }));
-  page.chat.regenerate(); // With a queue, the AI SDK calls `stop` first.
+  await page.chat.stop(); // With a queue, `regenerate` does this by itself.
+  page.chat.regenerate();
   await page.respond("/api/chat", new Response("", { status: 409 }));
   const { messages, answerId } = JSON.parse(body);
   const parts = [{ type: "tool-pay", toolCallId: "call", state: "input-available", input: 1 }];
