@@ -3,9 +3,16 @@
 import asyncio
 import contextlib
 import os
+import pickle
+import signal
 import subprocess
+import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Literal, Self
+from io import BufferedWriter, FileIO
+from pathlib import Path
+from typing import Self
+
+from durable_streams_client.streams import process_guard
 
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_S = 0.05
@@ -13,43 +20,29 @@ GRACE_PERIOD_S = 2.0
 """The time that a command has after SIGTERM, and that its background processes have after it has exited."""
 MAX_LATE_BYTES = 4 * 1024 * 1024
 """The most output that is read after the command has exited."""
-_GUARD_SCRIPT = r"""
-trap '' TERM
-export LC_ALL=C
-read -r session || exit
 
-list_groups() {
-    echo "$session"
-    # The fields after the program's name are the state, the parent, the process group and the session.
-    cat /proc/[0-9]*/stat | sed -n "s/.*) . [0-9]* \([0-9]*\) $session [^)]*\$/\1/p" | sort -u | grep -vx "$session"
-}
 
-while read -r request && [ "$request" = TERM ]; do
-    for group in $(list_groups); do
-        kill -s TERM -- "-$group"
-    done
-done
+def _find_interpreter() -> str:
+    """Return the path of Python. In a host such as uWSGI, ``sys.executable`` is the host's program."""
+    path = Path(sys.base_exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
+    return str(path) if path.exists() else sys.executable
 
-# A process may start another group before it is killed, so repeat until the list stays the same.
-killed=
-while groups=$(list_groups); [ "$groups" != "$killed" ]; do
-    for group in $groups; do
-        kill -s KILL -- "-$group"
-    done
-    killed=$groups
-done
-"""
-"""The guard, which reads a session ID and then the names of the signals to send to that session.
 
-Its input ends if this process dies, and it then kills the session. Without Linux's ``/proc``, it finds only the
-command's own process group.
-"""
+def _to_plain_str(value: str | os.PathLike[str]) -> str:
+    """Convert a path or a subclass of ``str``, because the guard cannot unpickle the application's classes."""
+    return os.fsdecode(os.fsencode(value))
+
+
+def _open_pipe(cleanup: contextlib.ExitStack) -> tuple[FileIO, FileIO]:
+    reader, writer = os.pipe()
+    return cleanup.enter_context(FileIO(reader, "r")), cleanup.enter_context(FileIO(writer, "w"))
 
 
 class ProcessGroup:
     """A command in a session of its own, whose process groups are killed at the end of a ``with`` block.
 
     One process group would not be enough, because GNU ``timeout`` and shells with job control start further groups.
+    The guard (see ``process_guard``) starts the command, so the command never runs unguarded.
 
     It does not use asyncio's subprocesses, because gevent cannot start one on the blocking client's thread.
     """
@@ -59,49 +52,56 @@ class ProcessGroup:
     ) -> None:
         if isinstance(args, str):
             raise TypeError("args must be a list of the program and its arguments, such as ['sh', '-c', command]")
+        self._args = args
+        self._report = b""
+        self._result: int | Exception | None = None
+        directory = None if cwd is None else _to_plain_str(cwd)
+        # The command cannot inherit the environment from the guard, because Python may set LC_CTYPE there.
+        environment = os.environ if env is None else env  # noqa: TID251
+        variables = {_to_plain_str(name): _to_plain_str(value) for name, value in environment.items()}
+        command = pickle.dumps(([_to_plain_str(arg) for arg in args], directory, variables))
         with contextlib.ExitStack() as cleanup:
-            reader, writer = os.pipe()
-            os.set_blocking(reader, False)
-            self._output = cleanup.enter_context(open(reader, "rb", buffering=0))
-            # While this end is open, a command that closes its output causes no EOF.
-            self._writer = cleanup.enter_context(open(writer, "wb", buffering=0))
-            guard_reader, guard_writer = os.pipe()
-            # While this end is open, a request to a guard that has exited causes no SIGPIPE.
-            cleanup.callback(os.close, guard_reader)
-            self._guard_input = cleanup.enter_context(open(guard_writer, "wb", buffering=0))
-            guard_args = ["/bin/sh", "-c", _GUARD_SCRIPT]
-            guard = subprocess.Popen(guard_args, stdin=guard_reader, stderr=subprocess.DEVNULL, process_group=0)  # noqa: S603
-            cleanup.callback(guard.wait)
-            cleanup.callback(self._guard_input.close)  # This ends the guard if the command cannot be started.
-            self._process = subprocess.Popen(  # noqa: S603
-                args,
-                cwd=cwd,
-                env=env,
-                stdin=subprocess.DEVNULL,
-                stdout=writer,
-                stderr=writer,
-                start_new_session=True,
-            )
-            self._guard_input.write(b"%d\n" % self._process.pid)
+            # While the writing end is open, a command that closes its output causes no EOF.
+            self._output, self._writer = _open_pipe(cleanup)
+            os.set_blocking(self._output.fileno(), False)
+            self._report_reader, report_writer = _open_pipe(cleanup)
+            os.set_blocking(self._report_reader.fileno(), False)
+            command_reader, command_writer = _open_pipe(cleanup)
+            # While the reading end is open, a request to a guard that has exited causes no SIGPIPE.
+            request_reader, self._requests = _open_pipe(cleanup)
+            # Both processes must use the same encoding for the arguments.
+            python = [_find_interpreter(), "-IS", f"-Xutf8={int(sys.getfilesystemencoding() == 'utf-8')}"]
+            with command_reader, report_writer:
+                self._guard = subprocess.Popen(  # noqa: S603
+                    [*python, process_guard.__file__, str(request_reader.fileno())],
+                    stdin=command_reader,
+                    stdout=report_writer,
+                    stderr=self._writer,
+                    pass_fds=[request_reader.fileno()],
+                    start_new_session=True,
+                )
+            cleanup.callback(self._guard.wait)
+            cleanup.callback(self._guard.send_signal, signal.SIGCONT)  # Someone may have paused its group.
+            cleanup.callback(self._request, process_guard.KILL)
+            with BufferedWriter(command_writer) as pipe:
+                pipe.write(command)
             self._cleanup = cleanup.pop_all()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with self._cleanup:
-            self._signal("KILL")
-            self._process.kill()  # Another process may have killed the guard.
-            self._process.wait()
+        self._cleanup.close()
 
     async def forward_output(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         """Pass the output to ``write`` until it ends. After a failure or a cancellation, terminate the command.
 
         Raises:
             subprocess.CalledProcessError: The exit status is not 0.
+            OSError: The command could not be started.
         """
         try:
-            while self._process.poll() is None:
+            while self._is_running():
                 if data := self._output.read(READ_BYTES):
                     await write(data)
                 await self._wait_for_output()
@@ -109,10 +109,29 @@ class ProcessGroup:
             await self._terminate()
             raise
         data = await self._read_late_output()
-        self._signal("KILL")
+        self._request(process_guard.KILL)
         await write(data)
-        if self._process.returncode:
-            raise subprocess.CalledProcessError(self._process.returncode, self._process.args)
+        if isinstance(self._result, Exception):
+            raise self._result
+        if self._result:
+            raise subprocess.CalledProcessError(self._result, self._args)
+
+    def _is_running(self) -> bool:
+        """Return whether the command's result is still unknown, and store it once it is known."""
+        while self._result is None:
+            data = self._report_reader.read(READ_BYTES)
+            if data is None:
+                return True
+            if data:
+                self._report += data
+            elif self._report:
+                self._result = pickle.loads(self._report)  # noqa: S301
+            else:  # The guard has died, for example of a signal to the command's group.
+                process_guard.kill_sessions([self._guard.pid])
+                if (status := self._guard.poll()) is None:
+                    return True
+                self._result = status or ChildProcessError("the guard process exited without the command's status")
+        return False
 
     async def _read_late_output(self) -> bytes:
         """Read until the end of the output, because a filter such as ``tee`` may finish after the command.
@@ -147,12 +166,13 @@ class ProcessGroup:
             os.close(descriptor)
 
     async def _terminate(self) -> None:
-        self._signal("TERM")
+        self._request(process_guard.TERMINATE)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + GRACE_PERIOD_S
-        while self._process.poll() is None and loop.time() < deadline_s:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-    def _signal(self, name: Literal["TERM", "KILL"]) -> None:
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
-            self._guard_input.write(f"{name}\n".encode())
+            while self._is_running() and loop.time() < deadline_s:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _request(self, request: bytes) -> None:
+        with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
+            self._requests.write(request)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,7 +17,15 @@ QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) 
 """A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
 NEW_GROUP = [sys.executable, "-S", "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], process_group=0)"]
 """A wrapper that runs its command in another process group, as GNU ``timeout`` does in a script."""
-in_any_group = pytest.mark.parametrize("command", [QUIET_TREE, NEW_GROUP + QUIET_TREE], ids=["same group", "new group"])
+needs_setsid = pytest.mark.skipif(sys.platform != "linux", reason="setsid is a Linux program")
+in_any_group = pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(QUIET_TREE, id="same group"),
+        pytest.param(NEW_GROUP + QUIET_TREE, id="new group"),
+        pytest.param(["setsid", *QUIET_TREE], id="new session", marks=needs_setsid),
+    ],
+)
 
 
 @pytest.fixture
@@ -26,6 +35,56 @@ def fifo(tmp_path: Path) -> Iterator[int]:
     os.set_blocking(descriptor, True)
     yield descriptor
     os.close(descriptor)
+
+
+async def run(command: list[str], cwd: Path | None = None, env: dict[str, str] | None = None) -> bytes:
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    with ProcessGroup(command, cwd, env) as group:
+        await group.forward_output(output.put)
+    return b"".join(output.get_nowait() for _ in range(output.qsize()))
+
+
+@pytest.mark.parametrize(
+    ("command", "status"),
+    [
+        pytest.param(["setsid", "sh", "-c", "exit 3"], 3, marks=needs_setsid),
+        (["sh", "-c", "exit 143"], 143),
+        (["sh", "-c", "kill -s TERM $$"], -15),
+        (["sh", "-c", "trap '' HUP; kill -s HUP 0; exit 4"], 4),
+    ],
+)
+async def test_reports_the_status_of_the_command(command: list[str], status: int) -> None:
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        await run(command)
+    assert (raised.value.cmd, raised.value.returncode) == (command, status)
+
+
+async def test_reports_a_missing_program() -> None:
+    with pytest.raises(FileNotFoundError, match="no-such-program"):
+        await run(["no-such-program"])
+
+
+async def test_command_gets_the_exact_environment_and_no_input(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("INHERITED", "yes")
+    assert await run(["env"], env={"a.b": "c"}) == b"a.b=c\n"
+    assert await run(["sh", "-c", "cat; echo $INHERITED"]) == b"yes\n"
+
+
+async def test_command_that_kills_its_group_leaves_no_process(tmp_path: Path, fifo: int) -> None:
+    script = '"$@" | (read -r started; kill -s KILL 0)'
+    with pytest.raises(subprocess.CalledProcessError, match="SIGKILL"):
+        await run(["sh", "-c", script, "sh", *NEW_GROUP, *QUIET_TREE], tmp_path)
+    assert os.read(fifo, 1) == b""
+
+
+async def test_leaving_the_block_ends_a_paused_group(tmp_path: Path, fifo: int) -> None:
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    with ProcessGroup(["sh", "-c", "exec 3>fifo; echo $$; sleep 600"], tmp_path, None) as group:
+        task = asyncio.create_task(group.forward_output(output.put))
+        os.killpg(os.getpgid(int(await output.get())), signal.SIGSTOP)
+    task.cancel()
+    await asyncio.wait([task])
+    assert os.read(fifo, 1) == b""
 
 
 async def test_forwards_both_outputs_and_gives_up_on_background_processes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,3 +155,22 @@ asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
 """
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == -9
     assert os.read(fifo, 1) == b""
+
+
+@pytest.mark.integration
+def test_death_of_the_worker_during_the_start_ends_the_command(tmp_path: Path, fifo: int) -> None:
+    # The worker stalls after the call that passes the command on, to the system or to the guard. The command kills it.
+    script = f"""
+import os, signal, sys
+from durable_streams_client.streams.process_group import ProcessGroup
+command = ["sh", "-c", "exec 3>fifo; kill -s KILL $0; sleep 5; echo survived >&3", str(os.getpid())]
+
+def stall(frame, event, _):
+    if event == "return" and frame.f_code.co_name == "__init__" and frame.f_locals.get("args") == command:
+        signal.pause()
+
+sys.setprofile(stall)
+ProcessGroup(command, {str(tmp_path)!r}, None)
+"""
+    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == -9
+    assert os.read(fifo, 8) == b""
