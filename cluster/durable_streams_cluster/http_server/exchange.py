@@ -19,6 +19,7 @@ import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
+from durable_streams_cluster.api.future import is_abandoned
 from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.http_api.app import CLIENT_KEY
 from durable_streams_cluster.http_api.caching import add_vary
@@ -116,6 +117,8 @@ class Exchange(msgspec.Struct, eq=False):
         is_body_declined: Whether the client expected ``100 Continue`` and received the final response instead.
         receiver: The event that ``receive`` waits for. Most small requests never need one.
         task: The task that serves a GET or HEAD request, which a disconnect cancels.
+        is_body_delivered: Whether ``receive`` has returned the end of the body.
+        body_kept_since_s: The event loop's time of the disconnect, if the request was complete by then.
     """
 
     transport: asyncio.Transport
@@ -143,6 +146,8 @@ class Exchange(msgspec.Struct, eq=False):
     is_body_declined: bool = False
     receiver: asyncio.Event | None = None
     task: asyncio.Task[None] | None = None
+    is_body_delivered: bool = False
+    body_kept_since_s: float | None = None
 
     @property
     def path(self) -> str:
@@ -156,6 +161,8 @@ class Exchange(msgspec.Struct, eq=False):
 
     def disconnect(self) -> None:
         """Cancel a read, make ``receive`` report a disconnect, and discard the rest of the response."""
+        if not (self.disconnected or self.more_body):
+            self.body_kept_since_s = asyncio.get_running_loop().time()
         self.disconnected = True
         if self.receiver is not None:
             self.receiver.set()
@@ -181,13 +188,21 @@ class Exchange(msgspec.Struct, eq=False):
                     self.receiver.set()
             await self.receiver.wait()
             self.receiver.clear()
-        if self.disconnected or self.response_complete:
+        if self.response_complete or (self.disconnected and not self._has_kept_body()):
             return {"type": "http.disconnect"}
         body = bytes(self.body)
         self.body = b""
-        if not self.more_body:
+        self.is_body_delivered = not self.more_body
+        if self.is_body_delivered and not self.disconnected:
             self.flow.resume_reading()  # A paused transport notices no disconnect.
         return {"type": "http.request", "body": body, "more_body": self.more_body}
+
+    def _has_kept_body(self) -> bool:
+        """Return whether a disconnected client has left a complete body that the application should still get."""
+        if self.body_kept_since_s is None or self.is_body_delivered:
+            return False
+        waited_s = asyncio.get_running_loop().time() - self.body_kept_since_s
+        return not is_abandoned(self, waited_s * 1000)
 
     async def run_asgi(self, app: App) -> None:
         """Run the application. The client gets either a complete response or a closed connection."""

@@ -5,7 +5,7 @@ The application can rely on the following:
 - The response head is sent with the first body chunk. Send an empty chunk to flush the head alone.
 - ``await send()`` applies backpressure: it waits while the client has not read earlier data.
 - After the client disconnects, ``send`` does nothing and ``receive`` returns ``http.disconnect``. The task of a
-  GET or HEAD request is cancelled.
+  GET or HEAD request is cancelled. For one more second, ``receive`` first returns a body that had arrived completely.
 - An early response, such as a 413, reaches a client that is still sending. Even with ``connection: close``,
   the server discards the rest of the request body before it closes, up to a size limit and a timeout.
 """

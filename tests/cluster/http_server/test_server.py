@@ -1,5 +1,6 @@
 """The HTTP server's responses to valid and malformed requests, over real sockets."""
 
+import asyncio
 import json
 from typing import Any
 
@@ -238,6 +239,27 @@ async def test_malformed_or_truncated_body_is_reported_as_disconnect() -> None:
         other.writer.close()
         await wait_until(lambda: len(bodies) == 2)
         assert bodies == [None, None]
+
+
+@pytest.mark.parametrize("body", [b"", b"abc"])
+@pytest.mark.parametrize(("limit_ms", "is_dropped"), [(60_000, False), (0, True)])
+async def test_complete_body_of_disconnected_client_is_dropped_only_after_long_wait(
+    body: bytes, limit_ms: int, is_dropped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("durable_streams_cluster.api.future.ABANDONED_AFTER_MS", limit_ms)
+    bodies: asyncio.Queue[bytes | None] = asyncio.Queue()
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        await wait_until(lambda: not world.connections)
+        bodies.put_nowait(await read_all(receive))
+        bodies.put_nowait(await read_all(receive))
+
+    async with serving(app) as world:
+        client = await world.connect()
+        client.send(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+        client.writer.close()
+        assert await bodies.get() == (None if is_dropped else body)
+        assert await bodies.get() is None, "the disconnect follows the body"
 
 
 async def test_request_malformed_in_first_read_never_reaches_app() -> None:
