@@ -2,8 +2,7 @@
 
 A write counts against the limits from ``admit`` until it is resolved. A rejected write was certainly not stored.
 
-A proposed write cannot be taken back, so the node proposes only as many bytes at a time as it has recently completed in
-a tenth of a second. This is the *proposal window*. Further writes of clients wait in the backlog.
+An admitted write of a client waits in the backlog while the proposal window is full.
 """
 
 import asyncio
@@ -24,7 +23,7 @@ from durable_streams_cluster.common.errors import (
     WrongShard,
 )
 from durable_streams_cluster.common.fairness import current_principal
-from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, MIB, URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
 from durable_streams_cluster.driver.wall_clock import NodeClock
@@ -33,6 +32,7 @@ from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.resources.backlog import WaitingWrite, WriteBacklog
+from durable_streams_cluster.resources.proposal_window import MIN_SAMPLE_BYTES, ProposalWindow
 from durable_streams_cluster.streams.commands import (
     Append,
     Command,
@@ -62,10 +62,6 @@ PendingRead: TypeAlias = asyncio.Future[None]
 """The driver's read token."""
 NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
 NodeEffects: TypeAlias = Effects[PendingWrite]
-
-MIN_WINDOW_BYTES = 2 * MIB
-WINDOW_S = 0.1
-"""The time that a full proposal window takes to commit. Every write under overload waits at least this long."""
 
 TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was stored"
 SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"
@@ -119,11 +115,9 @@ class Admission:
         self.inflight_bytes = 0
         self.is_stalled = False
         self.backlog = WriteBacklog(has_space=self._has_space, release=self._propose_waiting, fail=self._fail_waiting)
-        self._window_bytes = MIN_WINDOW_BYTES
+        self._window = ProposalWindow()
         self._proposed_bytes = 0
         """The size of the writes that are proposed and unresolved."""
-        self._completed_bytes = 0
-        """The size of the proposed writes that were resolved since the last call of ``maintain``."""
         registry.register(Limit.WRITE_QUEUE, lambda: self.backlog.measure(clock.monotonic_ms()))
         registry.register(Limit.WRITES, lambda: Usage(self.pending_writes, limits.max_pending_proposals))
         registry.register(Limit.WRITE_BYTES, lambda: Usage(self.inflight_bytes, limits.max_inflight_bytes))
@@ -169,19 +163,19 @@ class Admission:
     def propose(self, command: Command, write: PendingWrite, encoded_bytes: int, now_ms: int) -> None:
         """Pass an admitted write to the replica, or add it to the backlog."""
         future, size = write
-        if (self._proposed_bytes >= self._window_bytes or self.backlog.writes) and can_wait(command):
+        if (self._proposed_bytes >= self._window.size_bytes or self.backlog.writes) and can_wait(command):
             self.backlog.add(WaitingWrite(command, future, size, current_principal.get(), now_ms))
             return
         self._proposed_bytes += size
+        if self._proposed_bytes > MIN_SAMPLE_BYTES:
+            self._window.start_sample(future, self._proposed_bytes, now_ms)
         self._replica.propose(command, write, encoded_bytes, now_ms)
 
     def maintain(self) -> None:
-        """Resize the proposal window, and drop the abandoned writes that are in no log. Call this once per second."""
-        self._window_bytes = max(MIN_WINDOW_BYTES, int(WINDOW_S * self._completed_bytes))
+        """Drop the abandoned writes that are in no log. Call this once per second."""
         now_ms = self._clock.monotonic_ms()
         for write in self._replica.withdraw(lambda write, since_ms: is_abandoned(write[0].client, now_ms - since_ms)):
             self.complete(write, Unavailable(ABANDONED))
-        self._completed_bytes = 0
 
     def probe(self) -> str:
         """Return why ``admit`` would reject the smallest append now, or an empty string if it would admit it."""
@@ -217,7 +211,9 @@ class Admission:
         self.inflight_bytes -= size  # Every append comes here, so this saves the call of ``release``.
         self.pending_writes -= 1
         self._proposed_bytes -= size
-        self._completed_bytes += size
+        if future in self._window.samples:
+            is_committed = not isinstance(result, Exception)
+            self._window.finish_sample(future, self._clock.monotonic_ms(), is_committed=is_committed)
         if type(result) is Appended or not isinstance(result, RetryableRejection):  # The first check is much faster.
             future.set_result(result)
         else:
@@ -242,12 +238,15 @@ class Admission:
             self.complete(write, OutcomeUnknown(_MAYBE_STORED))
 
     def _has_space(self, _write: WaitingWrite) -> bool:
-        return self._proposed_bytes < self._window_bytes
+        return self._proposed_bytes < self._window.size_bytes
 
     def _propose_waiting(self, write: WaitingWrite) -> None:
+        now_ms = self._clock.monotonic_ms()
         self._proposed_bytes += write.size
+        if self._proposed_bytes > MIN_SAMPLE_BYTES:
+            self._window.start_sample(write.future, self._proposed_bytes, now_ms)
         token = write.future, write.size
-        self._replica.propose(write.command, token, estimate_size(write.command), self._clock.monotonic_ms())
+        self._replica.propose(write.command, token, estimate_size(write.command), now_ms)
 
     def _fail_waiting(self, write: WaitingWrite, error: Exception) -> None:
         self.release(write.size)

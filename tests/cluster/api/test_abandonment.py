@@ -7,8 +7,8 @@ import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.driver.admission import MIN_WINDOW_BYTES
 from durable_streams_cluster.http_api.app import CLIENT_KEY
+from durable_streams_cluster.resources.proposal_window import MIN_WINDOW_BYTES
 from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.streams.commands import Delete
 from tests.cluster.http_api.test_holding import start_full_node

@@ -11,7 +11,7 @@ import pytest
 from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.fairness import current_principal
-from durable_streams_cluster.driver.admission import MIN_WINDOW_BYTES
+from durable_streams_cluster.resources.proposal_window import MIN_WINDOW_BYTES
 from durable_streams_cluster.streams.commands import Append, CloseSession, Delete, Purge, Touch
 from durable_streams_cluster.streams.outcomes import Appended
 from tests.support.virtual_time_node import World, append, content, create, start_node
@@ -64,6 +64,8 @@ async def overloaded_node(principal: str | None) -> AsyncIterator[tuple[World, C
     world = await start_node()
     for path in ("s", "light", INTERNAL_STREAM):
         await world.streams.submit(create(path))
+    # The disk is fast at first, so the overload begins with a large proposal window.
+    await world.streams.submit(append("s", bytes(MIN_WINDOW_BYTES)))
     world.disk.hold = True
     results = Counter[str]()
     disk = asyncio.create_task(run_disk(world))
@@ -154,16 +156,20 @@ async def test_drops_waiting_delete_whose_client_has_gone() -> None:
     assert await content(world, "s") == b"1"
 
 
-async def test_proposal_window_is_a_tenth_of_the_last_second() -> None:
+@pytest.mark.parametrize("sync_s", [0.05, 0.4, 0.9])
+async def test_slow_syncs_cause_no_standing_backlog(sync_s: float) -> None:
     world = await start_node()
     await world.streams.submit(create("s"))
-    body = bytes(MIN_WINDOW_BYTES // 2)
-    for _ in range(45):
-        await world.streams.submit(append("s", body))
-    world.driver.admission.maintain()
-    writes = [world.streams.submit(append("s", body)) for _ in range(10)]
-    assert len(world.driver.admission.backlog.writes) == 5
-    await asyncio.gather(*writes)
+    body = bytes(MIN_WINDOW_BYTES // 4)
+    writes = []
+    for _ in range(8):
+        world.disk.hold = True
+        writes += [world.streams.submit(append("s", body)) for _ in range(6)]
+        await asyncio.sleep(sync_s)
+        waiting_writes = len(world.driver.admission.backlog.writes)
+        world.disk.release()
+    assert waiting_writes == 0
+    assert {type(outcome) for outcome in await asyncio.gather(*writes)} == {Appended}
 
 
 async def test_timeouts_during_a_hung_sync_cause_no_shedding() -> None:

@@ -1,0 +1,44 @@
+"""The response of the proposal window to the commit time."""
+
+import pytest
+
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.resources.proposal_window import MIN_WINDOW_BYTES, ProposalWindow
+
+
+def commit_full_windows(window: ProposalWindow, *, latency_ms: int, bytes_per_ms: int) -> float:
+    """Commit five full windows, and return the throughput of the last one as a share of the bandwidth."""
+    for write in range(5):
+        transfer_ms = window.size_bytes // bytes_per_ms
+        window.start_sample(write, window.size_bytes, 0)
+        window.finish_sample(write, latency_ms + transfer_ms, is_committed=True)
+    return transfer_ms / (latency_ms + transfer_ms)
+
+
+@pytest.mark.parametrize("latency_ms", [2, 100, 300, 800])
+def test_latency_does_not_keep_window_small(latency_ms: int) -> None:
+    window = ProposalWindow()
+    assert commit_full_windows(window, latency_ms=latency_ms, bytes_per_ms=20_000) > 0.5
+    assert not window.samples
+
+
+def test_shrinks_to_two_seconds_of_reduced_bandwidth() -> None:
+    window = ProposalWindow()
+    commit_full_windows(window, latency_ms=0, bytes_per_ms=100_000)
+    commit_full_windows(window, latency_ms=0, bytes_per_ms=3_000)
+    assert window.size_bytes == pytest.approx(6_000_000, rel=0.01)
+
+
+def test_prompt_rejection_does_not_grow_window() -> None:
+    window = ProposalWindow()
+    window.start_sample("write", 8 * MIB, 0)
+    window.finish_sample("write", 1, is_committed=False)
+    assert window.size_bytes == MIN_WINDOW_BYTES
+
+
+def test_timeout_shrinks_window_to_minimum() -> None:
+    window = ProposalWindow()
+    commit_full_windows(window, latency_ms=0, bytes_per_ms=100_000)
+    window.start_sample("write", 8 * MIB, 0)
+    window.finish_sample("write", 15_000, is_committed=False)
+    assert window.size_bytes == MIN_WINDOW_BYTES
