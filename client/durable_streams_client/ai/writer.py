@@ -229,6 +229,8 @@ async def _copy(open_source: OpenSource, sink: ResponseSink) -> None:
     async with aclosing(cast("Any", iter_chunks(open_source()))) as chunks:
         async for chunk in chunks:
             await sink.append(chunk)
+            # A source with a backlog never suspends, so it would block the appends and heartbeats of all responses.
+            await asyncio.sleep(0)
 
 
 def was_ended_by_other_client(error: DurableStreamError) -> bool:

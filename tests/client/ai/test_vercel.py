@@ -624,6 +624,24 @@ async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
         assert chunks[-1] == {"type": "error", "errorText": "lease_expired"}
 
 
+async def test_source_with_backlog_does_not_block_event_loop(server: Server) -> None:
+    """A blocked event loop renews no lease, so an overloaded backend would lose all its responses."""
+    events: list[str] = []
+    backlog = say("a", "b", "c")
+
+    async def generate(_: object) -> AsyncIterator[Any]:
+        for chunk in backlog:
+            events.append("chunk")
+            asyncio.get_running_loop().call_soon(events.append, "other work")
+            yield chunk
+
+    async with open_chat(server) as chat:
+        body = {"messages": [user("question")]}
+        await read_events(await chat.helper.send_response(chat.id, body, generate, tenant=chat.tenant))
+        assert await chat.texts() == ["question", "abc"]
+    assert events == ["chunk", "other work"] * len(backlog)
+
+
 async def test_error_does_not_reach_recreated_stream(target: str) -> None:
     async with Client(target) as client:
         async with UIMessageStreams(client) as chats:
