@@ -294,8 +294,10 @@ bench-chart: ## Measure the chats sustained, and update the chart and the figure
 	cp .cache/bench/chart/results.json benchmarks/chat_results.json
 	$(BIN)/python -m benchmarks.publish
 
-bench-sizing: ## Measure each process's CPU time per append, and update the sizing guide; four minutes
-	@$(MAKE) bench ARGS="--rows sizing --seconds 4 --out .cache/bench/sizing $(ARGS)"
+# A load that the machine cannot handle is published as failed. A run that crashes leaves no results to copy.
+bench-sizing: ## Measure the token latency against the number of chats, and update the sizing guide; eight minutes
+	rm -f .cache/bench/sizing/results.json
+	-@$(MAKE) bench ARGS="--rows sizing --seconds 4 --out .cache/bench/sizing $(ARGS)"
 	cp .cache/bench/sizing/results.json benchmarks/sizing_results.json
 	$(BIN)/python -m benchmarks.publish
 

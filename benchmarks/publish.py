@@ -2,31 +2,24 @@
 
 import hashlib
 import json
-import math
 import re
 import string
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.loadgen.tokens import BACKEND_TOKENS_PER_S
 from benchmarks.suite.capacity import Capacity, Point, Rounds, find_capacity, select_points
 from benchmarks.suite.chart import draw_chart
-from benchmarks.suite.token_rows import APPENDS_PER_CHAT_S, BACKEND_SYSTEMS, SIZING_SYSTEMS
+from benchmarks.suite.token_rows import BACKEND_SYSTEMS, SIZING_LOADS, SIZING_SYSTEMS, name_sizing_row
 from tests.support.server_process import ROOT
 
 RESULTS = Path(__file__).with_name("chat_results.json")
 SIZING_RESULTS = Path(__file__).with_name("sizing_results.json")
 CHART = ROOT / "docs" / "assets" / "benchmark.svg"
-EXAMPLE_CHATS = (1_000, 10_000)
-"""The peak loads in the sizing guide's examples."""
-PLANNED_CORES = 0.5
-"""The planned load of a process, as a share of what one core can handle."""
-SHARDING_OVERHEAD = 1.6
-"""The sizing guide's factor for a deployment with several shards."""
-LONG_FLUSH_INTERVAL_S = 0.2
-"""The flush interval with which the sizing guide trades latency for fewer shards."""
-SIZING_COLUMNS = ("light/helper-gateway", *(f"heavy/{system}" for system in SIZING_SYSTEMS["heavy"]))
+LANGUAGES = {"python": "Python", "typescript": "TypeScript"}
+SIZING_COLUMNS = ("p50_ms", "p99_ms", "appends_per_chat_s", "commit_ms")
+SIZING_DETAIL_COLUMNS = ("p99_range", "delivery_ms", "backend_cores", "leader_cores", "follower_cores", "gateway_cores")
 
 
 def _table_row(title: str, systems: Iterable[str], figure: str) -> str:
@@ -34,8 +27,11 @@ def _table_row(title: str, systems: Iterable[str], figure: str) -> str:
     return f"| {title} | {' | '.join(cells)} |"
 
 
-def _example_row(title: str, figure: str) -> str:
-    return _table_row(title, map(str, EXAMPLE_CHATS), figure)
+def _sizing_rows(columns: Sequence[str]) -> Iterator[str]:
+    for system in SIZING_SYSTEMS:
+        for chats, tokens_per_s in SIZING_LOADS:
+            cells = [f"{{{system}/{chats}/{tokens_per_s}/{column}}}" for column in columns]
+            yield f"| {LANGUAGES[system]} | {chats:,} | {tokens_per_s} | {' | '.join(cells)} |"
 
 
 CONCLUSION = (
@@ -46,7 +42,7 @@ PASSAGES = {
     "README.md": CONCLUSION,
     "docs/benchmarks.md": (
         *CONCLUSION,
-        "the leader of three nodes needs {leader/cost_us} µs of CPU time",
+        "a p99 latency of {python/500/20/p99_ms} ms from Python, and {typescript/500/20/p99_ms} ms from TypeScript",
         "Measured on {date} with `make bench-chart`, on {cores} cores with Python {python} and an fsync of {fsync_ms} ",
         _table_row("Chats sustained with a p99 under 150 ms", BACKEND_SYSTEMS, "chats"),
         _table_row("p99 at that load, ms", BACKEND_SYSTEMS, "p99_ms"),
@@ -55,36 +51,16 @@ PASSAGES = {
         _table_row("p99 with {light_chats} chats, ms", BACKEND_SYSTEMS, "light_p99_ms"),
         _table_row("Server CPU time per token with {light_chats} chats, µs", BACKEND_SYSTEMS, "server_us"),
         "Measured on {sizing/date} with `make bench-sizing`, on {sizing/cores} cores with Python {sizing/python}. ",
-        _table_row("Chats", SIZING_COLUMNS, "chats"),
-        _table_row("Leader, µs", SIZING_COLUMNS, "leader_us"),
-        _table_row("Leader, range of the rounds", SIZING_COLUMNS, "leader_range"),
-        _table_row("First follower, µs", SIZING_COLUMNS, "first_follower_us"),
-        _table_row("Second follower, µs", SIZING_COLUMNS, "second_follower_us"),
-        _table_row("Gateway, µs", SIZING_COLUMNS[:2], "gateway_us"),
-        _table_row("Backend, µs", SIZING_COLUMNS[:4], "backend_us"),
-        _table_row("Appends delivered per second", SIZING_COLUMNS, "appends_per_s"),
-        _table_row("p99 token latency, ms", SIZING_COLUMNS, "p99_ms"),
+        *_sizing_rows(SIZING_DETAIL_COLUMNS),
     ),
-    "docs/operations/sizing.md": (
-        "| Shard leader | {leader/cost_us} µs | {leader/planned_chats} chats |",
-        "| Gateway worker | {gateway/cost_us} µs | {gateway/planned_chats} chats |",
-        "| Python backend, 100 tokens per second | {backend/cost_us} µs | {backend/planned_chats} chats |",
-        f"multiply the shards and gateway workers by {SHARDING_OVERHEAD} ",
-        "and {follower/relative_cost} for each shard that it follows",
-        _example_row("Shards", "shards"),
-        _example_row("Cores on each of three nodes", "node_cores"),
-        _example_row("Gateway workers", "gateways"),
-        _example_row("Backend processes", "backends"),
-        _example_row("Total cores", "cores"),
-        _example_row(f"Shards with `flush_interval_s={LONG_FLUSH_INTERVAL_S}`", "long_interval_shards"),
-    ),
+    "docs/operations/sizing.md": ("**all on the same {sizing/cores} cores**", *_sizing_rows(SIZING_COLUMNS)),
 }
 """The passages of each page that contain figures. A field is a key of the result of ``load_figures``."""
 
 
 def load_figures() -> dict[str, str]:
     """Return the formatted figures of the committed results, by field name."""
-    return _curve_figures(json.loads(RESULTS.read_text())) | _sizing_figures(json.loads(SIZING_RESULTS.read_text()))
+    return _curve_figures(json.loads(RESULTS.read_text())) | sizing_figures(json.loads(SIZING_RESULTS.read_text()))
 
 
 def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
@@ -102,58 +78,22 @@ def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
     return figures
 
 
-def _sizing_figures(results: Mapping[str, Any]) -> dict[str, str]:
+def sizing_figures(results: Mapping[str, Any]) -> dict[str, str]:
+    """Return the figures of the ``sizing`` rows. A load at which any trial failed is published as failed."""
     figures = {f"sizing/{name}": str(value) for name, value in results["machine"].items()}
-    points = {}
-    for load, systems in SIZING_SYSTEMS.items():
-        for system in systems:
-            points[f"{load}/{system}"] = Point(results["rounds"][f"sizing, {load}"][system])
-    for column, point in points.items():
-        figures |= _format_medians(column, point)
-        leader_us = point.values("leader_us")
-        figures[f"{column}/leader_range"] = f"{min(leader_us):.0f}\N{EN DASH}{max(leader_us):.0f}"
-    heavy = points["heavy/helper-gateway"]
-    costs_us = {
-        "leader": heavy.median("leader_us"),
-        "follower": heavy.median("second_follower_us"),
-        "gateway": heavy.median("gateway_us"),
-        "backend": points["light/helper-gateway"].median("backend_us"),  # Only this load has a realistic token rate.
-    }
-    for role, cost_us in costs_us.items():
-        figures[f"{role}/cost_us"] = f"{cost_us:.0f}"
-        figures[f"{role}/planned_chats"] = f"{_plan_chats(cost_us):,}"
-    figures["follower/relative_cost"] = f"{_relative_follower_cost(costs_us):.1f}"
-    for chats in EXAMPLE_CHATS:
-        for name, count in plan_deployment(chats, costs_us).items():
-            figures[f"{chats}/{name}"] = f"{count:,}"
-        equivalent_chats = round(chats / LONG_FLUSH_INTERVAL_S / APPENDS_PER_CHAT_S)
-        figures[f"{chats}/long_interval_shards"] = str(plan_deployment(equivalent_chats, costs_us)["shards"])
+    for chats, tokens_per_s in SIZING_LOADS:
+        row = results["rounds"][name_sizing_row(chats, tokens_per_s)]
+        for system in SIZING_SYSTEMS:
+            prefix = f"{system}/{chats}/{tokens_per_s}"
+            if system not in row:
+                figures |= {f"{prefix}/{column}": "failed" for column in (*SIZING_COLUMNS, *SIZING_DETAIL_COLUMNS)}
+                continue
+            point = Point(row[system])
+            p99s_ms = point.values("p99_ms")
+            figures |= _format_medians(prefix, point)
+            figures[f"{prefix}/p99_range"] = f"{min(p99s_ms):,.0f}\N{EN DASH}{max(p99s_ms):,.0f}"
+            figures[f"{prefix}/appends_per_chat_s"] = f"{point.median('appends_per_chat_s'):.1f}"
     return figures
-
-
-def _plan_chats(cost_us: float) -> int:
-    """Return the planned load of a process that needs ``cost_us`` per append, rounded to ten chats."""
-    return round(round(1e6 * PLANNED_CORES / (cost_us * APPENDS_PER_CHAT_S)), -1)
-
-
-def _relative_follower_cost(costs_us: Mapping[str, float]) -> float:
-    return round(costs_us["follower"] / costs_us["leader"], 1)
-
-
-def plan_deployment(chats: int, costs_us: Mapping[str, float]) -> dict[str, int]:
-    """Return the processes and cores for a peak load, by the rules of the sizing guide.
-
-    ``costs_us`` is the CPU time per append of a ``leader``, a ``follower``, a ``gateway`` and a ``backend``.
-    """
-    chats_per_shard = _plan_chats(costs_us["leader"])
-    overhead = SHARDING_OVERHEAD if chats > chats_per_shard else 1
-    shards = math.ceil(chats * overhead / chats_per_shard)
-    gateways = math.ceil(chats * overhead / _plan_chats(costs_us["gateway"]))
-    backends = math.ceil(chats / _plan_chats(costs_us["backend"]))
-    led_shards = math.ceil(shards / 2)  # While one of the three nodes is down.
-    node_cores = math.ceil(led_shards + (shards - led_shards) * _relative_follower_cost(costs_us))
-    cores = 3 * node_cores + gateways + backends
-    return {"shards": shards, "node_cores": node_cores, "gateways": gateways, "backends": backends, "cores": cores}
 
 
 def _require_capacity(rounds: Rounds, system: str) -> Capacity:

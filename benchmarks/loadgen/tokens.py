@@ -7,10 +7,11 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from benchmarks.loadgen.histograms import Histogram, measure_means_ms
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite.cases import Measurement
 from tests.support.server_process import ROOT
@@ -19,6 +20,7 @@ TOKENS_PER_S = 40
 """The token rate of a chat with an HTTP writer."""
 BACKEND_TOKENS_PER_S = 100
 """The token rate of a chat that a backend writes."""
+TYPESCRIPT_BACKEND = Path(__file__).with_name("backend.mjs")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +34,10 @@ class Endpoint:
     read_port: int | None = None
     """The readers' port, if it differs from the writers'."""
     backend_targets: Sequence[str] = ()
-    """If not empty, ``backend.py`` writes the tokens to these addresses."""
+    """If not empty, a backend writes the tokens to these addresses."""
+    backend_command: Sequence[str] = (sys.executable, "-m", "benchmarks.loadgen.backend")
+    histograms: Mapping[str, Histogram] = field(default_factory=dict)
+    """The histograms whose means are reported for the time in which a backend writes tokens, by result key."""
 
     @property
     def tokens_per_s(self) -> int:
@@ -65,22 +70,24 @@ def run_chats(
     command += ["--port", str(endpoint.port), "--read-port", str(endpoint.read_port or endpoint.port)]
     command += [f"--server-pid={pid}" for pid in endpoint.pids]
     if endpoint.backend_targets:
-        results = _run_with_backend(command, [*workload, *endpoint.backend_targets])
+        results = _run_with_backend(endpoint, command, workload)
     else:
         with _child(command) as generator:
-            results = _read_line(generator)
-    return {"chats": chats, **json.loads(results)}
+            results = json.loads(_read_line(generator, "load generator"))
+    return {"chats": chats, **results}
 
 
-def _run_with_backend(generator_command: Sequence[str], backend_arguments: Sequence[str]) -> str:
-    """Run the generator's readers against ``backend.py``, and return the generator's line of results."""
-    with _child([sys.executable, "-m", "benchmarks.loadgen.backend", *backend_arguments]) as backend:
+def _run_with_backend(endpoint: Endpoint, generator_command: Sequence[str], workload: Sequence[str]) -> Measurement:
+    """Run the generator's readers against a backend, and return the results."""
+    with _child([*endpoint.backend_command, *workload, *endpoint.backend_targets]) as backend:
         with _child([*generator_command, f"--writer-pid={backend.pid}"]) as generator:
-            _start_together(backend, generator)
-            results = _read_line(generator)
+            _connect_readers(backend, generator)
+            with measure_means_ms(endpoint.histograms) as means_ms:
+                _start_together(backend, generator)
+                results: Measurement = json.loads(_read_line(generator, "load generator"))
         # Let the backend end its responses. If it were killed, their leases would expire during the next trial.
         backend.communicate()
-    return results
+    return results | means_ms
 
 
 @contextlib.contextmanager
@@ -93,19 +100,23 @@ def _child(command: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
             child.kill()
 
 
-def _read_line(child: subprocess.Popen[str]) -> str:
+def _read_line(child: subprocess.Popen[str], role: str) -> str:
     """Return a child's next output line. The children have their own timeouts, so this call needs none."""
     assert child.stdout is not None
     line: str = child.stdout.readline()
     if not line:
-        raise LoadError(f"the load generator exited with code {child.wait()}; its standard error has the cause")
+        raise LoadError(f"the {role} exited with code {child.wait()}; its standard error has the cause")
     return line
 
 
+def _connect_readers(backend: subprocess.Popen[str], generator: subprocess.Popen[str]) -> None:
+    """Pass the backend's stream names to the generator, and wait for its readers."""
+    print(_read_line(backend, "backend"), file=generator.stdin, flush=True)
+    _read_line(generator, "load generator")
+
+
 def _start_together(backend: subprocess.Popen[str], generator: subprocess.Popen[str]) -> None:
-    """Pass the backend's stream names to the generator, wait for its readers, and send both the first due time."""
-    print(_read_line(backend), file=generator.stdin, flush=True)
-    _read_line(generator)
+    """Send the first due time to both processes."""
     start_s = time.monotonic() + 0.01
     for child in (backend, generator):
         print(start_s, file=child.stdin, flush=True)

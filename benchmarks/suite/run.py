@@ -61,9 +61,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
         metavar="NAME",
         help=f"rows to run (default all): {', '.join(GROUPS)}; `targets` stands for {', '.join(TARGET_GROUPS)}",
     )
-    parser.add_argument(
-        "--rounds", type=int, help="rounds, whose median counts (default 3; 1 for memory, 5 for sizing)"
-    )
+    parser.add_argument("--rounds", type=int, help="rounds, whose median counts (default 3; 1 for memory)")
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each timed trial (default 2)")
     parser.add_argument("--quick", action="store_true", help="run one round of short, small trials as a smoke test")
     parser.add_argument("--out", type=Path, help="directory for the results (default .cache/bench/TIME)")

@@ -9,11 +9,13 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from benchmarks.loadgen import tokens
+from benchmarks.loadgen.histograms import Histogram
 from benchmarks.loadgen.tokens import Endpoint
 from benchmarks.suite.cases import Measurement, Trial
-from benchmarks.systems.base import ClusterNode, SystemUnderTest, leader_system
+from benchmarks.systems.base import SystemUnderTest, leader_system
 from benchmarks.systems.etcd import Etcd, running_etcd
 from benchmarks.systems.redis import running_redis
+from tests.support import npm
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ReferenceServer, Server, running
@@ -89,6 +91,21 @@ class Testbed:
     def _redis(self) -> Endpoint:
         return self._stack.enter_context(running_redis(self.directory / "redis"))
 
+    @cached_property
+    def _typescript_command(self) -> list[str]:
+        workspace = self._stack.enter_context(npm.workspace(tokens.TYPESCRIPT_BACKEND))
+        return [*npm.commands()[0], str(workspace / tokens.TYPESCRIPT_BACKEND.name)]
+
+    def _add_gateway(self, nodes: Endpoint) -> Endpoint:
+        """Return the cluster's endpoint with the readers at a gateway, and with the metrics of the sizing guide."""
+        gateway = self._cluster_gateway
+        histograms = {
+            "commit_ms": Histogram(self.server("cluster").server.ops_url, "durable_streams_commit_seconds"),
+            "delivery_ms": Histogram(gateway.server.ops_url, "durable_streams_delivery_seconds"),
+        }
+        pids = [*nodes.pids, gateway.pid]
+        return dataclasses.replace(nodes, pids=pids, read_port=gateway.port, histograms=histograms)
+
     def _node_targets(self) -> list[str]:
         return [f"{LOOPBACK}:{self.server('ours').server.ports['grpc']}"]
 
@@ -104,14 +121,12 @@ class Testbed:
                 return dataclasses.replace(self._endpoint("ours"), backend_targets=self._node_targets())
             case "helper-cluster":
                 return dataclasses.replace(self._endpoint("cluster"), backend_targets=self.cluster.targets)
-            case "helper-follower":
-                follower = next(node for node in self.cluster.names if node != self.cluster.leader())
-                port = ClusterNode(self.cluster.urls[self.cluster.names.index(follower)]).ports["http"]
-                return dataclasses.replace(self._endpoint("helper-cluster"), read_port=port)
-            case "helper-gateway":
-                gateway_pid = self._cluster_gateway.pid
-                nodes = self._endpoint("helper-cluster")
-                return dataclasses.replace(nodes, pids=[*nodes.pids, gateway_pid], read_port=self._cluster_gateway.port)
+            case "python":
+                return self._add_gateway(self._endpoint("helper-cluster"))
+            case "typescript":
+                nodes = self._add_gateway(self._endpoint("cluster"))
+                targets = [f"http://{LOOPBACK}:{nodes.port}/v1/stream/"]
+                return dataclasses.replace(nodes, backend_targets=targets, backend_command=self._typescript_command)
             case "gateway":
                 return Endpoint(self.server(name).port, [self.server(name).pid, self.server("ours").pid])
             case "read-gateway":

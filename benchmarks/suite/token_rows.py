@@ -1,39 +1,24 @@
 """The rows of the token workload, in which each chat has one live reader.
 
-The systems in ``BACKEND_SYSTEMS`` get their tokens from one backend process. For the others, each chat has its own HTTP
-writer, which sends a token as soon as it can.
+The systems in ``BACKEND_SYSTEMS`` and ``SIZING_SYSTEMS`` get their tokens from one backend process. For the others,
+each chat has its own HTTP writer, which sends a token as soon as it can.
 """
 
 from collections.abc import Iterator
 from functools import partial
 
-from benchmarks.loadgen.tokens import BACKEND_TOKENS_PER_S
-from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite.cases import Bound, Measurement, Row, Target
 from benchmarks.suite.testbed import Testbed
-from durable_streams_client.ai.writer import FLUSH_INTERVAL_S
 
 VARIATION_CHATS = 100
 VARIATION_FLAGS = {"json": "--json", "producer-headers": "--producer-headers", "long-poll": "--long-poll"}
 CURVE_CHATS = (20, 50, 100, 150, 200, 250, 300)
 BACKEND_SYSTEMS = ("helper", "helper-cluster", "redis")
-APPENDS_PER_CHAT_S = round(1 / FLUSH_INTERVAL_S)
-"""The rate at which the AI helper appends to a chat."""
-SIZING_SYSTEMS = {
-    "light": ("helper-gateway",),
-    "heavy": ("helper-gateway", "helper-follower", "helper-cluster", "cluster"),
-}
-"""The systems that run each load. ``cluster`` has HTTP writers, for a comparison within one run."""
-SIZING_LOADS = {"light": (100, BACKEND_TOKENS_PER_S), "heavy": (500, APPENDS_PER_CHAT_S)}
-"""The number of chats and their token rate. The heavy load offers more appends than a leader can handle."""
-SIZING_ROLES = {
-    "leader": "server_1_cores",
-    "first_follower": "server_2_cores",
-    "second_follower": "server_3_cores",
-    "gateway": "server_4_cores",
-    "backend": "backend_cores",
-}
-"""The key of each process's CPU use in the generator's results. Only the first follower ever has readers."""
+SIZING_SYSTEMS = ("python", "typescript")
+SIZING_LOADS = ((100, 20), (500, 20), (1000, 20), (1000, 50))
+"""The number of chats, and the tokens per second in each chat."""
+SIZING_WARM_UP_FACTOR = 2
+"""The factor for the warm-up time. Each trial starts a new backend, and Node.js must first compile its hot paths."""
 
 
 def _versus_memory(system: str, title: str, required: float, goal: float, *, is_upper_bound: bool = False) -> Target:
@@ -63,24 +48,29 @@ def latency(testbed: Testbed) -> Iterator[Row]:
     yield Row("latency", title, "ms", trials, targets, key="p50_ms")
 
 
+def name_sizing_row(chats: int, tokens_per_s: int) -> str:
+    return f"sizing, {chats} at {tokens_per_s}"
+
+
 def sizing(testbed: Testbed) -> Iterator[Row]:
-    """Yield each process's CPU time per delivered append, on three nodes."""
+    """Yield the token latency, the servers' latency metrics and each process's CPU use against the number of chats."""
+    warm_up_s = SIZING_WARM_UP_FACTOR * testbed.settings.warm_up_s
 
     def measure(name: str, chats: int, tokens_per_s: int) -> Measurement:
-        result = testbed.run_chats(name, chats, ["--rate", str(tokens_per_s)])
-        if not result["appends_per_s"]:
-            raise LoadError("no append was delivered during the trial")
-        measurement = {key: result[key] for key in ("chats", "p99_ms", "appends_per_s")}
-        for role, key in SIZING_ROLES.items():
-            if key in result:
-                measurement[f"{role}_us"] = round(1e6 * result[key] / result["appends_per_s"], 1)
-        return measurement
+        result = testbed.run_chats(name, chats, ["--rate", str(tokens_per_s), "--warm-up", str(warm_up_s)])
+        unchanged = ("chats", "p50_ms", "p99_ms", "commit_ms", "delivery_ms", "backend_cores", "client_cores")
+        return {key: result[key] for key in unchanged} | {
+            "leader_cores": result["server_1_cores"],
+            "follower_cores": max(result["server_2_cores"], result["server_3_cores"]),
+            "gateway_cores": result["server_4_cores"],
+            "appends_per_chat_s": round(result["appends_per_s"] / chats, 2),
+        }
 
-    for load, (full_chats, tokens_per_s) in SIZING_LOADS.items():
+    for full_chats, tokens_per_s in SIZING_LOADS:
         chats = testbed.scaled(full_chats)
-        trials = testbed.trials(SIZING_SYSTEMS[load], partial(measure, chats=chats, tokens_per_s=tokens_per_s))
-        title = f"Leader's CPU time per delivered append, {chats} chats"
-        yield Row(f"sizing, {load}", title, "µs", trials, key="leader_us", rounds=5)
+        trials = testbed.trials(SIZING_SYSTEMS, partial(measure, chats=chats, tokens_per_s=tokens_per_s))
+        title = f"p99 token latency, {chats:,} chats of {tokens_per_s} tokens per second"
+        yield Row(name_sizing_row(full_chats, tokens_per_s), title, "ms", trials, key="p99_ms")
 
 
 def variations(testbed: Testbed) -> Iterator[Row]:

@@ -2,8 +2,9 @@
 
 import pytest
 
-from benchmarks.publish import CHART, PASSAGES, hash_results, plan_deployment, render_page, update_passage
+from benchmarks.publish import CHART, PASSAGES, hash_results, render_page, sizing_figures, update_passage
 from benchmarks.suite.capacity import find_capacity
+from benchmarks.suite.token_rows import SIZING_LOADS, name_sizing_row
 from tests.support.server_process import ROOT
 
 FIX = "run `python -m benchmarks.publish`"
@@ -36,16 +37,14 @@ def test_capacity_requires_every_smaller_load_to_be_sustained(p99s_ms: list[list
     assert str(find_capacity(rounds, "helper")) == expected
 
 
-@pytest.mark.parametrize(
-    ("chats", "expected"),
-    [
-        pytest.param(250, {"shards": 1, "node_cores": 1, "gateways": 1, "backends": 4, "cores": 8}, id="one-shard"),
-        pytest.param(1000, {"shards": 7, "node_cores": 6, "gateways": 4, "backends": 13, "cores": 35}, id="sharded"),
-    ],
-)
-def test_plan_uses_half_of_each_core_and_survives_a_machine_failure(chats: int, expected: dict[str, int]) -> None:
-    costs_us = {"leader": 100.0, "follower": 50.0, "gateway": 50.0, "backend": 300.0}
-    assert plan_deployment(chats, costs_us) == expected
+def test_sizing_publishes_medians_and_failures() -> None:
+    trials = [{"p99_ms": p99_ms, "appends_per_chat_s": 2.54} for p99_ms in (1200, 80, 90)]
+    rounds = {name_sizing_row(*load): {"python": trials} for load in SIZING_LOADS}
+    figures = sizing_figures({"machine": {}, "rounds": rounds})
+    assert figures["python/500/20/p99_ms"] == "90"
+    assert figures["python/500/20/p99_range"] == "80\N{EN DASH}1,200"
+    assert figures["python/500/20/appends_per_chat_s"] == "2.5"
+    assert figures["typescript/500/20/p99_ms"] == "failed"
 
 
 def test_update_replaces_figures_and_keeps_line_breaks() -> None:

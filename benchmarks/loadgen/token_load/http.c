@@ -36,7 +36,10 @@ static void append(struct chat *chat, const char *body) {
 static void finish_response(struct connection *connection) {
     connection->http.state = HEAD;
     if (connection->is_reader) {
-        if (!options.long_poll) fail("%s: the SSE response ended; use a shorter run", connection->chat->stream);
+        if (!options.long_poll)
+            fail("%s: the SSE response ended after %ld tokens; either the stream was closed, for example because its "
+                 "writer lease expired, or the run is longer than an SSE response. The last input was:\n%.1000s",
+                 connection->chat->stream, connection->chat->received, connection->input);
         long_poll(connection->chat);
     } else if (!connection->is_set_up) {
         on_set_up(connection);

@@ -6,7 +6,7 @@
 #include <stddef.h>
 
 /* The start of a token: "~", the chat (5 digits), the token's index in the chat (7 digits), and a flag that is "!" for
- * the last token of an append. Filler may follow. backend.py writes no flag, so its tokens are followed by the next
+ * the last token of an append. Filler may follow. A backend writes no flag, so its tokens are followed by the next
  * token's space, or by the quote that ends the merged delta and thus the append. */
 #define TOKEN_HEADER_BYTES 14
 #define MAX_APPEND_BYTES (32 * 1024)

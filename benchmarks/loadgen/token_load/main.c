@@ -25,7 +25,7 @@
 #define TICK_MS 1 /* The longest sleep. A timer for each token would take CPU time from the servers. */
 #define CONCURRENT_SETUPS 32
 #define SETUP_TIMEOUT_S 60
-#define DRAIN_TIMEOUT_S 20
+#define DRAIN_TIMEOUT_S 40
 
 static const char USAGE[] =
     "usage: token_load --port PORT [OPTIONS]\n"
