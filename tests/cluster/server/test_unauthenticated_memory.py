@@ -6,7 +6,6 @@ only delays them.
 
 import asyncio
 import contextlib
-import ctypes
 import gc
 import re
 from collections.abc import AsyncIterator, Iterator
@@ -21,9 +20,10 @@ from durable_streams_cluster.http_server import connection
 from durable_streams_proto.v1.streams_pb2 import WriteRequestBatch
 from tests.cluster.server.access_harness import auth_file, running_deployment
 from tests.cluster.server.test_access_table import served_rpcs
+from tests.support.heap import heap_bytes, requires_mallinfo
 from tests.support.raw_grpc import raw_grpc_connection
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, requires_mallinfo]
 
 REQUESTS = 4
 REQUEST_BYTES = MIB
@@ -40,25 +40,8 @@ PADDING = b"\xfa\x7f\x80\x80\x40" + bytes(REQUEST_BYTES)
 POLICIES = {"anonymous": auth_file(), "no-anonymous": re.sub(r"\[anonymous\]\s+allow = \[\]", "", auth_file())}
 
 
-class Mallinfo(ctypes.Structure):
-    _fields_ = [
-        (name, ctypes.c_size_t)
-        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
-    ]
-
-
-def heap_bytes() -> int:
-    """Return the bytes in use. Unlike ``tracemalloc``, this includes parsed messages and gRPC's buffers."""
-    mallinfo2 = ctypes.CDLL(None).mallinfo2
-    mallinfo2.restype = Mallinfo
-    info = mallinfo2()
-    return int(info.uordblks + info.hblkhd)
-
-
 @pytest.fixture(autouse=True)
 def _without_gc_and_throttling(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    if not hasattr(ctypes.CDLL(None), "mallinfo2"):
-        pytest.skip("measuring the heap requires mallinfo2 (glibc 2.33 or later)")
     for listener in (relay, connection):
         monkeypatch.setattr(listener, "BYTES_PER_PERMIT", 256 * KIB)
     gc.disable()

@@ -50,6 +50,9 @@ class RocksReader:
         """
         if self._fault is not None:
             self._raise_fault()
+        # rocksdict 0.3.29 leaks 32 bytes whenever it fetches the value of a missing key, so check without it first.
+        if not self._families[family].key_may_exist(key):
+            return True
         # If RocksDB would have to read a file, it answers that the key may exist. The value is then None for a missing
         # data block, but empty for a missing index block.
         may_exist, value = cast("tuple[bool, bytes | None]", self._families[family].key_may_exist(key, True))

@@ -29,6 +29,7 @@ from tests.cluster.storage.crashes import (
     wal_size,
     write,
 )
+from tests.support.heap import heap_bytes, requires_mallinfo
 
 # --- Reopening
 
@@ -351,3 +352,15 @@ def test_key_is_not_cached_if_its_index_block_is_not(tmp_path: Path) -> None:
         assert not any(kv.is_cached(DATA, key) for key in stored[100:-100])
         kv.load(DATA, [stored[1000]])
         assert kv.is_cached(DATA, stored[1000])
+
+
+@requires_mallinfo
+def test_cache_check_of_missing_key_does_not_leak(kv: RocksKv) -> None:
+    kv.load(DATA, [b"missing"])
+    checks = 20_000
+    growth_bytes = []
+    for _ in range(3):  # Other threads share the heap, so one round can include their allocations.
+        before = heap_bytes()
+        assert all(kv.is_cached(DATA, b"missing") for _ in range(checks))
+        growth_bytes.append(heap_bytes() - before)
+    assert min(growth_bytes) < 8 * checks  # The smallest allocation takes 32 bytes.
