@@ -37,6 +37,11 @@ DELIVERY_TIMEOUT_S = 3600.0
 DRAIN_TIMEOUT_S = 20.0
 FLUSH_INTERVAL_S = 0.05
 LEASE_DURATION_S = 5.0
+CHUNKS_PER_TURN = 8
+"""The number of chunks after which a response yields to the event loop.
+
+A source with a backlog never suspends, so it would otherwise block the appends and heartbeats of all responses.
+"""
 DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
 NO_STORE = {"Cache-Control": "no-store"}
@@ -226,11 +231,13 @@ class ResponseWriter:
 
 
 async def _copy(open_source: OpenSource, sink: ResponseSink) -> None:
+    copied_chunks = 0
     async with aclosing(cast("Any", iter_chunks(open_source()))) as chunks:
         async for chunk in chunks:
             await sink.append(chunk)
-            # A source with a backlog never suspends, so it would block the appends and heartbeats of all responses.
-            await asyncio.sleep(0)
+            copied_chunks += 1
+            if copied_chunks % CHUNKS_PER_TURN == 0:
+                await asyncio.sleep(0)
 
 
 def was_ended_by_other_client(error: DurableStreamError) -> bool:

@@ -627,7 +627,7 @@ async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
 async def test_source_with_backlog_does_not_block_event_loop(server: Server) -> None:
     """A blocked event loop renews no lease, so an overloaded backend would lose all its responses."""
     events: list[str] = []
-    backlog = say("a", "b", "c")
+    backlog = say(*"a" * 100)
 
     async def generate(_: object) -> AsyncIterator[Any]:
         for chunk in backlog:
@@ -638,8 +638,8 @@ async def test_source_with_backlog_does_not_block_event_loop(server: Server) -> 
     async with open_chat(server) as chat:
         body = {"messages": [user("question")]}
         await read_events(await chat.helper.send_response(chat.id, body, generate, tenant=chat.tenant))
-        assert await chat.texts() == ["question", "abc"]
-    assert events == ["chunk", "other work"] * len(backlog)
+        assert await chat.texts() == ["question", "a" * 100]
+    assert "chunk" * 20 not in "".join(events)
 
 
 async def test_error_does_not_reach_recreated_stream(target: str) -> None:
