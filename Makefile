@@ -43,7 +43,7 @@ ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")/$@" && mkdir -p "$$root" && \
 	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,120)
 # The directories that take about half of the unit tests' time.
-FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api cluster/storage lint regression simulation)
+FIRST_HALF = $(addprefix tests/,client cluster/features cluster/storage regression)
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 # The virtual environment that has the lowest supported version of each dependency.
@@ -106,9 +106,9 @@ notes: $(VENV)/.examples ## Example: people and an agent edit one document, on h
 test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed, the official suite on one node; no root
 	@$(MAKE) --jobs 4 --output-sync lint unit-first-half unit-second-half conformance types sim SEEDS=1 ARGS=
 
-test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
+test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
-	@$(MAKE) sim SEEDS=4 ARGS=
+	@$(MAKE) --jobs 2 --output-sync types-tests sim SEEDS=4 ARGS=
 	$(PYTEST) -m '$(INTEGRATION) and not serial' --seeds 10 -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 
@@ -125,6 +125,7 @@ test-nightly: preflight node ## Everything else, in the parts below; needs root 
 nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200), 60 sharded ones, and the randomized tests
 	@$(MAKE) sim SEEDS=60 ARGS=--shards
 	$(PYTEST) -m 'randomized and not nightly and not serial' -n 2
+	$(NIGHTLY) -n 2
 
 nightly-planted: planted ## Mutation testing: insert known bugs one at a time; the tests must catch each
 

@@ -56,7 +56,7 @@ def test_sharded_seed_has_no_violations() -> None:
     assert run(FIRST_SHARDED_SEED + 1).violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly(part="simulation")
 def test_slowest_world_reaches_minimum_writes() -> None:
     """This seed replicates one entry at a time over the slowest links. It needs more than ``PHASE_TIMEOUT_S``."""
     with simulated_environment() as loop:
@@ -66,7 +66,7 @@ def test_slowest_world_reaches_minimum_writes() -> None:
     assert run(7352).violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly(part="simulation")
 def test_client_with_timeout_below_commit_latency_finishes() -> None:
     """In this seed, commits take about 5 seconds, and the SDK workload abandons each attempt after 1 second."""
     assert run(51809106).violations == []
@@ -106,7 +106,7 @@ def test_detects_read_that_skips_barrier(monkeypatch: pytest.MonkeyPatch) -> Non
     assert finds_violation()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly(part="simulation")
 def test_reports_hung_client_as_only_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """This seed has slow replication, so its clients get extra time to finish."""
 
