@@ -32,7 +32,7 @@ from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.resources.backlog import WaitingWrite, WriteBacklog
-from durable_streams_cluster.resources.proposal_window import MIN_SAMPLE_BYTES, ProposalWindow
+from durable_streams_cluster.resources.proposal_window import MIN_SAMPLE_BYTES, MIN_WINDOW_BYTES, ProposalWindow
 from durable_streams_cluster.streams.commands import (
     Append,
     Command,
@@ -104,7 +104,14 @@ class Admission:
     """
 
     def __init__(
-        self, limits: Limits, space: DiskSpace, replica: NodeReplica, clock: NodeClock, registry: LimitRegistry
+        self,
+        limits: Limits,
+        space: DiskSpace,
+        replica: NodeReplica,
+        clock: NodeClock,
+        registry: LimitRegistry,
+        *,
+        window: ProposalWindow,
     ) -> None:
         self._clock = clock
         self._limits = limits
@@ -115,7 +122,7 @@ class Admission:
         self.inflight_bytes = 0
         self.is_stalled = False
         self.backlog = WriteBacklog(has_space=self._has_space, release=self._propose_waiting, fail=self._fail_waiting)
-        self._window = ProposalWindow()
+        self._window = window
         self._proposed_bytes = 0
         """The size of the writes that are proposed and unresolved."""
         registry.register(Limit.WRITE_QUEUE, lambda: self.backlog.measure(clock.monotonic_ms()))
@@ -163,7 +170,9 @@ class Admission:
     def propose(self, command: Command, write: PendingWrite, encoded_bytes: int, now_ms: int) -> None:
         """Pass an admitted write to the replica, or add it to the backlog."""
         future, size = write
-        if (self._proposed_bytes >= self._window.size_bytes or self.backlog.writes) and can_wait(command):
+        # The first comparison saves most writes the computation of the window.
+        is_full = self._proposed_bytes >= MIN_WINDOW_BYTES and self._proposed_bytes >= self._window.size_bytes
+        if (is_full or self.backlog.writes) and can_wait(command):
             self.backlog.add(WaitingWrite(command, future, size, current_principal.get(), now_ms))
             return
         self._proposed_bytes += size

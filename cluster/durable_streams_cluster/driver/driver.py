@@ -24,6 +24,7 @@ from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.raft import StartupState
 from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult
 from durable_streams_cluster.replica.effects import ReplicaEvent
+from durable_streams_cluster.resources.proposal_window import ProposalWindow
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -75,7 +76,8 @@ class Driver:
         self.startup_state = replica.startup_state
         self.clock = NodeClock(clock)
         self.space = DiskSpace()
-        self.admission = Admission(limits, self.space, replica, self.clock, metrics.limit_registry)
+        window = ProposalWindow(kv.fsync_latency_ms)
+        self.admission = Admission(limits, self.space, replica, self.clock, metrics.limit_registry, window=window)
         self._limits = limits
         self._metrics = metrics
         self._transport = transport

@@ -186,6 +186,10 @@ class Kv(KvView, Protocol):
         """
         ...
 
+    def fsync_latency_ms(self) -> int:
+        """Return the duration of the last fsync of only a few bytes, or 0 if there was none."""
+        ...
+
     def flush_due(self) -> bool:
         """Return whether the driver should pause writes and call ``flush``."""
         ...

@@ -209,6 +209,10 @@ class MemoryKv:
         self._check_open()
         return self._last_seq
 
+    def fsync_latency_ms(self) -> int:
+        """Return 0, because this store has no disk."""
+        return 0
+
     def flush_due(self) -> bool:
         """Return False, because this store has no memtables to flush."""
         return False

@@ -14,7 +14,7 @@ from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.resources.proposal_window import MIN_WINDOW_BYTES
 from durable_streams_cluster.streams.commands import Append, CloseSession, Delete, Purge, Touch
 from durable_streams_cluster.streams.outcomes import Appended
-from tests.support.virtual_time_node import World, append, content, create, start_node
+from tests.support.virtual_time_node import StallingKv, World, append, content, create, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -156,8 +156,12 @@ async def test_drops_waiting_delete_whose_client_has_gone() -> None:
     assert await content(world, "s") == b"1"
 
 
-@pytest.mark.parametrize("sync_s", [0.05, 0.4, 0.9])
-async def test_slow_syncs_cause_no_standing_backlog(sync_s: float) -> None:
+@pytest.mark.parametrize(("sync_s", "fsync_ms"), [(0.05, 0), (0.9, 0), (3.2, 400)])
+async def test_slow_syncs_cause_no_standing_backlog(
+    sync_s: float, fsync_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the local fsync is fast, the delay stands for that of replication."""
+    monkeypatch.setattr(StallingKv, "fsync_latency_ms", lambda _: fsync_ms)
     world = await start_node()
     await world.streams.submit(create("s"))
     body = bytes(MIN_WINDOW_BYTES // 4)

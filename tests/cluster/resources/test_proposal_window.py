@@ -17,27 +17,27 @@ def commit_full_windows(window: ProposalWindow, *, latency_ms: int, bytes_per_ms
 
 @pytest.mark.parametrize("latency_ms", [2, 100, 300, 800])
 def test_latency_does_not_keep_window_small(latency_ms: int) -> None:
-    window = ProposalWindow()
+    window = ProposalWindow(fsync_latency_ms=lambda: 0)
     assert commit_full_windows(window, latency_ms=latency_ms, bytes_per_ms=20_000) > 0.5
     assert not window.samples
 
 
 def test_shrinks_to_two_seconds_of_reduced_bandwidth() -> None:
-    window = ProposalWindow()
+    window = ProposalWindow(fsync_latency_ms=lambda: 0)
     commit_full_windows(window, latency_ms=0, bytes_per_ms=100_000)
     commit_full_windows(window, latency_ms=0, bytes_per_ms=3_000)
     assert window.size_bytes == pytest.approx(6_000_000, rel=0.01)
 
 
 def test_prompt_rejection_does_not_grow_window() -> None:
-    window = ProposalWindow()
+    window = ProposalWindow(fsync_latency_ms=lambda: 0)
     window.start_sample("write", 8 * MIB, 0)
     window.finish_sample("write", 1, is_committed=False)
     assert window.size_bytes == MIN_WINDOW_BYTES
 
 
 def test_timeout_shrinks_window_to_minimum() -> None:
-    window = ProposalWindow()
+    window = ProposalWindow(fsync_latency_ms=lambda: 0)
     commit_full_windows(window, latency_ms=0, bytes_per_ms=100_000)
     window.start_sample("write", 8 * MIB, 0)
     window.finish_sample("write", 15_000, is_committed=False)

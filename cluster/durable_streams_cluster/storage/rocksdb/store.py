@@ -85,6 +85,7 @@ class RocksKv(RocksReader):
         self._last_seq = seq
         self._synced_seq = seq
         self._persisted_ms = clock.monotonic_ms()
+        self._fsync_latency_ms = 0
         self._unflushed_bytes = 0
         self._flushing_bytes = 0
         """Bytes in the memtables of the flush in progress, or 0 once it has finished."""
@@ -273,6 +274,10 @@ class RocksKv(RocksReader):
             except Exception as error:
                 raise self._record_fault("ballast allocation", error) from error
             return seq
+
+    def fsync_latency_ms(self) -> int:
+        """Return the duration of the last fsync of ``synced-batch``, which runs once per second during writes."""
+        return self._fsync_latency_ms
 
     def flush_due(self) -> bool:
         """Return whether the memtables have reached the flush threshold or hold deletions that should be reclaimed.
@@ -503,6 +508,7 @@ class RocksKv(RocksReader):
             ):
                 self._synced_file.persist(seq)
                 self._persisted_ms = now
+                self._fsync_latency_ms = self._clock.monotonic_ms() - now
         except BaseException as error:
             raise self._record_fault("sync", error) from error
         return seq

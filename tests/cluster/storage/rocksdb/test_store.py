@@ -28,6 +28,7 @@ from tests.cluster.storage.crashes import (
     wait_for_flush,
     wal_size,
     write,
+    write_and_persist,
 )
 from tests.support.heap import heap_bytes, requires_mallinfo
 
@@ -290,6 +291,23 @@ def test_sync_without_new_writes_skips_fsync(kv: RocksKv) -> None:
     for _ in range(3):
         assert kv.sync() == 1
     assert kv.sync_count == 1
+
+
+def test_reports_latency_of_small_fsync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = ManualClock()
+    persist = SyncedBatchFile.persist
+
+    def persist_slowly(file: SyncedBatchFile, seq: int) -> None:
+        clock.now += 400
+        persist(file, seq)
+
+    with closing(reopen(tmp_path, clock=clock)) as kv:
+        with monkeypatch.context() as patch:
+            patch.setattr(SyncedBatchFile, "persist", persist_slowly)
+            write_and_persist(kv, clock, 1)
+        assert kv.fsync_latency_ms() == 400
+        write_and_persist(kv, clock, 1)
+        assert kv.fsync_latency_ms() == 0
 
 
 def test_properties_are_integers(kv: RocksKv) -> None:
