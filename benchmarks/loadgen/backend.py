@@ -20,12 +20,6 @@ from durable_streams_client import Client
 from durable_streams_client.ai.vercel import UIMessageStreams
 from durable_streams_client.ai.writer import FLUSH_INTERVAL_S
 
-FILLER_INTERVAL_S = 1.0
-"""The interval of the text that a chat writes while the others start. The readers ignore that text.
-
-Otherwise all chats would be silent at once and send heartbeats, which cost several times as much as appends over gRPC.
-"""
-
 Deltas = AsyncIterator[dict[str, Any]]
 StartResponse = Callable[[str, Deltas], Awaitable[str]]
 """Starts to store a chat's response in the background, and returns the name of its stream."""
@@ -77,12 +71,9 @@ async def write_to_redis(redis: Any, key: str, deltas: Deltas) -> None:
     collecting.result()
 
 
-async def generate(options: argparse.Namespace, chat: int, start: asyncio.Future[float], end: asyncio.Event) -> Deltas:
+async def generate(options: argparse.Namespace, chat: int, start: Awaitable[float], end: asyncio.Event) -> Deltas:
     """Yield a chat's tokens as they fall due. The response stays open until ``end``, because its reader requires it."""
-    while not start.done():
-        yield {"type": "text-delta", "id": "0", "delta": "."}
-        await asyncio.wait([start], timeout=FILLER_INTERVAL_S)
-    first_due_s = start.result() + chat / (options.chats * options.rate)
+    first_due_s = await start + chat / (options.chats * options.rate)
     for index in range(int(options.warm_up * options.rate) + int(options.seconds * options.rate)):
         if (delay_s := first_due_s + index / options.rate - time.monotonic()) > 0:
             await asyncio.sleep(delay_s)

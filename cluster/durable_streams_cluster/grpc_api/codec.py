@@ -65,6 +65,13 @@ def create_path_validator(limits: Limits) -> Callable[[str], str]:
     return PathCache[str, str](validate).__getitem__
 
 
+def is_heartbeat(request: object) -> bool:
+    """Return whether a request only renews a writer lease. Such requests have a separate rate limit."""
+    if not isinstance(request, pb.RenewLeaseRequest):
+        return False
+    return not (request.HasField("duration_ms") or request.HasField("final_message"))
+
+
 def body_size(request: WriteOperation) -> int:
     """Return the bytes that a write counts against the append rate limit."""
     if isinstance(request, pb.AppendRequest):  # This is faster than pattern matching.

@@ -10,7 +10,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal, read_metadata
-from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size
+from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size, is_heartbeat
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
@@ -164,11 +164,8 @@ class _StreamsServicer(StreamsServicer):
         append_bytes: int = 0,
     ) -> Awaitable[T]:
         authorize = partial(self._handlers.authorize, request)
-        is_heartbeat = isinstance(request, pb.RenewLeaseRequest) and not (
-            request.HasField("duration_ms") or request.HasField("final_message")
-        )
         return self._runner.run(
-            method, context, authorize, handler, append_bytes=append_bytes, is_heartbeat=is_heartbeat
+            method, context, authorize, handler, append_bytes=append_bytes, is_heartbeat=is_heartbeat(request)
         )
 
 

@@ -14,7 +14,7 @@ from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.codec import WriteOperation, body_size, encode_write_responses
+from durable_streams_cluster.grpc_api.codec import WriteOperation, body_size, encode_write_responses, is_heartbeat
 from durable_streams_cluster.grpc_api.errors import RequestError, RpcFailure, encode_error
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, PARSED_REQUEST_BYTES, check_fields
 from durable_streams_cluster.grpc_api.sender import ResponseSender
@@ -196,7 +196,7 @@ class WriteCall:
                 operation = _get_operation(request)
                 body_bytes = body_size(operation)
                 principal = caller.authenticate_nowait() or await caller.authenticate()
-                caller.charge(principal, 1, body_bytes)
+                caller.charge(principal, 1, body_bytes, is_heartbeat=not body_bytes and is_heartbeat(operation))
                 handler.authorize(operation, principal)
                 command = handler.decode_nowait(operation, body_bytes) or await handler.decode(principal, operation)
                 if callable(command) or (order.last_by_path and order.must_wait(operation.path, _source(operation))):

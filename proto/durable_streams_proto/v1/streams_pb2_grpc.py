@@ -158,7 +158,7 @@ class StreamsServicer(object):
 
     def RenewLease(self, request, context):
         """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
-        heartbeats with this call rather than on Write, where they can wait for earlier appends.
+        heartbeats with this call or on a separate Write call, so that they do not wait for earlier appends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -62,7 +62,7 @@ class StreamsStub:
     """
     RenewLease: _grpc.UnaryUnaryMultiCallable[_streams_pb2.RenewLeaseRequest, _streams_pb2.RenewLeaseResponse]
     """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
-    heartbeats with this call rather than on Write, where they can wait for earlier appends.
+    heartbeats with this call or on a separate Write call, so that they do not wait for earlier appends.
     """
     Head: _grpc.UnaryUnaryMultiCallable[_streams_pb2.HeadRequest, _streams_pb2.HeadResponse]
     """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5)."""
@@ -145,7 +145,7 @@ class StreamsAsyncStub(StreamsStub):
     """
     RenewLease: _aio.UnaryUnaryMultiCallable[_streams_pb2.RenewLeaseRequest, _streams_pb2.RenewLeaseResponse]  # type: ignore[assignment]
     """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
-    heartbeats with this call rather than on Write, where they can wait for earlier appends.
+    heartbeats with this call or on a separate Write call, so that they do not wait for earlier appends.
     """
     Head: _aio.UnaryUnaryMultiCallable[_streams_pb2.HeadRequest, _streams_pb2.HeadResponse]  # type: ignore[assignment]
     """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5)."""
@@ -261,7 +261,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.RenewLeaseResponse, _abc.Awaitable[_streams_pb2.RenewLeaseResponse]]:
         """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
-        heartbeats with this call rather than on Write, where they can wait for earlier appends.
+        heartbeats with this call or on a separate Write call, so that they do not wait for earlier appends.
         """
 
     @_abc_1.abstractmethod

@@ -53,6 +53,17 @@ async def contents(stream: Stream) -> tuple[list[Any], bool]:
     return page.json(), page.closed
 
 
+async def test_heartbeats_share_one_call_that_carries_no_other_writes() -> None:
+    gateway = GatewayFixture(await start_node())
+    async with make_client(gateway.transport) as client:
+        streams = [client.stream(f"s{number}", content_type=JSON) for number in range(20)]
+        await asyncio.gather(*(stream.create(lease=LEASE) for stream in streams))
+        calls_before = gateway.node.call_counts.copy()
+        await asyncio.gather(*(stream.renew_lease() for stream in streams))
+        assert gateway.node.call_counts - calls_before == {"Write": 1}
+    await gateway.aclose()
+
+
 @on_every_route
 async def test_idle_producer_keeps_stream_lease_until_it_closes_the_stream(route: str) -> None:
     async with new_stream(route) as stream:

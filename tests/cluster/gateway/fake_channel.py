@@ -214,9 +214,6 @@ class FakeStub:
     async def Read(self, request: pb.ReadRequest, **_: Any) -> pb.Page:  # noqa: N802
         return await self._unary("Read", lambda: self.handlers.read(request))
 
-    async def RenewLease(self, request: pb.RenewLeaseRequest, **_: Any) -> Any:  # noqa: N802
-        return await self._unary("RenewLease", lambda: self.handlers.execute(ANONYMOUS.principal, request))
-
     def Follow(self, **_: Any) -> FakeCall:  # noqa: N802
         self.call_counts["Follow"] += 1
 
@@ -257,6 +254,7 @@ def make_transport(node: FakeStub) -> GrpcTransport:
         return node
 
     transport._stub = transport._writers.writer_for("")._stub = transport._follower._stub = stub  # type: ignore[method-assign]
+    transport._heartbeat_writers.writer_for("")._stub = stub
     return transport
 
 

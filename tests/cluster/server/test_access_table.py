@@ -354,6 +354,7 @@ RPCS: Mapping[str, Row] = {
         lambda t: t.rpc("Streams.ReplaceMetadata", **metadata_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
     ),
     "Streams.Write renew_lease": Row(write("renew_lease", acquire_fields), "append", [BYTE_RATE, BYTE_QUOTA]),
+    "Streams.Write heartbeat": Row(write("renew_lease", heartbeat_fields), "append", setup=leased),
     "Streams.RenewLease acquire": Row(
         lambda t: t.rpc("Streams.RenewLease", **acquire_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
     ),

@@ -22,7 +22,7 @@ from durable_streams_client.transport.grpc.follower import Follower
 from durable_streams_client.transport.grpc.process import find_grpc_obstacle, prepare_grpc
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
-from durable_streams_client.transport.grpc.writer import Writer, WriterPool
+from durable_streams_client.transport.grpc.writer import HeartbeatWriter, Writer, WriterPool
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
@@ -121,7 +121,8 @@ class GrpcTransport:
         self._retired_channels: list[grpc.aio.Channel] = []
         """Channels from before the last TLS reload. They may still carry calls."""
         self._stubs: dict[grpc.aio.Channel, StreamsAsyncStub] = {}
-        self._writers = WriterPool(self._table, self._create_writer)
+        self._writers = WriterPool(self._table, partial(self._create_writer, Writer))
+        self._heartbeat_writers = WriterPool(self._table, partial(self._create_writer, HeartbeatWriter))
         self._follower = Follower(self._table, self._stub, self._metadata)
         self._discovery = NodeDiscovery(targets, self._table, self._stub, self._metadata, RANDOM.random)
         self._closed = asyncio.Event()
@@ -146,8 +147,8 @@ class GrpcTransport:
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
-    def _create_writer(self, routes: Routes) -> Writer:
-        return Writer(routes, self._stub, self._metadata, RANDOM.random)
+    def _create_writer(self, writer_type: type[Writer], routes: Routes) -> Writer:
+        return writer_type(routes, self._stub, self._metadata, RANDOM.random)
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Queue an append on the ``Write`` RPC."""
@@ -170,24 +171,15 @@ class GrpcTransport:
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
     def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[int]:
-        """Call ``RenewLease`` for a heartbeat. Queue any other renewal on the ``Write`` RPC, in order."""
-        if request.is_heartbeat:
-            return self._send_heartbeat(request, timeout_s)
-        return self._writers.writer_for(request.path).send(request, timeout_s)
+        """Queue a renewal on the ``Write`` RPC, in order. Heartbeats have a separate RPC."""
+        writers = self._heartbeat_writers if request.is_heartbeat else self._writers
+        return writers.writer_for(request.path).send(request, timeout_s)
 
     async def revoke_tokens(self, subject: str, issued_before_s: float, timeout_s: float) -> None:
         """Call ``Tokens.Revoke``."""
         request = pb.RevokeRequest(subject=subject, issued_before=issued_before_s)
         kind = RequestKind.DEDUPLICATED_WRITE
         await self._invoke(lambda target: TokensStub(self._channel(target)).Revoke, request, timeout_s, kind)
-
-    async def _send_heartbeat(self, request: RenewLeaseRequest, timeout_s: float) -> int:
-        # A heartbeat stores nothing, so the retry rules of a read apply.
-        message = codec.encode_renew_lease(request)
-        response: pb.RenewLeaseResponse = await self._invoke(
-            lambda target: self._stub(target).RenewLease, message, timeout_s, path=request.path
-        )
-        return response.duration_ms
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
@@ -422,6 +414,7 @@ class GrpcTransport:
             await asyncio.wait([self._tls_reload])
         await self._follower.aclose()
         await self._writers.aclose()
+        await self._heartbeat_writers.aclose()
         await self._discovery.aclose()
         channels = [*self._retired_channels, *self._channels.values()]
         self._channels = {}

@@ -359,7 +359,8 @@ class Writer:
             # The node has sent no response since this request was sent. It may be waiting for an election, or its
             # process may be hung while gRPC still answers pings.
             self._unresponsive_since_s = self._unresponsive_since_s or operation.sent_s
-            if asyncio.get_running_loop().time() - self._unresponsive_since_s >= UNRESPONSIVE_TIMEOUT_S:
+            silence_s = asyncio.get_running_loop().time() - self._unresponsive_since_s
+            if silence_s >= self._unresponsive_timeout_s(operation):
                 self._last_error = "the node is unresponsive"
                 self._disconnect.set()
         reason = f"no response within {operation.timeout_s:g} s{f': {self._last_error}' if self._last_error else ''}"
@@ -500,6 +501,12 @@ class Writer:
 
     # ---------------------------------------------------------------------------------------------------------- calls
 
+    def _connect_timeout_s(self) -> float:
+        return CONNECT_TIMEOUT_S
+
+    def _unresponsive_timeout_s(self, _expired: _Operation) -> float:
+        return UNRESPONSIVE_TIMEOUT_S
+
     async def _run(self) -> None:
         now = asyncio.get_running_loop().time
         while True:
@@ -511,10 +518,11 @@ class Writer:
             self._disconnect.clear()
             self._last_response_s = started_s = now()
             self._unresponsive_since_s = 0.0
+            connect_timeout_s = self._connect_timeout_s()
             ended_cleanly = False
             try:
                 async with self._routes.interrupt_if_stale(target):
-                    ended_cleanly = await self._run_stream(target)
+                    ended_cleanly = await self._run_stream(target, connect_timeout_s)
             except grpc.aio.AioRpcError as error:
                 self._last_error = with_advice(f"{target}: {error.details()}")
                 failure = decode_status(target, error)
@@ -522,7 +530,7 @@ class Writer:
                 if is_denied or is_other_deployment(failure):
                     self._fail_all(failure)
             except TimeoutError:
-                self._last_error = f"{target}: no connection within {CONNECT_TIMEOUT_S:g} s"
+                self._last_error = f"{target}: no connection within {connect_timeout_s:g} s"
             except errors.UnavailableError as error:  # The node is stale, or the token provider failed.
                 self._last_error = str(error)
             self._on_stream_end(ended_cleanly=ended_cleanly)
@@ -545,7 +553,7 @@ class Writer:
                 operation.timer.cancel()
         return operations
 
-    async def _run_stream(self, target: str) -> bool:
+    async def _run_stream(self, target: str, connect_timeout_s: float) -> bool:
         """Run one ``Write`` RPC until it ends, drains or times out.
 
         Return whether the node ended it cleanly, in which case it responded to every request that it accepted.
@@ -553,7 +561,7 @@ class Writer:
         call = self._stub(target).Write(metadata=self._metadata())
         tasks: list[asyncio.Future[Any]] = []
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            async with asyncio.timeout(connect_timeout_s):
                 metadata = dict(await call.initial_metadata() or ())
                 if MAX_APPEND_BYTES_KEY not in metadata:
                     await call.read()  # The node rejected the call. This raises its status.
@@ -679,6 +687,21 @@ class Writer:
             else:
                 self._abort(operation, f"the connection broke: {self._last_error}", errors.UnavailableError)
         self._unsent = deque(pending for pending in self._pending.values() if not pending.is_backing_off)
+
+
+class HeartbeatWriter(Writer):
+    """A writer for lease heartbeats, which must not wait behind appends.
+
+    It leaves a silent node within one request's timeout, so that a lease outlasts attempts on several nodes. A unary
+    call per heartbeat would cost so much that a process with a thousand idle leases could not renew them in time.
+    """
+
+    def _connect_timeout_s(self) -> float:
+        return min(UNRESPONSIVE_TIMEOUT_S, *(operation.timeout_s for operation in self._unsent))
+
+    def _unresponsive_timeout_s(self, expired: _Operation) -> float:
+        # A request that has spent most of its time on another node says nothing about this one.
+        return expired.timeout_s / 2
 
 
 def current_traceparent() -> str:

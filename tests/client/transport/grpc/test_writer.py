@@ -8,8 +8,8 @@ from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client import errors as e
 from durable_streams_client.transport.grpc.transport import create_metadata_provider
-from durable_streams_client.transport.grpc.writer import CONNECT_TIMEOUT_S, MAX_BATCH_BYTES, Writer
-from durable_streams_client.types import AppendResult, CreateRequest, DeleteRequest
+from durable_streams_client.transport.grpc.writer import CONNECT_TIMEOUT_S, MAX_BATCH_BYTES, HeartbeatWriter, Writer
+from durable_streams_client.types import AppendResult, CreateRequest, DeleteRequest, RenewLeaseRequest
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
@@ -41,6 +41,18 @@ async def test_batches_writes_and_accepts_responses_in_any_order() -> None:
         ]
         call._responses.put_nowait(pb.WriteResponseBatch(responses=replies))
         assert ((await creation).content_type, creation.result().ttl_s, await deletion) == ("x/y", 7, True)
+
+
+@pytest.mark.parametrize("connects", [True, False])
+async def test_heartbeats_leave_silent_node_after_one_timeout(connects: bool) -> None:
+    async with fake_cluster() as cluster:
+        cluster.connects = connects
+        cluster.writer = HeartbeatWriter(cluster.routes, cluster._stub, tuple, lambda: 0.5)
+        for node in "abc":
+            with pytest.raises(e.DurableStreamError, match="no response within 1 s"):
+                await cluster.writer.send(RenewLeaseRequest("s"), 1)
+            assert cluster.calls[-1].node == node
+            await asyncio.sleep(0.2)
 
 
 async def test_sends_large_append_in_own_message() -> None:
