@@ -2,12 +2,12 @@
 
 A proposed write cannot be taken back, so the excess waits in a backlog, where it can be reordered or rejected.
 
-The window is the larger of two amounts, and at least 2 MiB:
+The window holds the bytes that commit within a target time, at the rate of the last timed write, and at least 2 MiB.
+The target is one second plus ten times the latency of a small fsync. A full window therefore grows after every commit
+that is faster than the target.
 
-- The bytes that commit in two seconds, at the rate of the last timed write. A full window therefore grows after every
-  commit that takes less than two seconds.
-- A bandwidth-delay product: 100 MB/s times the latency of a small fsync. A commit can wait for eight fsyncs, which a
-  smaller window does not shorten. This amount does not depend on the window, so a slow disk cannot make it decay.
+The target must exceed the part of the commit time that a smaller window does not shorten, or the window would decay to
+its minimum. That part can be eight fsyncs, while the ballast grows or the WAL is switched.
 """
 
 from collections.abc import Callable, Hashable
@@ -16,8 +16,8 @@ from typing import NamedTuple
 from durable_streams_cluster.common.limits import MIB
 
 MIN_WINDOW_BYTES = 2 * MIB
-TARGET_COMMIT_MS = 2_000
-BYTES_PER_FSYNC_MS = 100_000
+BASE_TARGET_MS = 1_000
+TARGET_FSYNCS = 10
 MIN_SAMPLE_BYTES = MIN_WINDOW_BYTES // 2
 """With fewer bytes in flight, a write is not timed, because its commit time says little about the capacity."""
 
@@ -36,14 +36,17 @@ class ProposalWindow:
 
     def __init__(self, fsync_latency_ms: Callable[[], int]) -> None:
         self._fsync_latency_ms = fsync_latency_ms
-        self._committable_bytes = 0
+        self._bytes_per_ms = 0
         self.samples: dict[Hashable, _Sample] = {}
 
     @property
     def size_bytes(self) -> int:
         """The number of proposed bytes at which further writes must wait."""
-        bandwidth_delay_bytes = BYTES_PER_FSYNC_MS * self._fsync_latency_ms()
-        return max(MIN_WINDOW_BYTES, self._committable_bytes, bandwidth_delay_bytes)
+        return max(MIN_WINDOW_BYTES, self._bytes_per_ms * self._target_ms)
+
+    @property
+    def _target_ms(self) -> int:
+        return BASE_TARGET_MS + TARGET_FSYNCS * self._fsync_latency_ms()
 
     def start_sample(self, write: Hashable, flight_bytes: int, now_ms: int) -> None:
         """Start to time a write. ``flight_bytes`` is the size of all proposed, unresolved writes, including it."""
@@ -53,6 +56,6 @@ class ProposalWindow:
         """Resize the window after a write in ``samples`` has committed or failed."""
         sample = self.samples.pop(write)
         elapsed_ms = max(1, now_ms - sample.proposed_ms)
-        if not is_committed and elapsed_ms < TARGET_COMMIT_MS:
+        if not is_committed and elapsed_ms < self._target_ms:
             return  # A prompt rejection is no evidence of capacity.
-        self._committable_bytes = sample.flight_bytes * TARGET_COMMIT_MS // elapsed_ms
+        self._bytes_per_ms = sample.flight_bytes // elapsed_ms

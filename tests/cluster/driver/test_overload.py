@@ -156,7 +156,7 @@ async def test_drops_waiting_delete_whose_client_has_gone() -> None:
     assert await content(world, "s") == b"1"
 
 
-@pytest.mark.parametrize(("sync_s", "fsync_ms"), [(0.05, 0), (0.9, 0), (3.2, 400)])
+@pytest.mark.parametrize(("sync_s", "fsync_ms"), [(0.05, 0), (0.4, 0), (3.2, 400)])
 async def test_slow_syncs_cause_no_standing_backlog(
     sync_s: float, fsync_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,18 +15,19 @@ def commit_full_windows(window: ProposalWindow, *, latency_ms: int, bytes_per_ms
     return transfer_ms / (latency_ms + transfer_ms)
 
 
-@pytest.mark.parametrize("latency_ms", [2, 100, 300, 800])
-def test_latency_does_not_keep_window_small(latency_ms: int) -> None:
-    window = ProposalWindow(fsync_latency_ms=lambda: 0)
+@pytest.mark.parametrize(("latency_ms", "fsync_ms"), [(4, 2), (300, 0), (200, 50), (1600, 400)])
+def test_latency_does_not_keep_window_small(latency_ms: int, fsync_ms: int) -> None:
+    window = ProposalWindow(fsync_latency_ms=lambda: fsync_ms)
     assert commit_full_windows(window, latency_ms=latency_ms, bytes_per_ms=20_000) > 0.5
     assert not window.samples
 
 
-def test_shrinks_to_two_seconds_of_reduced_bandwidth() -> None:
-    window = ProposalWindow(fsync_latency_ms=lambda: 0)
+@pytest.mark.parametrize(("fsync_ms", "commit_s"), [(0, 1), (400, 5)])
+def test_shrinks_when_bandwidth_falls(fsync_ms: int, commit_s: int) -> None:
+    window = ProposalWindow(fsync_latency_ms=lambda: fsync_ms)
     commit_full_windows(window, latency_ms=0, bytes_per_ms=100_000)
     commit_full_windows(window, latency_ms=0, bytes_per_ms=3_000)
-    assert window.size_bytes == pytest.approx(6_000_000, rel=0.01)
+    assert window.size_bytes == pytest.approx(3_000_000 * commit_s, rel=0.01)
 
 
 def test_prompt_rejection_does_not_grow_window() -> None:
