@@ -249,6 +249,8 @@ class Writer:
         """Whether the drain is planned, as after a leader change, so that the node does not count as failed."""
         self._disconnect = asyncio.Event()
         """Set to cancel the current RPC now."""
+        self._connecting: asyncio.Timeout | None = None
+        """The timeout of the current RPC's start, until the node has accepted it."""
         self._last_response_s = 0.0
         """The time of the last response on the current RPC, or the start time of the RPC if there was none."""
         self._unresponsive_since_s = 0.0
@@ -561,11 +563,12 @@ class Writer:
         call = self._stub(target).Write(metadata=self._metadata())
         tasks: list[asyncio.Future[Any]] = []
         try:
-            async with asyncio.timeout(connect_timeout_s):
+            async with asyncio.timeout(connect_timeout_s) as self._connecting:
                 metadata = dict(await call.initial_metadata() or ())
                 if MAX_APPEND_BYTES_KEY not in metadata:
                     await call.read()  # The node rejected the call. This raises its status.
                     return False
+            self._connecting = None
             if not self._routes.pin.accept(str(metadata.get(DEPLOYMENT_KEY, ""))):
                 return False  # The call began before the client was pinned. The next one carries the pin.
             self._max_append_bytes = int(metadata[MAX_APPEND_BYTES_KEY])
@@ -581,6 +584,7 @@ class Writer:
                 reader.result()  # Raises the call's status if it failed.
             return reader.done()
         finally:
+            self._connecting = None
             call.cancel()
             for task in tasks:
                 task.cancel()
@@ -693,8 +697,17 @@ class HeartbeatWriter(Writer):
     """A writer for lease heartbeats, which must not wait behind appends.
 
     It leaves a silent node within one request's timeout, so that a lease outlasts attempts on several nodes. A unary
-    call per heartbeat would cost so much that a process with a thousand idle leases could not renew them in time.
+    call per heartbeat is too expensive for a process with a thousand idle leases.
     """
+
+    def enqueue(self, operation: _Operation) -> None:
+        """Queue a heartbeat. A connection attempt for a longer lease must not outlast it."""
+        super().enqueue(operation)
+        if self._connecting is None or self._connecting.expired():
+            return
+        deadline_s = self._connecting.when()
+        assert deadline_s is not None
+        self._connecting.reschedule(min(deadline_s, operation.deadline_s))
 
     def _connect_timeout_s(self) -> float:
         return min(UNRESPONSIVE_TIMEOUT_S, *(operation.timeout_s for operation in self._unsent))

@@ -43,15 +43,21 @@ async def test_batches_writes_and_accepts_responses_in_any_order() -> None:
         assert ((await creation).content_type, creation.result().ttl_s, await deletion) == ("x/y", 7, True)
 
 
+@pytest.mark.parametrize("has_long_lease", [True, False])
 @pytest.mark.parametrize("connects", [True, False])
-async def test_heartbeats_leave_silent_node_after_one_timeout(connects: bool) -> None:
+async def test_heartbeats_leave_silent_node_after_one_timeout(connects: bool, has_long_lease: bool) -> None:
     async with fake_cluster() as cluster:
         cluster.connects = connects
         cluster.writer = HeartbeatWriter(cluster.routes, cluster._stub, tuple, lambda: 0.5)
+        if has_long_lease:
+            cluster.writer.send(RenewLeaseRequest("job"), 5).add_done_callback(asyncio.Future.exception)
+            await settle()
         for node in "abc":
-            with pytest.raises(e.DurableStreamError, match="no response within 1 s"):
-                await cluster.writer.send(RenewLeaseRequest("s"), 1)
+            heartbeat = cluster.writer.send(RenewLeaseRequest("s"), 1)
+            await asyncio.sleep(0.5)
             assert cluster.calls[-1].node == node
+            with pytest.raises(e.DurableStreamError, match="no response within 1 s"):
+                await heartbeat
             await asyncio.sleep(0.2)
 
 
