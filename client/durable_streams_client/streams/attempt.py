@@ -463,6 +463,6 @@ def _classify(error: DurableStreamError, path: str) -> DurableStreamError:
         case StreamClosedError() | LeaseExpiredError(closed=True):
             return JobEndedError(f"the job {path!r} has finished or was cancelled: its stream is closed")
         case StreamNotFoundError():
-            return JobEndedError(f"the job {path!r} has no stream: it was deleted, or not created before the job ran")
+            return JobEndedError(f"the job {path!r} has no stream: it has expired, was deleted, or was never created")
         case _:
             return error

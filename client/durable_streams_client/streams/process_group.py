@@ -73,7 +73,7 @@ class ProcessGroup:
             python = [_find_interpreter(), "-IS", f"-Xutf8={int(sys.getfilesystemencoding() == 'utf-8')}"]
             with command_reader, report_writer:
                 self._guard = subprocess.Popen(  # noqa: S603
-                    [*python, process_guard.__file__, str(request_reader.fileno())],
+                    [*python, process_guard.__file__, str(request_reader.fileno()), str(os.getpid())],
                     stdin=command_reader,
                     stdout=report_writer,
                     stderr=self._writer,
@@ -170,7 +170,12 @@ class ProcessGroup:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + GRACE_PERIOD_S
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
-            while self._is_running() and loop.time() < deadline_s:  # noqa: ASYNC110
+            self._writer.close()
+            while loop.time() < deadline_s:
+                # A shell exits at once, but its children hold the pipe open until they have cleaned up.
+                is_output_closed = self._output.read(READ_BYTES) == b""
+                if is_output_closed and not self._is_running():
+                    return
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     def _request(self, request: bytes) -> None:

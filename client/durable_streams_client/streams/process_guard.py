@@ -7,11 +7,14 @@ fork and report success at once. The guard may import only the standard library.
 - Standard output carries the pickled result: the exit status, or the exception that prevented the start.
 - Standard error becomes the command's output.
 - The descriptor in the first argument carries requests. Its end means ``KILL``, because the worker has died.
+
+The second argument is the PID of the worker.
 """
 
 import contextlib
 import os
 import pickle
+import select
 import signal
 import subprocess
 import sys
@@ -19,6 +22,7 @@ import threading
 
 TERMINATE = b"T"
 KILL = b"K"
+WORKER_CHECK_INTERVAL_S = 0.5
 
 
 def kill_sessions(leaders: list[int]) -> None:
@@ -78,7 +82,17 @@ def _report(result: int | Exception) -> None:
         pickle.dump(result, pipe)
 
 
-def _main(requests: int) -> None:
+def _read_request(requests: int, worker: int) -> bytes:
+    """Wait for the next request. A fork of the worker keeps the pipe open, so also check that the worker is alive."""
+    poller = select.poll()
+    poller.register(requests, select.POLLIN)
+    while not poller.poll(WORKER_CHECK_INTERVAL_S * 1000):
+        if os.getppid() != worker:
+            return KILL
+    return os.read(requests, 1)
+
+
+def _main(requests: int, worker: int) -> None:
     _survive_group_signals()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # An inherited ``SIG_IGN`` would discard the exit status.
     try:
@@ -90,7 +104,7 @@ def _main(requests: int) -> None:
     try:
         os.close(sys.stderr.fileno())  # The worker waits for the end of the output.
         threading.Thread(target=lambda: _report(command.wait())).start()
-        while os.read(requests, 1) == TERMINATE:
+        while _read_request(requests, worker) == TERMINATE:
             _terminate_sessions(_list_leaders(command))
         kill_sessions(_list_leaders(command))
         command.kill()
@@ -100,4 +114,4 @@ def _main(requests: int) -> None:
 
 
 if __name__ == "__main__":
-    _main(int(sys.argv[1]))  # noqa: TID251
+    _main(int(sys.argv[1]), int(sys.argv[2]))  # noqa: TID251

@@ -121,7 +121,10 @@ async def test_ends_although_a_process_outside_the_session_keeps_writing(tmp_pat
 
 
 @in_any_group
-async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int, command: list[str]) -> None:
+async def test_cancellation_ends_all_processes(
+    tmp_path: Path, fifo: int, command: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
     output: asyncio.Queue[bytes] = asyncio.Queue()
     with ProcessGroup(command, tmp_path, None) as group:
         task = asyncio.create_task(group.forward_output(output.put))
@@ -131,11 +134,11 @@ async def test_cancellation_ends_all_processes(tmp_path: Path, fifo: int, comman
     assert os.read(fifo, 1) == b""
 
 
-async def test_cancellation_sends_sigterm_to_every_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancellation_lets_every_group_clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     output: asyncio.Queue[bytes] = asyncio.Queue()
-    inner = ["sh", "-c", "trap ': >terminated; exit' TERM; (echo started; sleep 600) & wait"]
-    outer = ["sh", "-c", 'trap : TERM; "$@"; until [ -e terminated ]; do :; done', "sh"]
+    inner = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
+    outer = ["sh", "-c", '"$@"; echo done', "sh"]
     with ProcessGroup([*outer, *NEW_GROUP, *inner], tmp_path, None) as group:
         task = asyncio.create_task(group.forward_output(output.put))
         await output.get()
@@ -155,6 +158,22 @@ asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
 """
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == -9
     assert os.read(fifo, 1) == b""
+
+
+@pytest.mark.integration
+def test_death_of_a_worker_that_has_forked_ends_the_command(tmp_path: Path, fifo: int) -> None:
+    script = f"""
+import asyncio, os
+from durable_streams_client.streams.process_group import ProcessGroup
+group = ProcessGroup({QUIET_TREE!r}, {str(tmp_path)!r}, None)
+if os.fork() == 0:
+    os.read(0, 1)
+    os._exit(0)
+asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
+"""
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE) as worker:
+        assert worker.wait() == -9
+        assert os.read(fifo, 1) == b""
 
 
 @pytest.mark.integration
