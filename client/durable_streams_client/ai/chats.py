@@ -10,6 +10,7 @@ from typing import Any, ParamSpec, TypedDict
 
 from starlette.responses import PlainTextResponse, Response
 
+from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.chat_limits import WRITE_COST_S, ChatLimits
 from durable_streams_client.ai.chunks import JSON_TYPE, encode_chunk, repair_surrogates
 from durable_streams_client.ai.user_limits import UserLimitError
@@ -34,6 +35,8 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.paths import escape_segment, tenant_prefix, unescape_segment
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.retry_loop import retry_request
 
 P = ParamSpec("P")
 Generate = Callable[[list[dict[str, Any]]], AsyncIterable[Any]]
@@ -284,7 +287,7 @@ class ChatBackend(ResponseWriter, ABC):
 
     async def _create_chat(self, stream: Stream) -> None:
         with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
-            await stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S)
+            await retry_write(lambda: stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S))
 
     async def _set_title(self, stream: Stream, text: str) -> None:
         """Store the text of a chat's first user message for ``list_chats``.
@@ -294,3 +297,8 @@ class ChatBackend(ResponseWriter, ABC):
         title = repair_surrogates(text[:MAX_TITLE_CHARACTERS])
         with contextlib.suppress(DurableStreamError):  # The message is stored, so its request must not fail.
             await stream.replace_metadata({"title": title}, timeout_s=WRITE_TIMEOUT_S)
+
+
+async def retry_write(write: Callable[[], Awaitable[object]]) -> None:
+    """Repeat an idempotent write until its outcome is known, for example after a leader change."""
+    await retry_request(write, RequestKind.DEDUPLICATED_WRITE, loop_time() + WRITE_TIMEOUT_S)

@@ -12,12 +12,10 @@ A response has a stream of its own because the official transport reads a stream
 import asyncio
 import contextlib
 import re
-from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
-from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.chat_limits import Meter
-from durable_streams_client.ai.chats import MAX_CHAT_BYTES, WRITE_TIMEOUT_S, RequestError
+from durable_streams_client.ai.chats import MAX_CHAT_BYTES, WRITE_TIMEOUT_S, RequestError, retry_write
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunks
 from durable_streams_client.ai.format_version import has_supported_format, require_supported_format
 from durable_streams_client.ai.ui_interruptions import Message
@@ -35,8 +33,6 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
 )
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.transport.clock import loop_time
-from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.types import START, Page
 
 MAX_COPIED_BYTES = 256 * 1024
@@ -164,7 +160,7 @@ class UIChatLog:
                 await self.stream.append(record, if_match=self._tail, timeout_s=WRITE_TIMEOUT_S)
 
         try:
-            await _retry(append)
+            await retry_write(append)
         except DurableStreamError as error:
             if not error.maybe_applied:
                 await self._discard_response(response_id)
@@ -195,7 +191,7 @@ class UIChatLog:
                     # A stop must work even if nothing more can be stored.
                     await response.close(timeout_s=WRITE_TIMEOUT_S)
 
-        await _retry(close)
+        await retry_write(close)
 
     async def delete_old_responses(self) -> None:
         """Try to delete the streams of responses whose messages are in the log. The next request repeats this."""
@@ -250,8 +246,3 @@ class UIChatLog:
         self.transcript.result = builder.message
         self.terminal = builder.terminal
         return builder if exists else None
-
-
-async def _retry(write: Callable[[], Awaitable[None]]) -> None:
-    """Repeat an idempotent write until its outcome is known, for example after a leader change."""
-    await retry_request(write, RequestKind.DEDUPLICATED_WRITE, loop_time() + WRITE_TIMEOUT_S)

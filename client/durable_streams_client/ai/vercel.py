@@ -22,6 +22,7 @@ from durable_streams_client.ai.chats import (
     Generate,
     RequestError,
     exceeds_depth,
+    retry_write,
     route,
     to_refusal,
     validate_client_tools,
@@ -520,7 +521,8 @@ class UIMessageStreams(ChatBackend):
         # All loads of the page share one stream.
         shared_id = uuid5(UUID(chat.transcript.response_ids[-1]), str(sdk_version)).hex
         shared = chat.response(shared_id)
-        await shared.create(ttl_s=REPLAY_TTL_S, body=encode_chunks(replay), closed=True, timeout_s=WRITE_TIMEOUT_S)
+        body = encode_chunks(replay)
+        await retry_write(lambda: shared.create(ttl_s=REPLAY_TTL_S, body=body, closed=True, timeout_s=WRITE_TIMEOUT_S))
         await chat.confirm_replay(shared_id)
         return _location_response(read_url, shared)
 
@@ -542,7 +544,7 @@ class UIMessageStreams(ChatBackend):
     async def _create_response(self, stream: Stream, message: Message, ttl_s: int | None) -> Stream:
         lease = WriterLease(self._lease_duration_s, encode_chunks(end_chunks(error_chunk(self._format_expiry()))))
         body = encode_chunks([start_chunk(message)])
-        await stream.create(ttl_s=ttl_s, body=body, lease=lease, timeout_s=WRITE_TIMEOUT_S)
+        await retry_write(lambda: stream.create(ttl_s=ttl_s, body=body, lease=lease, timeout_s=WRITE_TIMEOUT_S))
         return stream
 
     async def _follow(

@@ -624,6 +624,29 @@ async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
         assert chunks[-1] == {"type": "error", "errorText": "lease_expired"}
 
 
+async def test_send_repeats_creates_with_unknown_outcome(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    create = Stream.create
+    created_paths: set[str] = set()
+
+    async def lose_first_response(stream: Stream, **options: Any) -> object:
+        result = await create(stream, **options)
+        if stream.path not in created_paths:
+            created_paths.add(stream.path)
+            raise OutcomeUnknownError("the leader has changed")
+        return result
+
+    async def generate(_: object) -> AsyncIterator[Any]:
+        for chunk in say("answer"):
+            yield chunk
+
+    async with open_chat(server) as chat:
+        monkeypatch.setattr(Stream, "create", lose_first_response)
+        body = {"messages": [user("question")]}
+        await read_events(await chat.helper.send_response(chat.id, body, generate, tenant=chat.tenant))
+        assert await chat.texts() == ["question", "answer"]
+    assert len(created_paths) == 2
+
+
 async def test_source_with_backlog_does_not_block_event_loop(server: Server) -> None:
     """A blocked event loop renews no lease, so an overloaded backend would lose all its responses."""
     events: list[str] = []
