@@ -20,6 +20,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+      # npm rejects a package whose provenance names another repository, and PyPI would have published by then.
+      - run: npm pkg set repository.type=git repository.url="git+$GITHUB_SERVER_URL/$GITHUB_REPOSITORY.git"
+        working-directory: client/js
       - run: make release TAG="$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v6
         with:
