@@ -21,7 +21,7 @@ globalThis.fetch = (url, init) => {
 const answers = new Map();
 
 async function* generateAnswer(messages) {
-  for await (const number of messages) yield { type: "text-delta", id: "text", delta: String(number) };
+  for await (const number of messages) yield { type: "text-delta", id: "text", delta: `${number} ` };
 }
 
 async function createAnswer(url, messages) {
@@ -42,7 +42,8 @@ await run({
     const transport = createDurableChatTransport({ api: "/api/chat", fetchClient });
     for await (const chunk of await transport.reconnectToStream({ chatId: "chat" })) {
       if (chunk.type === "error") throw new Error(chunk.errorText);
-      onMessage(Number(chunk.delta));
+      // The writer merges adjacent deltas.
+      for (const word of chunk.delta.trimEnd().split(" ")) onMessage(Number(word));
     }
   },
 });
