@@ -2,7 +2,7 @@
 
 A proposed write cannot be taken back, so the excess waits in a backlog, where it can be reordered or rejected.
 
-The window holds the bytes that commit within a target time, at the rate of the last timed write, and at least 2 MiB.
+The window holds the bytes that commit within a target time, at the rate of the last timed write or at least 2 MiB/s.
 The target is one second plus ten times the latency of a small fsync. A full window therefore grows after every commit
 that is faster than the target.
 
@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 from durable_streams_cluster.common.limits import MIB
 
-MIN_WINDOW_BYTES = 2 * MIB
+MIN_BYTES_PER_S = 2 * MIB
 BASE_TARGET_MS = 1_000
 TARGET_FSYNCS = 10
+MIN_WINDOW_BYTES = MIN_BYTES_PER_S * BASE_TARGET_MS // 1000
 MIN_SAMPLE_BYTES = MIN_WINDOW_BYTES // 2
 """With fewer bytes in flight, a write is not timed, because its commit time says little about the capacity."""
 
@@ -36,13 +37,13 @@ class ProposalWindow:
 
     def __init__(self, fsync_latency_ms: Callable[[], int]) -> None:
         self._fsync_latency_ms = fsync_latency_ms
-        self._bytes_per_ms = 0
+        self._bytes_per_s = MIN_BYTES_PER_S
         self.samples: dict[Hashable, _Sample] = {}
 
     @property
     def size_bytes(self) -> int:
         """The number of proposed bytes at which further writes must wait."""
-        return max(MIN_WINDOW_BYTES, self._bytes_per_ms * self._target_ms)
+        return self._bytes_per_s * self._target_ms // 1000
 
     @property
     def _target_ms(self) -> int:
@@ -58,4 +59,4 @@ class ProposalWindow:
         elapsed_ms = max(1, now_ms - sample.proposed_ms)
         if not is_committed and elapsed_ms < self._target_ms:
             return  # A prompt rejection is no evidence of capacity.
-        self._bytes_per_ms = sample.flight_bytes // elapsed_ms
+        self._bytes_per_s = max(MIN_BYTES_PER_S, 1000 * sample.flight_bytes // elapsed_ms)

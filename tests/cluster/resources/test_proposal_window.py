@@ -30,6 +30,10 @@ def test_shrinks_when_bandwidth_falls(fsync_ms: int, commit_s: int) -> None:
     assert window.size_bytes == pytest.approx(3_000_000 * commit_s, rel=0.01)
 
 
+def test_slow_disk_starts_with_larger_window() -> None:
+    assert ProposalWindow(fsync_latency_ms=lambda: 400).size_bytes == 10 * MIB
+
+
 def test_prompt_rejection_does_not_grow_window() -> None:
     window = ProposalWindow(fsync_latency_ms=lambda: 0)
     window.start_sample("write", 8 * MIB, 0)
