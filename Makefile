@@ -43,7 +43,7 @@ ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")/$@" && mkdir -p "$$root" && \
 	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,120)
 # The directories that take about half of the unit tests' time.
-FIRST_HALF = $(addprefix tests/,client cluster/features cluster/storage regression)
+FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api cluster/storage lint regression)
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 # The virtual environment that has the lowest supported version of each dependency.
@@ -240,12 +240,12 @@ lint: node ## Run ruff, import-linter, Biome and tsc; check that generated code 
 	$(BIN)/python -m tools.generate_sync --check
 	$(BIN)/python -m tools.javascript --check
 
-types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and generators
+types: dev ## Run mypy in strict mode on the packages and examples
 	$(BIN)/mypy
 	$(BIN)/mypy examples
-	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/generate_sync.py tools/javascript.py tools/lower_bounds.py
 
-types-tests: dev ## Run mypy leniently on the nightly tests and the shared harnesses
+types-tests: dev ## Run mypy on the benchmarks and generators, and leniently on the nightly tests and shared harnesses
+	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/generate_sync.py tools/javascript.py tools/lower_bounds.py
 	$(BIN)/mypy --config-file tests/mypy.ini
 
 workflows: ## Check .github/workflows with actionlint; micromamba installs it unless it is on PATH

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
@@ -16,6 +17,8 @@ from tests.simulation.clients import TEXT
 from tests.simulation.cluster import Cluster
 from tests.simulation.node import WALL_START_MS, Node, NodeProcess
 from tests.simulation.world import SingleShardWorld, simulated_environment
+
+pytestmark = pytest.mark.slow
 
 TTL_S = 3
 

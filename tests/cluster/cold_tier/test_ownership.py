@@ -12,7 +12,7 @@ from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.streams.commands import Delete, SetWriteMode, WriteMode
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, HOME, ColdNode, MemoryBucket, start_cold_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 THREE = Placement("n1:1", "/data", ("n2:1", "n3:1"), ("n2:1", "n3:1"), ())
 

@@ -35,7 +35,10 @@ from durable_streams_cluster.streams.outcomes import Appended, Created
 from tests.cluster.replica.harness import make_single_replica
 from tests.support.virtual_time_node import append, create, new_driver, start_driver
 
-pytestmark = pytest.mark.skipif(not Path("/proc/thread-self/io").exists(), reason="needs Linux's I/O accounting")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not Path("/proc/thread-self/io").exists(), reason="needs Linux's I/O accounting"),
+]
 
 PATHS = [f"chats/{number:03}" for number in range(100)]
 APPENDS_PER_STREAM = 20

@@ -32,7 +32,7 @@ from tests.support.http_stack import http_app
 from tests.support.sharded import Deployment, ShardNode, running_shards
 from tests.support.virtual_time_node import World, append, create
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 CONFIG = Config.from_arguments(
     {

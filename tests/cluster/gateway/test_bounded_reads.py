@@ -14,7 +14,7 @@ from tests.client.fake_transport import make_client
 from tests.cluster.gateway.fake_channel import GatewayFixture, make_stub, make_transport
 from tests.support.virtual_time_node import settle, start_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 APPENDS = (b"[1]", b"[2,3]", b"[4]", b"[5]", b"[6]")
 LIMITS = Limits(max_read_bytes=1000)

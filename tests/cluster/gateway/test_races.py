@@ -14,7 +14,7 @@ from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.readers import LiveReader
 from tests.support.virtual_time_node import start_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 RACES = 10
 STEPS = 40

@@ -14,7 +14,7 @@ from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import start_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 
 class HttpReader:

@@ -17,7 +17,7 @@ from tests.support.asgi import Exchange
 from tests.support.multiplex import MultiplexedRead
 from tests.support.virtual_time_node import World, append, create, start_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 MAX_PIECE_BYTES = PIECE_BYTES + 6 * sse.SLICE_BYTES
 MAX_ITERATIONS = 500

@@ -17,7 +17,7 @@ from tests.cluster.cold_tier.harness import BODY, ColdNode, start_cold_node
 from tests.support.memory_shares import override_shares
 from tests.support.virtual_time_node import append, create, start_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 
 async def start_with_chat(count: int = 10, **options: object) -> tuple[ColdNode, list[Offset]]:
@@ -183,7 +183,6 @@ def draw_command(rng: Random, node: ColdNode, path: str, offsets: list[Offset]) 
     return Trim(path, None, offset.position, offset.generation) if action == "trim" else Delete(path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rng_seed", range(3))
 async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPatch, rng_seed: int) -> None:
     monkeypatch.setattr(blocks, "MAX_BLOCK_APPENDS", 5)

@@ -37,7 +37,7 @@ from durable_streams_cluster.streams.outcomes import (
 from tests.support.sharded import Deployment, running_shards
 from tests.support.virtual_time_node import append, create
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 AUDIT_WAIT_S = 8
 
@@ -289,7 +289,6 @@ async def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
 
 
 @pytest.mark.parametrize("step", ForkStep)
-@pytest.mark.slow
 @pytest.mark.leaves_work_unfinished  # On the node that has crashed.
 async def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
     async with running_family() as family:

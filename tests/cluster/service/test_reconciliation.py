@@ -22,7 +22,7 @@ from durable_streams_cluster.streams.recovery import recover_group
 from tests.support.sharded import Deployment, running_shards
 from tests.support.virtual_time_node import StallingKv, append, create
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 SETTLE_S = 15
 """Virtual time in which the shards reconnect, reconcile, and audit their pins."""

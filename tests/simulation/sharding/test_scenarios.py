@@ -26,6 +26,8 @@ from tests.simulation.sharding.failover_workload import FailoverWorkload
 from tests.simulation.sharding.pins import check_pins, newest_states, wait_for_cleanup
 from tests.simulation.world import simulated_environment
 
+pytestmark = pytest.mark.slow
+
 DATA = b"inherited\n"
 OUTAGE_S = 4.0
 """The downtime of a crashed node. It is long enough for the other members to finish its work."""

@@ -33,7 +33,7 @@ from durable_streams_cluster.streams.outcomes import Appended, Created
 from tests.support.packing import pack
 from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, content, create
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 JSON = "application/json"
 PATH = "rooms/1"

@@ -19,7 +19,7 @@ from durable_streams_proto.slots import SIGNING_KEY_STREAM
 from tests.cluster.features.subscriptions.harness import JSON, SubscriptionNode, pull_spec, webhook_spec
 from tests.support.sharded import Deployment, running_shards
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 HOME = 1
 """The shard of the subscription ``Cluster.name``."""

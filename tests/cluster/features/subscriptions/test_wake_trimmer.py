@@ -10,7 +10,7 @@ from durable_streams_cluster.streams.commands import Create
 from tests.cluster.features.subscriptions.harness import JSON, SubscriptionNode, pull_spec, subscription_node
 from tests.cluster.features.subscriptions.test_authorization import secure_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 WAKES = 40
 

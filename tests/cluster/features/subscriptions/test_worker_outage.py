@@ -36,7 +36,7 @@ from tests.client.fake_transport import make_client
 from tests.cluster.features.subscriptions.harness import JSON
 from tests.cluster.features.subscriptions.test_sharding import HOME, Cluster, running_cluster
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 T = TypeVar("T")
 PRINCIPAL = OnBehalfOf(UNRESTRICTED_PRINCIPAL.scopes.texts, None)

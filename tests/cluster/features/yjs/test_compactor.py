@@ -25,7 +25,7 @@ from tests.client.yjs.writers import Contents, Writer, contents
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.support.virtual_time_node import World, start_node
 
-pytestmark = pytest.mark.loop("virtual")
+pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
 PATH = f"{LOG_PREFIX}test/plan"
 THRESHOLD_BYTES = 1500

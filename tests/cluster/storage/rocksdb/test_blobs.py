@@ -24,6 +24,8 @@ from tests.cluster.storage.crashes import (
     wait_for_flush,
 )
 
+pytestmark = pytest.mark.slow
+
 STREAMS = 8
 
 

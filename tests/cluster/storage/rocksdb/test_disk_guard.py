@@ -18,6 +18,8 @@ from durable_streams_cluster.storage.rocksdb.open import open_verified
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from tests.cluster.storage.crashes import DATA, LOG, ManualClock, crash, stored_seqs, wait_for_flush, wal_size, write
 
+pytestmark = pytest.mark.slow
+
 GIB = 1024 * MIB
 
 # --- A store on a fake disk whose free space the test controls
@@ -87,7 +89,6 @@ def open_with_default_plan(path: Path, stat_disk: StatDisk) -> RocksKv:
 
 
 @pytest.mark.parametrize("free", [GIB, 200 * MIB], ids=["ample space", "below the reserve"])
-@pytest.mark.slow
 def test_ballast_covers_wal_after_every_write_of_a_burst(tmp_path: Path, free: int) -> None:
     kv = open_with_default_plan(tmp_path, FakeDisk(free).stat_disk)
     with pytest.raises(BallastTooSmall):

@@ -32,6 +32,8 @@ from durable_streams_cluster.storage.rocksdb.reclaim import (
     select_ranges,
 )
 
+pytestmark = pytest.mark.slow
+
 # --- Selection
 
 

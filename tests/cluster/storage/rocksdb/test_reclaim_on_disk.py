@@ -13,6 +13,8 @@ from durable_streams_cluster.storage.rocksdb.reclaim import FLUSH_DELAY_MS, Dele
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from tests.cluster.storage.crashes import DATA, ManualClock, crash, list_wals, reopen
 
+pytestmark = pytest.mark.slow
+
 KIB = 1024
 
 
