@@ -137,6 +137,7 @@ async def test_cancellation_ends_all_processes(
 async def test_cancellation_lets_every_group_clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     output: asyncio.Queue[bytes] = asyncio.Queue()
+    # The sleep is the cleanup work, which must outlast the outer shell.
     inner = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
     outer = ["sh", "-c", '"$@"; echo done', "sh"]
     with ProcessGroup([*outer, *NEW_GROUP, *inner], tmp_path, None) as group:

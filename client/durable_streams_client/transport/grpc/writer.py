@@ -696,12 +696,12 @@ class Writer:
 class HeartbeatWriter(Writer):
     """A writer for lease heartbeats, which must not wait behind appends.
 
-    It leaves a silent node within one request's timeout, so that a lease outlasts attempts on several nodes. A unary
-    call per heartbeat is too expensive for a process with a thousand idle leases.
+    It fails over from an unresponsive node within one request's timeout, so it can try several nodes before a lease
+    expires. A unary call per heartbeat is too expensive for a process with a thousand idle leases.
     """
 
     def enqueue(self, operation: _Operation) -> None:
-        """Queue a heartbeat. A connection attempt for a longer lease must not outlast it."""
+        """Queue a heartbeat, and limit a connection attempt in progress to the heartbeat's deadline."""
         super().enqueue(operation)
         if self._connecting is None or self._connecting.expired():
             return
