@@ -39,7 +39,7 @@ def _open_pipe(cleanup: contextlib.ExitStack) -> tuple[FileIO, FileIO]:
 
 
 class ProcessGroup:
-    """A command in a session of its own, whose process groups are killed at the end of a ``with`` block.
+    """A command in a session of its own, whose processes are killed at the end of a ``with`` block.
 
     One process group would not be enough, because GNU ``timeout`` and shells with job control start further groups.
     The guard (see ``process_guard``) starts the command, so the command never runs unguarded.

@@ -1,7 +1,9 @@
 """The guard: a program that starts a job's command, and kills its processes when the worker asks for it or dies.
 
 The guard leads the command's session and process group. The command must not lead them, because ``setsid`` would then
-fork and report success at once. The guard may import only the standard library. It has four pipes to the worker:
+fork and report success at once. On Linux, the guard also adopts orphans, so that a daemon remains its descendant.
+
+The guard may import only the standard library. It has four pipes to the worker:
 
 - Standard input carries the pickled arguments, working directory and environment of the command.
 - Standard output carries the pickled result: the exit status, or the exception that prevented the start.
@@ -19,14 +21,23 @@ import signal
 import subprocess
 import sys
 import threading
+from typing import NamedTuple
 
 TERMINATE = b"T"
 KILL = b"K"
 WORKER_CHECK_INTERVAL_S = 0.5
+PR_SET_CHILD_SUBREAPER = 36
+
+
+class _Process(NamedTuple):
+    pid: int
+    parent: int
+    group: int
+    session: int
 
 
 def kill_sessions(leaders: list[int]) -> None:
-    """Kill the other processes in the sessions of ``leaders``, and then the leaders' groups, except the caller's."""
+    """Kill the processes in the sessions of ``leaders`` and their descendants, except for the caller."""
     seen = {os.getpid()}
     while pids := _find_members(leaders).keys() - seen:  # A process may start another one before it is killed.
         for pid in pids:
@@ -47,17 +58,27 @@ def _send_signal(target: int, number: int) -> None:
         os.kill(target, number)
 
 
+def _list_processes() -> list[_Process]:
+    """Return all processes, or none if this PID namespace has no ``/proc``. See proc_pid_stat(5)."""
+    if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":
+        return []
+    processes = []
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
+            _, _, fields = file.read().rpartition(b")")  # The program's name may contain any character.
+            _state, parent, group, session, *_ = fields.split()
+            processes.append(_Process(int(pid), int(parent), int(group), int(session)))
+    return processes
+
+
 def _find_members(sessions: list[int]) -> dict[int, int]:
-    """Return the process group of each process in ``sessions``, by PID. Without ``/proc``, the result is empty."""
-    try:
-        pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
-    except OSError:
-        return {}
-    members = {}
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            if os.getsid(pid) in sessions:
-                members[pid] = os.getpgid(pid)
+    """Return the process group of each process in ``sessions`` and of each of their descendants, by PID."""
+    processes = _list_processes()
+    members: dict[int, int] = {}
+    found = [process for process in processes if process.session in sessions]
+    while found:
+        members |= {process.pid: process.group for process in found}
+        found = [process for process in processes if process.parent in members and process.pid not in members]
     return members
 
 
@@ -77,6 +98,25 @@ def _survive_group_signals() -> None:
             signal.signal(number, lambda *_: None)
 
 
+def _adopt_orphans() -> None:
+    """Become the parent of every descendant whose own parent exits. See PR_SET_CHILD_SUBREAPER(2const)."""
+    if sys.platform == "linux":
+        with contextlib.suppress(ImportError):  # Python can be built without ctypes.
+            import ctypes
+
+            ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+
+
+def _reap_children(command: subprocess.Popen[bytes]) -> None:
+    """Reap the command and the adopted processes, and report the command's status."""
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            pid, status = os.wait()
+            if pid == command.pid and command.returncode is None:
+                command.returncode = os.waitstatus_to_exitcode(status)
+                _report(command.returncode)
+
+
 def _report(result: int | Exception) -> None:
     with open(sys.stdout.fileno(), "wb") as pipe:
         pickle.dump(result, pipe)
@@ -94,6 +134,7 @@ def _read_request(requests: int, worker: int) -> bytes:
 
 def _main(requests: int, worker: int) -> None:
     _survive_group_signals()
+    _adopt_orphans()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # An inherited ``SIG_IGN`` would discard the exit status.
     try:
         args, cwd, env = pickle.load(sys.stdin.buffer)  # noqa: S301
@@ -103,7 +144,7 @@ def _main(requests: int, worker: int) -> None:
         return
     try:
         os.close(sys.stderr.fileno())  # The worker waits for the end of the output.
-        threading.Thread(target=lambda: _report(command.wait())).start()
+        threading.Thread(target=_reap_children, args=[command]).start()
         while _read_request(requests, worker) == TERMINATE:
             _terminate_sessions(_list_leaders(command))
         kill_sessions(_list_leaders(command))

@@ -17,6 +17,8 @@ QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) 
 """A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
 NEW_GROUP = [sys.executable, "-S", "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], process_group=0)"]
 """A wrapper that runs its command in another process group, as GNU ``timeout`` does in a script."""
+DAEMON = ["sh", "-c", '(setsid "$@" &) | (head -n 1; sleep 600)', "sh"]
+"""A wrapper that runs its command as an orphan in another session, and forwards its first line."""
 needs_setsid = pytest.mark.skipif(sys.platform != "linux", reason="setsid is a Linux program")
 in_any_group = pytest.mark.parametrize(
     "command",
@@ -24,6 +26,8 @@ in_any_group = pytest.mark.parametrize(
         pytest.param(QUIET_TREE, id="same group"),
         pytest.param(NEW_GROUP + QUIET_TREE, id="new group"),
         pytest.param(["setsid", *QUIET_TREE], id="new session", marks=needs_setsid),
+        pytest.param(["sh", "-c", 'setsid "$@"; :', "sh", *QUIET_TREE], id="nested session", marks=needs_setsid),
+        pytest.param(DAEMON + QUIET_TREE, id="daemon", marks=needs_setsid),
     ],
 )
 
@@ -114,10 +118,20 @@ async def test_ends_although_a_process_outside_the_session_keeps_writing(tmp_pat
         assert len(sizes) < 200
         await asyncio.sleep(0.005)  # The pipe fills up meanwhile, as it does during an append.
 
-    # The escaped process ends with SIGPIPE when the block closes the pipe.
     script = "import subprocess; subprocess.Popen(['yes'], start_new_session=True)"
     with ProcessGroup([sys.executable, "-S", "-c", script], tmp_path, None) as group:
         await group.forward_output(write)
+
+
+@needs_setsid
+async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int) -> None:
+    await run(["sh", "-c", '(setsid "$@" 2>&1 &) | head -n 1', "sh", *QUIET_TREE], tmp_path)
+    assert os.read(fifo, 1) == b""
+
+
+async def test_orphan_is_reaped_and_its_status_is_ignored() -> None:
+    script = "orphan=$(sh -c 'sleep 600 >/dev/null & echo $!'); kill $orphan; while kill -0 $orphan; do :; done"
+    await run(["sh", "-c", f"exec 2>/dev/null; {script}"])
 
 
 @in_any_group
