@@ -1,7 +1,7 @@
 # Run `make` to list the targets. tests/README.md describes the test tiers.
 # Targets that need Debian packages install the missing ones when run as root, and print the command otherwise.
 
-# Interpreter for the virtual environment. Default: the first supported one on PATH (see tests/preflight.sh).
+# Interpreter for the virtual environment. Default: /usr/bin/python3 if it is supported, or else one on PATH.
 PYTHON ?=
 # Extra arguments for the program that a target runs: make serve ARGS="--http 127.0.0.1:8080", make unit ARGS="-k raft".
 ARGS ?=

@@ -73,7 +73,9 @@ tmpfs_directory() { # One per user and checkout.
 
 find_python() {
     missing="" packages="" python="" supported=""
-    for candidate in ${PYTHON:-python3.11 python3.12 python3.13 python3.14 python3}; do
+    # The distribution's Python comes first, because it is built with profile-guided optimization. Without that, as
+    # pyenv builds it by default, the server and the tests need up to 50% more CPU time.
+    for candidate in ${PYTHON:-/usr/bin/python3 python3.11 python3.12 python3.13 python3.14 python3}; do
         runs "$candidate" "$VERSION" || continue
         supported=$candidate
         if runs "$candidate" "$VENV"; then

@@ -11,6 +11,8 @@ runs:
           3.13
           3.12
           3.11
+    - run: echo PYTHON=python3.11 >>"$GITHUB_ENV"
+      shell: bash
     - uses: actions/setup-node@v6
       with:
         node-version: 22
