@@ -34,4 +34,4 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       # This tier creates network namespaces and installs packages. sudo resets PATH.
-      - run: sudo env "PATH=$PATH" make test-integration
+      - run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-integration

@@ -41,6 +41,6 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       # This tier creates namespaces, mounts file systems and installs packages. sudo resets PATH.
-      - run: sudo env "PATH=$PATH" make test-nightly PART="$NIGHTLY_PART"
+      - run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-nightly PART="$NIGHTLY_PART"
         env:
           NIGHTLY_PART: ${{ matrix.part }}
