@@ -1204,8 +1204,9 @@ class Attempt(_blocking.Attempt):
         killed. If the attempt stops, all processes get SIGTERM, and SIGKILL at most two seconds later. They are killed
         at once if the call is interrupted or this process dies.
 
-        The command runs in a new session. On Linux, the signals reach all of its descendants, including daemons. On
-        other systems, they reach only the command's process group.
+        The command runs in a new session. On Linux, the signals reach all of its descendants, including daemons. If
+        several jobs share a daemon, start it outside of them. On other systems, the signals reach only the command's
+        process group.
 
         Args:
             args: The program and its arguments. Its standard input is empty.

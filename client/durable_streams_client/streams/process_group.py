@@ -126,8 +126,8 @@ class ProcessGroup:
                 self._report += data
             elif self._report:
                 self._result = pickle.loads(self._report)  # noqa: S301
-            else:  # The guard has died, for example of a signal to the command's group.
-                process_guard.kill_sessions([self._guard.pid])
+            else:  # The guard has been killed.
+                process_guard.kill_session(self._guard.pid)
                 if (status := self._guard.poll()) is None:
                     return True
                 self._result = status or ChildProcessError("the guard process exited without the command's status")
@@ -172,7 +172,7 @@ class ProcessGroup:
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
             self._writer.close()
             while loop.time() < deadline_s:
-                # A shell exits at once, but its children hold the pipe open until they have cleaned up.
+                # A shell exits at once, but the pipe stays open until its children have cleaned up.
                 is_output_closed = self._output.read(READ_BYTES) == b""
                 if is_output_closed and not self._is_running():
                     return

@@ -1,13 +1,13 @@
 """The guard: a program that starts a job's command, and kills its processes when the worker asks for it or dies.
 
-The guard leads the command's session and process group. The command must not lead them, because ``setsid`` would then
-fork and report success at once. On Linux, the guard also adopts orphans, so that a daemon remains its descendant.
+The guard leads the command's session. The command must not lead a session or a process group, because ``setsid`` would
+then fork and report success at once. On Linux, the guard also adopts orphans, so that a daemon remains its descendant.
 
 The guard may import only the standard library. It has four pipes to the worker:
 
 - Standard input carries the pickled arguments, working directory and environment of the command.
 - Standard output carries the pickled result: the exit status, or the exception that prevented the start.
-- Standard error becomes the command's output.
+- Standard error becomes the command's output. The guard keeps it open while it has a child.
 - The descriptor in the first argument carries requests. Its end means ``KILL``, because the worker has died.
 
 The second argument is the PID of the worker.
@@ -21,11 +21,16 @@ import signal
 import subprocess
 import sys
 import threading
+import time
+from collections.abc import Iterator
 from typing import NamedTuple
 
 TERMINATE = b"T"
 KILL = b"K"
 WORKER_CHECK_INTERVAL_S = 0.5
+KILL_INTERVAL_S = 0.01
+KILL_TIMEOUT_S = 1.0
+"""The time after which the guard abandons a process that it cannot kill, such as one of another user."""
 PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -36,34 +41,32 @@ class _Process(NamedTuple):
     session: int
 
 
-def kill_sessions(leaders: list[int]) -> None:
-    """Kill the processes in the sessions of ``leaders`` and their descendants, except for the caller."""
-    seen = {os.getpid()}
-    while pids := _find_members(leaders).keys() - seen:  # A process may start another one before it is killed.
-        for pid in pids:
-            _send_signal(pid, signal.SIGKILL)
-        seen |= pids
-    for group in leaders:
-        if group != os.getpgrp():
-            _send_signal(-group, signal.SIGKILL)
+def kill_session(leader: int) -> None:
+    """Kill the process groups in the session of ``leader`` and those of their descendants, except the caller's."""
+    seen = {os.getpgrp()}
+    while groups := _find_groups(leader) - seen:  # A process may start another group before it is killed.
+        _signal_groups(groups, signal.SIGKILL)
+        seen |= groups
 
 
-def _terminate_sessions(leaders: list[int]) -> None:
-    for group in {*leaders, *_find_members(leaders).values()}:
-        _send_signal(-group, signal.SIGTERM)
+def _signal_groups(groups: set[int], number: int) -> None:
+    for group in groups:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, number)
 
 
-def _send_signal(target: int, number: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(target, number)
+def _can_list_processes() -> bool:
+    """Return whether this is Linux, and ``/proc`` belongs to the caller's PID namespace."""
+    return sys.platform == "linux" and os.path.realpath("/proc/self") == f"/proc/{os.getpid()}"
 
 
 def _list_processes() -> list[_Process]:
-    """Return all processes, or none if this PID namespace has no ``/proc``. See proc_pid_stat(5)."""
-    if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":
+    """Return all processes, or none if they cannot be listed. See proc_pid_stat(5)."""
+    if not _can_list_processes():
         return []
+    pids = [name for name in os.listdir("/proc") if name.isdigit()]
     processes = []
-    for pid in filter(str.isdigit, os.listdir("/proc")):
+    for pid in reversed(pids):  # The newest processes are the most likely to exit during the scan.
         with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
             _, _, fields = file.read().rpartition(b")")  # The program's name may contain any character.
             _state, parent, group, session, *_ = fields.split()
@@ -71,24 +74,54 @@ def _list_processes() -> list[_Process]:
     return processes
 
 
-def _find_members(sessions: list[int]) -> dict[int, int]:
-    """Return the process group of each process in ``sessions`` and of each of their descendants, by PID."""
+def _find_groups(leader: int) -> set[int]:
+    """Return the process groups in the session of ``leader`` and those of their descendants."""
     processes = _list_processes()
-    members: dict[int, int] = {}
-    found = [process for process in processes if process.session in sessions]
+    group_by_pid = {leader: leader}
+    found = [process for process in processes if process.session == leader]
     while found:
-        members |= {process.pid: process.group for process in found}
-        found = [process for process in processes if process.parent in members and process.pid not in members]
-    return members
+        group_by_pid |= {process.pid: process.group for process in found}
+        found = [process for process in processes if process.parent in group_by_pid and process.pid not in group_by_pid]
+    return set(group_by_pid.values())
 
 
-def _list_leaders(command: subprocess.Popen[bytes]) -> list[int]:
-    """Return the PIDs of the guard and of the command, which may have started a session or a group of its own."""
-    if command.returncode is not None:
-        with contextlib.suppress(ProcessLookupError):
-            os.getpgid(command.pid)
-            return [os.getpid()]  # An unrelated process has reused the command's PID.
-    return [os.getpid(), command.pid]
+@contextlib.contextmanager
+def _create_command_group() -> Iterator[int]:
+    """Yield a new process group for the command, so that ``kill -9 0`` in a script does not kill the guard.
+
+    If processes cannot be listed, yield the guard's group instead, because its ID cannot be reused.
+    """
+    if not _can_list_processes():
+        yield os.getpgrp()
+        return
+    leader = os.fork()
+    if leader == 0:
+        os.setpgid(0, 0)
+        os._exit(0)
+    os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)  # The group exists until its leader is reaped.
+    try:
+        yield leader
+    finally:
+        os.waitpid(leader, 0)
+
+
+def _terminate(command: subprocess.Popen[bytes]) -> None:
+    groups = _find_groups(os.getpid())
+    if command.returncode is None:
+        groups.add(command.pid)  # The command may have started a group that cannot be listed.
+    _signal_groups(groups, signal.SIGTERM)
+
+
+def _kill(command: subprocess.Popen[bytes], reaper: threading.Thread) -> None:
+    """Kill processes until the guard has no child. One scan can miss a daemon that is forking."""
+    deadline_s = time.monotonic() + KILL_TIMEOUT_S
+    kill_session(os.getpid())
+    if command.returncode is None:
+        _signal_groups({command.pid}, signal.SIGKILL)
+        command.kill()
+    while reaper.is_alive() and time.monotonic() < deadline_s:
+        kill_session(os.getpid())
+        reaper.join(KILL_INTERVAL_S)
 
 
 def _survive_group_signals() -> None:
@@ -114,7 +147,9 @@ def _reap_children(command: subprocess.Popen[bytes]) -> None:
             pid, status = os.wait()
             if pid == command.pid and command.returncode is None:
                 command.returncode = os.waitstatus_to_exitcode(status)
-                _report(command.returncode)
+                with contextlib.suppress(BrokenPipeError):  # The worker has died.
+                    _report(command.returncode)
+    os.close(sys.stderr.fileno())  # The end of the output ends the worker's grace period.
 
 
 def _report(result: int | Exception) -> None:
@@ -138,18 +173,19 @@ def _main(requests: int, worker: int) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # An inherited ``SIG_IGN`` would discard the exit status.
     try:
         args, cwd, env = pickle.load(sys.stdin.buffer)  # noqa: S301
-        command = subprocess.Popen(args, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=sys.stderr)  # noqa: S603
+        with _create_command_group() as group:
+            command = subprocess.Popen(  # noqa: S603
+                args, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=sys.stderr, process_group=group
+            )
     except Exception as error:
         _report(error)
         return
     try:
-        os.close(sys.stderr.fileno())  # The worker waits for the end of the output.
-        threading.Thread(target=_reap_children, args=[command]).start()
+        reaper = threading.Thread(target=_reap_children, args=[command])
+        reaper.start()
         while _read_request(requests, worker) == TERMINATE:
-            _terminate_sessions(_list_leaders(command))
-        kill_sessions(_list_leaders(command))
-        command.kill()
-        command.wait()
+            _terminate(command)
+        _kill(command, reaper)
     finally:
         os.killpg(os.getpid(), signal.SIGKILL)
 

@@ -17,7 +17,7 @@ QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) 
 """A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
 NEW_GROUP = [sys.executable, "-S", "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], process_group=0)"]
 """A wrapper that runs its command in another process group, as GNU ``timeout`` does in a script."""
-DAEMON = ["sh", "-c", '(setsid "$@" &) | (head -n 1; sleep 600)', "sh"]
+DAEMON = ["sh", "-c", '(setsid "$@" 2>/dev/null &) | (head -n 1; sleep 600)', "sh"]
 """A wrapper that runs its command as an orphan in another session, and forwards its first line."""
 needs_setsid = pytest.mark.skipif(sys.platform != "linux", reason="setsid is a Linux program")
 in_any_group = pytest.mark.parametrize(
@@ -74,10 +74,21 @@ async def test_command_gets_the_exact_environment_and_no_input(monkeypatch: pyte
     assert await run(["sh", "-c", "cat; echo $INHERITED"]) == b"yes\n"
 
 
-async def test_command_that_kills_its_group_leaves_no_process(tmp_path: Path, fifo: int) -> None:
-    script = '"$@" | (read -r started; kill -s KILL 0)'
+@pytest.mark.parametrize(
+    ("target", "wrapper"),
+    [
+        pytest.param("0", NEW_GROUP, id="its group"),
+        pytest.param("0", DAEMON, id="its group, with a daemon", marks=needs_setsid),
+        pytest.param("$PPID", NEW_GROUP, id="the guard"),
+    ],
+)
+async def test_command_that_sends_sigkill_leaves_no_process(
+    tmp_path: Path, fifo: int, target: str, wrapper: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
+    script = f'"$@" | (read -r started; kill -s KILL {target})'
     with pytest.raises(subprocess.CalledProcessError, match="SIGKILL"):
-        await run(["sh", "-c", script, "sh", *NEW_GROUP, *QUIET_TREE], tmp_path)
+        await run(["sh", "-c", script, "sh", *wrapper, *QUIET_TREE], tmp_path)
     assert os.read(fifo, 1) == b""
 
 
@@ -124,7 +135,8 @@ async def test_ends_although_a_process_outside_the_session_keeps_writing(tmp_pat
 
 
 @needs_setsid
-async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int) -> None:
+async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
     await run(["sh", "-c", '(setsid "$@" 2>&1 &) | head -n 1', "sh", *QUIET_TREE], tmp_path)
     assert os.read(fifo, 1) == b""
 
@@ -148,13 +160,16 @@ async def test_cancellation_ends_all_processes(
     assert os.read(fifo, 1) == b""
 
 
-async def test_cancellation_lets_every_group_clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("wrapper", [NEW_GROUP, pytest.param(DAEMON, marks=needs_setsid)], ids=["new group", "daemon"])
+async def test_cancellation_lets_every_group_clean_up(
+    tmp_path: Path, wrapper: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     output: asyncio.Queue[bytes] = asyncio.Queue()
     # The sleep is the cleanup work, which must outlast the outer shell.
     inner = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
     outer = ["sh", "-c", '"$@"; echo done', "sh"]
-    with ProcessGroup([*outer, *NEW_GROUP, *inner], tmp_path, None) as group:
+    with ProcessGroup([*outer, *wrapper, *inner], tmp_path, None) as group:
         task = asyncio.create_task(group.forward_output(output.put))
         await output.get()
         task.cancel()
