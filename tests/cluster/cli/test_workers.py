@@ -82,14 +82,15 @@ def child_pids() -> set[int]:
 @contextlib.asynccontextmanager
 async def open_world(folder: Path, *kinds: str) -> AsyncIterator[World]:
     """Yield a world. On exit, stop its workers and check that no process remains."""
+    unrelated_pids = child_pids()  # The session fixtures of other modules may have processes.
     world = World(folder, *kinds)
     try:
         yield world
         await world.workers.stop()
         assert world.workers.pids() == []
-        assert child_pids() == set()
+        assert child_pids() - unrelated_pids == set()
     finally:
-        for pid in child_pids():
+        for pid in child_pids() - unrelated_pids:
             kill(pid)
         # uvloop cannot close a loop that has an unreaped process.
         await asyncio.gather(*(process.wait() for process in tuple(world.workers._supervisor._processes.values())))
