@@ -99,5 +99,10 @@ async def running_webhook_server() -> AsyncIterator[FakeWebhookServer]:
     try:
         yield receiver
     finally:
+        # asyncio leaks a connection if the server closes after the accept, but before the transport is created.
+        loop = asyncio.get_running_loop()
+        if isinstance(loop, asyncio.SelectorEventLoop):
+            loop.remove_reader(server.sockets[0].fileno())
+            await asyncio.sleep(0)
         server.close()
         await receiver.stop()
