@@ -101,10 +101,10 @@ class AbuseRun:
                     await self._run_case(case, list(dict.fromkeys([server, leader])), row, behavior)
                     self._record("duration (s)", case, time.monotonic() - started_s)
                     self._check_second_tenant(case, second_tenant)
-                if row_name == "Admin.Purge":
-                    # Wait for the compactions of the purge, whose buffers would count against the next row.
-                    operator = Tenant(server.endpoint, "operator")
-                    await Admin([leader.address("grpc")], RELEASE_TIMEOUT_S, operator.token).purge()
+                    if row_name == "Admin.Purge":
+                        # Wait for the compactions of the purge, whose buffers would count against the next case.
+                        operator = Tenant(server.endpoint, "operator")
+                        await Admin([leader.address("grpc")], RELEASE_TIMEOUT_S, operator.token).purge()
         finally:
             stop.set()
             await monitor
