@@ -21,7 +21,8 @@ const PREFETCH_PX = 20 * ROW_HEIGHT_PX;
 const COLUMN_WIDTH_PX = 7.4;
 const ROW_PADDING_PX = 48;
 const MIN_COLUMNS = 20;
-const MAX_OFFSET_CHARS = 14;
+/** Enough for a generation of 16 digits and a position below 1 GB. */
+const MAX_OFFSET_CHARS = 26;
 /** A response has many more chunks than one page, so its view loads history up to this size. */
 const RESPONSE_HISTORY_BYTES = 512 * 1024;
 
