@@ -21,16 +21,15 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
 TERMINATE = b"T"
 KILL = b"K"
 WORKER_CHECK_INTERVAL_S = 0.5
-KILL_INTERVAL_S = 0.01
-KILL_TIMEOUT_S = 1.0
-"""The time after which the guard abandons a process that it cannot kill, such as one of another user."""
+KILL_INTERVAL_S = 0.02
+MAX_KILL_ATTEMPTS = 25
+"""The number of attempts after which the guard abandons a process that it cannot kill, such as one of another user."""
 PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -114,14 +113,15 @@ def _terminate(command: subprocess.Popen[bytes]) -> None:
 
 def _kill(command: subprocess.Popen[bytes], reaper: threading.Thread) -> None:
     """Kill processes until the guard has no child. One scan can miss a daemon that is forking."""
-    deadline_s = time.monotonic() + KILL_TIMEOUT_S
     kill_session(os.getpid())
     if command.returncode is None:
         _signal_groups({command.pid}, signal.SIGKILL)
         command.kill()
-    while reaper.is_alive() and time.monotonic() < deadline_s:
-        kill_session(os.getpid())
+    for _ in range(MAX_KILL_ATTEMPTS):
         reaper.join(KILL_INTERVAL_S)
+        if not reaper.is_alive():
+            return
+        kill_session(os.getpid())
 
 
 def _survive_group_signals() -> None:
