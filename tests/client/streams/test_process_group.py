@@ -141,6 +141,16 @@ async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int, monkeypat
     assert os.read(fifo, 1) == b""
 
 
+@needs_setsid
+async def test_daemon_that_keeps_forking_ends_with_the_command(
+    tmp_path: Path, fifo: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
+    (tmp_path / "fork.sh").write_text("if [ $1 -lt 30000 ]; then sh fork.sh $(($1 + 1)) & else echo survived >&3; fi")
+    await run(["sh", "-c", "setsid sh fork.sh 0 3>fifo; :"], tmp_path)
+    assert os.read(fifo, 8) == b""
+
+
 async def test_orphan_is_reaped_and_its_status_is_ignored() -> None:
     script = "orphan=$(sh -c 'sleep 600 >/dev/null & echo $!'); kill $orphan; while kill -0 $orphan; do :; done"
     await run(["sh", "-c", f"exec 2>/dev/null; {script}"])
@@ -223,3 +233,31 @@ ProcessGroup(command, {str(tmp_path)!r}, None)
 """
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == -9
     assert os.read(fifo, 8) == b""
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="a PID namespace needs root on Linux")
+def test_cancellation_spares_a_process_that_reuses_the_pid_of_the_command() -> None:
+    script = """
+import asyncio, contextlib, os, pathlib, subprocess
+from durable_streams_client.streams.process_group import ProcessGroup
+
+async def reuse_pid_and_cancel(output):
+    global unrelated
+    command, orphan = map(int, output.split())
+    for pid in (command, orphan):  # The guard has recorded the command's exit when it reaps the orphan.
+        with contextlib.suppress(ProcessLookupError):
+            while True:
+                os.kill(pid, 9)
+    pathlib.Path("/proc/sys/kernel/ns_last_pid").write_text(str(command - 1))
+    unrelated = subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True)
+    assert unrelated.pid == command
+    raise asyncio.CancelledError
+
+with ProcessGroup(["sh", "-c", "sleep 600 & echo $$ $!; wait"], None, None) as group:
+    with contextlib.suppress(asyncio.CancelledError):
+        asyncio.run(group.forward_output(reuse_pid_and_cancel))
+unrelated.communicate(b"alive")
+"""
+    namespace = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    assert subprocess.check_output([*namespace, sys.executable, "-c", script]) == b"alive"
