@@ -25,7 +25,7 @@ from tests.support.kv import has_key
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [11, 121, FIRST_SHARDED_SEED + 1])
-def test_seed_is_deterministic_across_processes(number: int) -> None:
+def test_seed_passes_identically_in_two_processes(number: int) -> None:
     """The run must not depend on the iteration order of sets. Seed 121 has a bucket."""
     outputs = [
         subprocess.run(
@@ -38,10 +38,11 @@ def test_seed_is_deterministic_across_processes(number: int) -> None:
         for hash_seed in ("1", "2")
     ]
     assert "digest" in outputs[0]
+    assert outputs[0].endswith("no violations\n"), f"python -m tests.simulation --seed {number}"
     assert outputs[0] == outputs[1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly(part="simulation")
 @pytest.mark.parametrize("number", [3, 4, 5, 28566074, 45736155, 63616152])
 def test_seed_has_no_violations(number: int) -> None:
     """The setup of the last three seeds finishes only after it suspends message loss or restores election jitter."""
@@ -51,9 +52,10 @@ def test_seed_has_no_violations(number: int) -> None:
     assert result.faults >= MIN_FAULTS
 
 
-@pytest.mark.slow
-def test_sharded_seed_has_no_violations() -> None:
-    assert run(FIRST_SHARDED_SEED + 1).violations == []
+@pytest.mark.nightly(part="simulation")
+def test_accepts_membership_change_between_commit_and_apply() -> None:
+    """In this seed, three of five voters store an entry, and the leader removes one of them before applying it."""
+    assert run(61160023).violations == []
 
 
 @pytest.mark.nightly(part="simulation")

@@ -80,7 +80,7 @@ def test_every_feature_package_is_registered_and_probed() -> None:
     assert len(FEATURES) == len(packages)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly(part="e2e")
 @pytest.mark.parametrize("feature", PROBES)
 def test_node_and_gateway_serve_streams_without_feature(
     feature: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -248,9 +248,8 @@ def test_keeps_running_when_output_is_closed(tmp_path: Path) -> None:
         assert process.wait(STOP_TIMEOUT_S) == 0
 
 
-@pytest.mark.parametrize(
-    "missing_file", ["db/CURRENT", pytest.param("format", marks=pytest.mark.nightly(part="disk-faults"))]
-)
+@pytest.mark.nightly(part="disk-faults")
+@pytest.mark.parametrize("missing_file", ["db/CURRENT", "format"])
 def test_member_with_corrupt_store_is_repaired_from_peers(tmp_path: Path, missing_file: str) -> None:
     stream = "/v1/stream/kept"
     with running_cluster(folder=tmp_path) as cluster:
