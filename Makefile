@@ -42,8 +42,9 @@ ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 # Runs unit tests. Each target has its own temporary directory, on tmpfs if possible.
 UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")/$@" && mkdir -p "$$root" && \
 	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,120)
-# The directories that take about half of the unit tests' time.
-FIRST_HALF = $(addprefix tests/,client cluster/features cluster/http_api cluster/storage lint regression)
+# Two groups of directories that each take about a third of the unit tests' time.
+UNIT_GROUP_1 = tests/client tests/lint
+UNIT_GROUP_2 = $(addprefix tests/cluster/,features http_api replica routing service storage) tests/regression
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 # The virtual environment that has the lowest supported version of each dependency.
@@ -104,7 +105,7 @@ notes: $(VENV)/.examples ## Example: people and an agent edit one document, on h
 
 # The official suite mostly waits for timeouts, so two cores need more than two jobs.
 test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed, the official suite on one node; no root
-	@$(MAKE) --jobs 4 --output-sync lint unit-first-half unit-second-half conformance types sim SEEDS=1 ARGS=
+	@$(MAKE) --jobs 4 --output-sync types sim unit-group-1 lint conformance unit-group-2 unit-rest SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
@@ -366,13 +367,17 @@ clean: ## Remove everything that was built or downloaded; keeps ./data
 	rm -rf $(VENV) .cache client/js/node_modules dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -not -path './.git/*' -prune -exec rm -rf {} +
 
-# Parts of `make test`. Two processes need less CPU time than two pytest-xdist workers, which both import every module.
+# Parts of `make test`. Separate processes need less CPU time than pytest-xdist workers, which all import every module.
+# Some tests wait, so it takes three processes to keep two cores busy.
 
-unit-first-half: dev
-	$(UNIT) $(FIRST_HALF)
+unit-group-1: node
+	$(UNIT) $(UNIT_GROUP_1)
 
-unit-second-half: dev
-	$(UNIT) $(addprefix --ignore=,$(FIRST_HALF))
+unit-group-2: node
+	$(UNIT) $(UNIT_GROUP_2)
+
+unit-rest: node
+	$(UNIT) $(addprefix --ignore=,$(UNIT_GROUP_1) $(UNIT_GROUP_2))
 
 # Parts of `make nightly-lowest`.
 
