@@ -104,8 +104,11 @@ notes: $(VENV)/.examples ## Example: people and an agent edit one document, on h
 ##@ Test tiers
 
 # The official suite mostly waits for timeouts, so two cores need more than two jobs.
+# The longest jobs start first, so that none of them runs alone at the end. If they had to wait for `node` again,
+# the jobs that do not need it would start before them.
 test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed, the official suite on one node; no root
-	@$(MAKE) --jobs 4 --output-sync types sim unit-group-1 lint conformance unit-group-2 unit-rest SEEDS=1 ARGS=
+	@$(MAKE) --jobs 4 --output-sync --assume-old node \
+		unit-group-1 unit-group-2 unit-rest lint conformance types sim SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
