@@ -139,7 +139,7 @@ class Observer:
         store = self._stores[node.name]
         applied_before = store.applied
         epoch = store.epoch
-        # A leader can append a membership change between committing an entry and applying it, as in seed 61160023.
+        # A leader can append a membership change between committing an entry and applying it.
         memberships = [store.applied_membership, store.effective_membership]
         self._replay_batch(store, batch, len(node.disk.batches))
         if VOTE_WRITTEN in self._waiters:

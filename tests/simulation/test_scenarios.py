@@ -12,7 +12,7 @@ from durable_streams_cluster.driver.watchdog import TICK_S
 from durable_streams_cluster.raft import RaftConfig, Remove, Role
 from durable_streams_cluster.service.expiry import NEW_LEADER_GRACE_MS
 from durable_streams_cluster.streams.commands import Append, Create, Expire
-from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, Created, Outcome
 from tests.simulation.clients import TEXT
 from tests.simulation.cluster import Cluster
 from tests.simulation.node import WALL_START_MS, Node, NodeProcess
@@ -162,6 +162,39 @@ def test_sole_remaining_voter_regains_leadership() -> None:
         first.disk.stalled = 0
         await asyncio.sleep(5)
         assert first.core.role is Role.LEADER
+        await removal_task
+
+    run_scenario(main)
+
+
+def test_applies_entry_after_removal_of_voter_that_stored_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the observer required a majority of the new membership for an entry committed under the old one."""
+    monkeypatch.setattr("tests.simulation.disk.LOAD_S", (0.5, 0.5))
+
+    async def main(cluster: Cluster) -> None:
+        first, second, third = cluster.nodes
+        assert first.core is not None
+        first.disk.has_cold_cache = False
+        second.disk.stalled = 1
+        third.disk.stalled = 1
+        create = Create("new", TEXT, None, None, False, b"", None)
+        create_task = asyncio.ensure_future(request(first, lambda process: process.streams.submit(create)))
+        await asyncio.sleep(0.1)
+
+        # The second node completes the majority, but the leader must read from its disk before it applies the entry.
+        first.disk.has_cold_cache = True
+        second.disk.stalled = 0
+        await asyncio.sleep(0.2)
+        removal_task = asyncio.ensure_future(
+            request(first, lambda process: process.endpoint.change_membership(Remove(second.name), "", forwarded=False))
+        )
+        await asyncio.sleep(0.1)
+        assert first.core.membership.voters == (first.name, third.name)
+        assert not create_task.done()
+
+        first.disk.has_cold_cache = False
+        assert isinstance(await create_task, Created)
+        third.disk.stalled = 0
         await removal_task
 
     run_scenario(main)

@@ -53,12 +53,6 @@ def test_seed_has_no_violations(number: int) -> None:
 
 
 @pytest.mark.nightly(part="simulation")
-def test_accepts_membership_change_between_commit_and_apply() -> None:
-    """In this seed, three of five voters store an entry, and the leader removes one of them before applying it."""
-    assert run(61160023).violations == []
-
-
-@pytest.mark.nightly(part="simulation")
 def test_slowest_world_reaches_minimum_writes() -> None:
     """This seed replicates one entry at a time over the slowest links. It needs more than ``PHASE_TIMEOUT_S``."""
     with simulated_environment() as loop:
