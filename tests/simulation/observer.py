@@ -139,21 +139,27 @@ class Observer:
         store = self._stores[node.name]
         applied_before = store.applied
         epoch = store.epoch
-        # A leader can append a membership change between committing an entry and applying it.
-        memberships = [store.applied_membership, store.effective_membership]
+        applied_membership = store.applied_membership
+        last_change_index = max(store.logged_memberships, default=0)
+        memberships = [store.effective_membership]
         self._replay_batch(store, batch, len(node.disk.batches))
         if VOTE_WRITTEN in self._waiters:
             self._detect_vote(node, batch)
         if store.epoch != epoch:
             self.coverage["snapshot installed"] += 1
             applied_before = store.applied
-        if node.core is None or node.core.role is not Role.LEADER:
+        is_leader = node.core is not None and node.core.role is Role.LEADER
+        if not is_leader:
             # A follower can apply an entry before the leader does, if the leader's store stalled. The entry may then
             # have been committed under any node's membership.
             memberships = [other.effective_membership for other in self._stores.values()]
         memberships.append(store.effective_membership)
         for index in range(applied_before + 1, store.applied + 1):
-            self._check_applied_entry(node.name, index, store.log.get(index) or store.dropped.get(index), memberships)
+            allowed = memberships
+            if is_leader and index < last_change_index:
+                # The leader may have committed this entry before it appended the membership change.
+                allowed = [applied_membership, *memberships]
+            self._check_applied_entry(node.name, index, store.log.get(index) or store.dropped.get(index), allowed)
         if store.applied != applied_before or store.epoch != epoch:
             self._notify(node.name)
             expected = self._checksums.setdefault(store.applied, store.checksum)
