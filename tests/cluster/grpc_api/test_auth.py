@@ -37,7 +37,9 @@ def make_authenticator() -> Authenticator:
 
 
 def token_metadata(*allow: str, ttl_s: float = 60) -> tuple[tuple[str, str], ...]:
-    return (("authorization", f"Bearer {tokens.mint(SIGNING_KEY, allow=allow, ttl_s=ttl_s)}"),)
+    # Without a subject, tokens that are minted in different seconds belong to different principals.
+    token = tokens.mint(SIGNING_KEY, allow=allow, ttl_s=ttl_s, subject="caller")
+    return (("authorization", f"Bearer {token}"),)
 
 
 CALLS: dict[str, tuple[Callable[[Any], Any], Any]] = {
