@@ -153,11 +153,19 @@ function openWithAwareness(name, state) {
   return open(name, { doc, awareness });
 }
 
+/**
+ * Close all pages, and wait until their reads have ended, which can take 5 seconds.
+ *
+ * A read must not end during a later test that mocks the timers. The mock cannot clear the connection's real interval
+ * timer, so the process would never exit.
+ */
 async function closePages() {
-  for (const page of pages.splice(0)) {
+  const closing = pages.splice(0);
+  for (const page of closing) {
     await page.session.close().catch(() => {});
     page.doc.destroy();
   }
+  await until(() => closing.every((page) => ["idle", "logged-out"].includes(page.connection.state)));
 }
 
 afterEach(closePages);
