@@ -8,6 +8,7 @@ import { ERROR_CHUNK, replayChunks } from "./ai-sdk/messages.js";
 import { ResponseMeter } from "./ai-sdk/progress.js";
 import { applyRequest, applyUpdate, findNewMessages, parseRequest, toPrompt } from "./ai-sdk/requests.js";
 import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
+import { toVisitorMessage } from "./ai-sdk/visitors.js";
 import { ChatBackend } from "./chats/backend.js";
 import { ignoreMissing, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
@@ -170,6 +171,7 @@ export function createChatHandler(options) {
     const { transcript, isStreaming, terminal } = await ChatLog.read(store, chat);
     const changes = transcript.changesAfter(query.get("after") ?? "");
     const messages = changes.messages.map((message) => {
+      if (chat.isShared) return toVisitorMessage(message);
       if (!isStreaming || message !== transcript.result) return message;
       // With an unfinished tool call, the page would add the replay to the message.
       return { ...message, parts: message.parts.filter((part) => !isPendingTool(part)) };
@@ -190,7 +192,7 @@ export function createChatHandler(options) {
     if (!initial || !isStreaming) {
       // After a backend update, only the status of the message is known.
       const end = terminal ?? (last.metadata?.responseStatus === "failed" ? ERROR_CHUNK : { type: "finish" });
-      return replayResponse([...(await replayChunks(last)), end]);
+      return replayResponse(chat, [...(await replayChunks(last)), end]);
     }
     return follow(chat, initial, initial.parts.length > 0 ? await replayChunks(initial) : []);
   }

@@ -15,6 +15,7 @@ import {
   MessageBuilder,
   TERMINAL_STATUSES,
 } from "./messages.js";
+import { toVisitorChunks } from "./visitors.js";
 
 /** @import { Chat, ChatStore } from "../chats/store.js" */
 /** @import { RequestMeter } from "../chats/user-limits.js" */
@@ -162,10 +163,11 @@ export async function readToEnd(store, chat, message) {
 
 /**
  * Return a complete UI message stream.
+ * @param {Chat} chat
  * @param {Chunk[]} chunks
  */
-export function replayResponse(chunks) {
-  return new Response(encodeEvents(chunks) + DONE_EVENT, { headers: SSE_HEADERS });
+export function replayResponse(chat, chunks) {
+  return new Response(encodeEvents(chat, chunks) + DONE_EVENT, { headers: SSE_HEADERS });
 }
 
 /**
@@ -203,18 +205,17 @@ export function followResponse({ store, onError }, chat, message, replay) {
 
   const body = new ReadableStream({
     start(controller) {
-      if (replay.length > 0) controller.enqueue(encodeUtf8(encodeEvents(replay)));
+      if (replay.length > 0) controller.enqueue(encodeUtf8(encodeEvents(chat, replay)));
     },
     async pull(controller) {
       timer = setInterval(() => controller.enqueue(encodeUtf8(": keep-alive\n\n")), KEEP_ALIVE_INTERVAL_MS);
-      /** @type {Chunk[]} */
-      let chunks = [];
+      let events = "";
       try {
-        while (chunks.length === 0) chunks = await readChunks();
+        while (events === "") events = encodeEvents(chat, await readChunks());
       } finally {
         clearInterval(timer);
       }
-      controller.enqueue(encodeUtf8(encodeEvents(chunks) + (builder.terminal ? DONE_EVENT : "")));
+      controller.enqueue(encodeUtf8(events + (builder.terminal ? DONE_EVENT : "")));
       if (builder.terminal) controller.close();
     },
     cancel() {
@@ -225,7 +226,12 @@ export function followResponse({ store, onError }, chat, message, replay) {
   return new Response(body, { headers: SSE_HEADERS });
 }
 
-/** @param {Chunk[]} chunks */
-function encodeEvents(chunks) {
-  return chunks.map((chunk) => `data: ${JSON.stringify(chunk)}\n\n`).join("");
+/**
+ * Encode the chunks that the reader of a chat may receive.
+ * @param {Chat} chat
+ * @param {Chunk[]} chunks
+ */
+function encodeEvents(chat, chunks) {
+  const visible = chat.isShared ? toVisitorChunks(chunks) : chunks;
+  return visible.map((chunk) => `data: ${JSON.stringify(chunk)}\n\n`).join("");
 }
