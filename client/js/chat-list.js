@@ -1,5 +1,6 @@
 // Keeps a page's list of chats up to date, through the routes of a JavaScript chat handler.
 
+import { throwIfAborted } from "./connection/abort.js";
 import { closeDeadConnections, sendWithTimeouts } from "./connection/timeouts.js";
 
 /** The pause between two requests. One response covers all changes during the pause. */
@@ -53,7 +54,7 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
     if (!response.ok)
       throw Object.assign(new Error(`GET ${url} failed: ${status} ${await response.text()}`), { status });
     const list = await response.json();
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     version = list.version;
     onChange(list.chats);
   }

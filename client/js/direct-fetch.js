@@ -1,5 +1,7 @@
 // A `fetch` function with which the AI SDK's own transport reads answers directly from the cluster.
 
+import { throwIfAborted } from "./connection/abort.js";
+import { StreamingResponse } from "./connection/response.js";
 import { connect } from "./durable-streams.js";
 
 /** @import { Options, StreamEvent } from "./durable-streams.js" */
@@ -27,7 +29,7 @@ export function directFetch(options) {
     const reading = new AbortController();
     const signal = init.signal ? AbortSignal.any([init.signal, reading.signal]) : reading.signal;
     const body = toEventStream(connection.followStream(path, { signal }), signal, () => reading.abort());
-    return new Response(body, { headers: { "content-type": "text/event-stream" } });
+    return new StreamingResponse(body, { headers: { "content-type": "text/event-stream" } });
   };
 }
 
@@ -57,7 +59,7 @@ function toEventStream(events, signal, cancel) {
       // The connection recovers from a dead network by itself, so `createChat` must not end this response.
       const timer = setInterval(() => controller.enqueue(encoder.encode(": keep-alive\n\n")), KEEP_ALIVE_INTERVAL_MS);
       const { value: event } = await events.next().finally(() => clearInterval(timer));
-      signal.throwIfAborted();
+      throwIfAborted(signal);
       if (!event) return controller.close();
       const chunks = event.type === "data" ? /** @type {unknown[]} */ (event.data) : [];
       controller.enqueue(encoder.encode(chunks.map((chunk) => `data: ${JSON.stringify(chunk)}\n\n`).join("")));

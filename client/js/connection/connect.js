@@ -1,5 +1,6 @@
 // The connection: its options, and the assembly of its parts.
 
+import { throwIfAborted } from "./abort.js";
 import { parseLiveRead, respond, StreamRead, toInit } from "./fetch.js";
 import { followJob, JobReader } from "./job.js";
 import { followLog, readLog } from "./job-log.js";
@@ -89,7 +90,7 @@ export function connect(options) {
     const live = Date.now() < transport.fallbackUntil ? undefined : parseLiveRead(url, init);
     if (!live) return transport.sendWithFailover(url, init);
 
-    init.signal?.throwIfAborted();
+    throwIfAborted(init.signal);
     const group = groupBy(live.headers, init.credentials);
     const key = `${group.key} ${live.url}`;
     const read =

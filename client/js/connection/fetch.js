@@ -1,7 +1,9 @@
 // A `fetch` function that answers the live requests of the official clients from multiplexed reads.
 
+import { abortReason, throwIfAborted } from "./abort.js";
 import { ReadError } from "./errors.js";
 import { Read } from "./read.js";
+import { StreamingResponse, toErrorResponse } from "./response.js";
 import { decodePayload, encodeEvents } from "./sse.js";
 
 /** @import { Multiplexer } from "./multiplexer.js" */
@@ -99,7 +101,7 @@ export async function respond(read, idleReads, isSse, signal) {
   }
 
   function cancel() {
-    events?.error(signal?.reason);
+    events?.error(abortReason(signal));
     events = undefined;
     read.queue = [];
     read.end();
@@ -108,23 +110,21 @@ export async function respond(read, idleReads, isSse, signal) {
 
   signal?.addEventListener("abort", cancel);
   let page = read.delivered ? { payload: "", control: read.delivered } : await read.next();
-  signal?.throwIfAborted();
+  throwIfAborted(signal);
   if (!page) {
     finish();
-    if (!read.error) return undefined;
-    const { status, code, message } = read.error;
-    return Response.json({ error: { code, message } }, { status });
+    return read.error && toErrorResponse(read.error);
   }
   lifetimeTimer = setTimeout(finish, RESPONSE_LIFETIME_MS);
 
   if (!isSse) {
     while (!isFinished && page && !page.payload && !page.control.streamClosed) page = await read.next();
-    signal?.throwIfAborted();
+    throwIfAborted(signal);
     finish();
     return toLongPollResponse(page?.payload ?? "", /** @type {Control} */ (read.delivered), read.format);
   }
   const firstPage = page;
-  /** @type {UnderlyingDefaultSource<Uint8Array>} */
+  /** @type {UnderlyingDefaultSource<Uint8Array<ArrayBuffer>>} */
   const source = {
     start(controller) {
       events = controller;
@@ -139,7 +139,7 @@ export async function respond(read, idleReads, isSse, signal) {
   };
   const headers = new Headers({ "content-type": "text/event-stream" });
   if (read.format.encoding) headers.set("stream-sse-data-encoding", read.format.encoding);
-  return new Response(new ReadableStream(source, { highWaterMark: 0 }), { headers });
+  return new StreamingResponse(new ReadableStream(source, { highWaterMark: 0 }), { headers });
 }
 
 /**
@@ -178,7 +178,7 @@ function toLongPollResponse(payload, control, format) {
   if (control.streamClosed) headers.set("stream-closed", "true");
   if (!payload) return new Response(null, { status: 204, headers });
   headers.set("content-type", format.contentType);
-  return new Response(decodePayload(payload, format), { headers });
+  return new StreamingResponse(decodePayload(payload, format), { headers });
 }
 
 /**

@@ -1,5 +1,6 @@
 // The status and the messages of a job. See docs/reference/http.md#job-streams.
 
+import { throwIfAborted } from "./abort.js";
 import { backoffMs } from "./backoff.js";
 import { ReadError } from "./errors.js";
 import { encodePath, iterate } from "./read.js";
@@ -107,7 +108,7 @@ export class JobReader {
     for await (const event of iterate(new EventRead(this.#getMultiplexer, this.#path, offset), this.signal)) {
       if (event.type === "data") yield { messages: /** @type {any[]} */ (event.data), offset: event.offset };
     }
-    this.signal?.throwIfAborted();
+    throwIfAborted(this.signal);
   }
 
   /**
@@ -118,7 +119,7 @@ export class JobReader {
   async request(method, query = "") {
     const { signal } = this;
     for (let failures = 1; ; failures++) {
-      signal?.throwIfAborted();
+      throwIfAborted(signal);
       try {
         const response = await this.#transport.sendWithFailover(encodePath(this.#path) + query, { method, signal });
         if (response.ok) return { headers: response.headers, body: await response.text() };

@@ -1,5 +1,6 @@
 // Multiplexed reads: any number of live reads on one HTTP request. See docs/reference/multiplexed-reads.md.
 
+import { throwIfAborted } from "./abort.js";
 import { backoffMs } from "./backoff.js";
 import { ReadError } from "./errors.js";
 import { StreamRead } from "./fetch.js";
@@ -180,7 +181,7 @@ export class Multiplexer {
     const body = this.#createBody();
     const nextId = this.#nextId;
     const response = await this.#post(root, body, signal);
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     const { status } = response;
     if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
       this.#transport.hasMultiplexed = true;
@@ -191,7 +192,7 @@ export class Multiplexer {
       return response.body;
     }
     const problem = await response.json().catch(() => null);
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     // A 404 for the whole request must not look like that of a missing stream.
     const wrongRoot = { message: `${root} is not the stream root of a server with multiplexed reads` };
     const error = new ReadError({ ...(status === 404 ? wrongRoot : problem?.error), status });

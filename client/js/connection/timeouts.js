@@ -1,5 +1,7 @@
 // The detection of a dead network, on which a request neither fails nor makes progress.
 
+import { StreamingResponse } from "./response.js";
+
 /** How long a response may be silent. Multiplexed reads and chat backends send a comment every 5 seconds. */
 export const SILENCE_TIMEOUT_MS = 13_000;
 /** A request gets extra time to upload its body at this rate. */
@@ -26,18 +28,25 @@ export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTi
     request.abort(silenceError(timeoutMs));
     onTimeout();
   }, timeoutMs);
-  const response = await send({ ...init, signal }).finally(() => clearTimeout(timer));
-  return withSilenceTimeout(response, silenceMs, onTimeout);
+  try {
+    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout);
+  } catch (error) {
+    // `expo/fetch` rejects with its own error instead of the signal's reason.
+    throw request.signal.aborted ? silenceError(timeoutMs) : error;
+  } finally {
+    clearTimeout(timer);
+  }
 }
 
 /**
  * Return a successful response with a body that fails with a `TypeError` if the server is silent.
  * @param {Response} response
+ * @returns {Response}
  */
-export function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}) {
+function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}) {
   if (response.status !== 200 || !response.body) return response;
   const reader = response.body.getReader();
-  /** @type {UnderlyingDefaultSource<Uint8Array>} */
+  /** @type {UnderlyingDefaultSource<Uint8Array<ArrayBuffer>>} */
   const source = {
     async pull(controller) {
       const timer = setTimeout(() => {
@@ -51,8 +60,7 @@ export function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onT
     },
     cancel: (reason) => reader.cancel(reason),
   };
-  const limited = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
-  return Object.defineProperties(limited, { url: { value: response.url }, redirected: { value: response.redirected } });
+  return new StreamingResponse(new ReadableStream(source, { highWaterMark: 0 }), response);
 }
 
 /**

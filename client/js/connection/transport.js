@@ -1,5 +1,6 @@
 // HTTP requests with credentials and failover.
 
+import { toErrorResponse } from "./response.js";
 import { closeDeadConnections, sendWithTimeouts } from "./timeouts.js";
 import { TokenCache } from "./token-cache.js";
 
@@ -15,6 +16,7 @@ const READ_TIMEOUTS = { responseMs: 20_000 };
 /** A live read that is not multiplexed can also be silent for a long poll, which lasts 30 seconds by default. */
 const LIVE_READ_TIMEOUTS = { responseMs: 45_000, silenceMs: 45_000 };
 const IDEMPOTENT_WRITE_TIMEOUTS = { responseMs: 10_000 };
+const LOGGED_OUT = { status: 401, code: "logged_out", message: "the user is logged out" };
 
 /** The sender of HTTP requests. It chooses the server and adds the token. */
 export class Transport {
@@ -164,9 +166,7 @@ export class Transport {
     for (let mayRepeat = !(init.body instanceof ReadableStream); ; mayRepeat = false) {
       const token = await tokens?.get();
       this.reportState();
-      if (token === null) {
-        return Response.json({ error: { code: "logged_out", message: "the user is logged out" } }, { status: 401 });
-      }
+      if (token === null) return toErrorResponse(LOGGED_OUT);
       if (token) headers.set("authorization", `Bearer ${token}`);
       const response = await this.fetch(url.href, { ...init, headers, credentials });
       if (!token || (response.status !== 401 && response.status !== 403)) return response;

@@ -1,6 +1,8 @@
 // The requests for one document, with retries.
 
+import { throwIfAborted } from "../connection/abort.js";
 import { backoffMs } from "../connection/backoff.js";
+import { StreamingResponse } from "../connection/response.js";
 import { getTransport } from "../connection/transport.js";
 import { DocumentError } from "./errors.js";
 
@@ -118,7 +120,7 @@ export class DocumentClient {
     const stopped = this.#stopped.signal;
     try {
       for (let failures = 0; ; failures++) {
-        stopped.throwIfAborted();
+        throwIfAborted(stopped);
         const recovery = this.#recovery.signal;
         // The connection itself restarts a live read.
         const attemptSignals = query.has("live") ? [stopped] : [stopped, recovery];
@@ -131,7 +133,7 @@ export class DocumentClient {
           const problem = await response.json().catch(() => null);
           throw new DocumentError(`${verb} ${this.#label}`, { ...problem?.error, status: response.status });
         } catch (error) {
-          stopped.throwIfAborted();
+          throwIfAborted(stopped);
           if (error instanceof DocumentError && !this.#transport.isTransient(error)) throw error;
           queueMicrotask(() => this.#transport.onRetry(/** @type {Error} */ (error)));
         }
@@ -167,8 +169,7 @@ export class DocumentClient {
       const response = await (init.method
         ? this.#transport.sendWithFailover(path, options, { isIdempotent: true })
         : this.#connection.fetch(url, options));
-      const body = await response.arrayBuffer();
-      return new Response(body.byteLength > 0 ? body : null, response);
+      return new StreamingResponse(new Uint8Array(await response.arrayBuffer()), response);
     } finally {
       unlink();
     }

@@ -31,6 +31,11 @@ async def test_official_client_shares_one_request_through_read_proxy() -> None:
             await asyncio.to_thread(npm.run_script, HERE / "official_client.mjs", arguments)
 
 
+def test_pages_work_with_globals_of_react_native() -> None:
+    with running_server("--in-memory") as server:
+        npm.run_script(HERE / "react_native.mjs", [server.stream("")], imports=[HERE / "react_native.test.mjs"])
+
+
 def test_official_client_falls_back_on_reference_server(tmp_path: Path) -> None:
     with running(ReferenceServer(tmp_path, durable=False)) as server:
         npm.run_script(HERE / "official_client.mjs", [server.url, "plain"])
