@@ -120,6 +120,11 @@ def make_app(sessions: ChatSessions, key: str) -> FastAPI:
     async def stored_messages(chat_id: str, request: Request) -> list[Any]:
         return await sessions.messages(chat_id, tenant=request.cookies["user"])
 
+    @app.put("/chats/{chat_id}/messages")
+    async def replace_messages(chat_id: str, request: Request) -> None:
+        messages = await request.json()
+        await sessions.update_messages(chat_id, lambda _: messages, tenant=request.cookies["user"])
+
     @app.get("/chats/{chat_id}/removed")
     async def removed_messages(chat_id: str, request: Request) -> list[Any]:
         return await sessions.removed_messages(chat_id, tenant=request.cookies["user"])

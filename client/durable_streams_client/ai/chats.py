@@ -71,19 +71,28 @@ class RequestError(ValueError):
         self.status = status
 
 
-def validate_messages(body: Any, is_message: Callable[[Any], bool]) -> None:
-    """Raise ``RequestError`` unless a request has messages that can be stored and read again."""
-    messages = body.get("messages") if isinstance(body, dict) else None
+def validate_messages(messages: Any, is_message: Callable[[Any], bool]) -> None:
+    """Raise ``RequestError`` unless a value is a non-empty list of messages that can be stored and read again."""
     if not (isinstance(messages, list) and messages and all(map(is_message, messages))):
         raise RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"')
+    require_distinct_ids(messages)
+    # The encoder holds the GIL, so one call for a large chat would stall the event loop even from a thread.
+    for message in messages:
+        validate_json({"messages": [message]})
+
+
+def require_distinct_ids(messages: list[Any]) -> None:
+    """Raise ``RequestError`` if two messages have the same ID."""
     if len({message["id"] for message in messages}) < len(messages):
         raise RequestError("each message must have a different ID")
-    if exceeds_depth(body, MAX_DEPTH):
+
+
+def validate_json(request: dict[str, Any]) -> None:
+    """Raise ``RequestError`` if a request is too deeply nested, or has a value that JSON cannot represent."""
+    if exceeds_depth(request, MAX_DEPTH):
         raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
     try:
-        # The encoder holds the GIL, so one call for a large chat would stall the event loop even from a thread.
-        for value in ({**body, "messages": []}, *messages):
-            encode_chunk(value)
+        encode_chunk(request)
     except ValueError as error:
         raise RequestError(f"the request is not valid JSON: {error}") from error
 

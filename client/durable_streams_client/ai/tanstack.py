@@ -204,7 +204,7 @@ class ChatSessions(ChatBackend):
             previous_id = await self._commit(stream, log, plan, sink.producer.id, meter)
             messages = await meter.to_thread(lambda: to_prompt(log.build_messages()))
             has_discarded_events = await meter.to_thread(log.has_discarded_events)
-            sink.set_context(log, follows_question=request["messages"][-1]["role"] == "user")
+            sink.set_context(log, follows_question=messages[-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
         except _RefusalError as refusal:

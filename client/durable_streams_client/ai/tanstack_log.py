@@ -27,10 +27,10 @@ from durable_streams_client.ai.page_input import (
     count_values,
     require_capacity,
     validate_chat_value_count,
-    validate_message_count,
     validate_value_count,
 )
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
+from durable_streams_client.ai.references import resolve_references, validate_change
 from durable_streams_client.ai.tanstack_input import (
     count_event_values,
     count_output_values,
@@ -307,7 +307,7 @@ class ChatLog:
         if messages == stored:
             return []
         if messages:
-            validate_messages({"messages": messages}, _is_valid_backend_message)
+            validate_messages(messages, _is_valid_backend_message)
         messages = [repair_surrogates(_strip(message)) for message in messages]
         events = [self._encode_replacement(stored, messages, byBackend=True)]
         if not any(self.request_ids):  # The pages may use the official transport.
@@ -323,6 +323,7 @@ class ChatLog:
         """
         self.load_size.require_capacity()
         stored = self.build_messages()
+        body = {**body, "messages": self._list_sent_messages(body, stored)}
         sent = list(map(repair_surrogates, body["messages"]))
         self._restore_answer_id(sent)
         last_response_id = self._find_last_response_id(body)
@@ -353,6 +354,20 @@ class ChatLog:
         payload_count = sum(count_output_values(entry.get("payload")) for entry in get_objects(body, "resume"))
         validate_chat_value_count(self._value_count + sum(map(count_event_values, events)) + payload_count)
         return events
+
+    def _list_sent_messages(self, body: Mapping[str, Any], stored: list[Message]) -> list[Message]:
+        """Return all messages of a page. The tool results in a referenced answer are not the page's, so it has none."""
+        after = get_text(body, "after")
+        history = stored if after == self.latest_response_id else self._build_messages_before(after)
+        known = [message if message["role"] == "user" else {**message, "parts": []} for message in history]
+        sent = resolve_references(body, known)
+        if sent is not None:
+            return sent
+        # The page shows a chat that was deleted, so only what follows its references can still apply.
+        uploaded = list(takewhile(lambda item: not isinstance(item, str), reversed(body["messages"])))
+        if not uploaded:
+            raise RequestError(_CONFLICT_TEXT, HTTPStatus.CONFLICT)
+        return uploaded[::-1]
 
     def _restore_answer_id(self, sent: list[Message]) -> None:
         """Give the stored ID to an answer that a page has sent before the response named it.
@@ -517,13 +532,9 @@ def parse_request(body: Any) -> Chunk:
     validate_value_count(count_values(body))
     if isinstance(body, dict) and isinstance(body.get("messages"), list):
         body = {**body, "messages": list(map(_drop_stored_content, body["messages"]))}
-    validate_messages(body, _is_valid_message)
+    validate_change(body, _is_valid_message)
     request: Chunk = body
-    validate_message_count(request["messages"])
     _validate_resume(request.get("resume", []))
-    removed_ids = request.get("removedIds", [])
-    if not isinstance(removed_ids, list) or not all(isinstance(key, str) for key in removed_ids):
-        raise RequestError('"removedIds" must be an array of message IDs')
     request_id = request.get("runId", "")
     if not isinstance(request_id, str) or len(request_id) > _MAX_REQUEST_ID_LENGTH:
         raise RequestError(f'"runId" must be a string of at most {_MAX_REQUEST_ID_LENGTH} characters')
@@ -599,7 +610,7 @@ def _describe_opening(parts: Sequence[object]) -> str:
 
 
 def _is_unnamed_answer(message: Message, versions: Mapping[str, Message]) -> bool:
-    return message["role"] == "assistant" and message["id"] not in versions and bool(message["opening"])
+    return message["role"] == "assistant" and message["id"] not in versions and bool(message.get("opening"))
 
 
 def _is_used_part(part: Chunk) -> bool:

@@ -1,9 +1,9 @@
 """The effect of a request of Vercel's AI SDK or of an update by the backend on the stored messages, without I/O.
 
-A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so it
-supplies only the order of the messages, the user's messages, and the answers to pending tool calls. It may remove
-any message if its ``lastResponseId`` proves that the page has shown the whole chat. Without that field, it may remove
-only the message that it edits or regenerates, and the later ones.
+A request describes the conversation that the page shows, which becomes the stored one. It may be stale or forged, so it
+supplies only the order of the messages, the user's messages, and the answers to pending tool calls. It may remove the
+messages in its ``removedIds`` if its ``lastResponseId`` proves that the page has shown the whole chat. Without that
+proof, it may remove only the message that it edits or regenerates, and the later ones.
 """
 
 from collections.abc import Container
@@ -22,10 +22,10 @@ from durable_streams_client.ai.page_input import (
     require_capacity,
     validate_chat_value_count,
     validate_file_url,
-    validate_message_count,
     validate_value_count,
 )
 from durable_streams_client.ai.providers.fields import get_text
+from durable_streams_client.ai.references import resolve_references, validate_change
 from durable_streams_client.ai.ui_interruptions import (
     INTERRUPTED_TOOL_TEXT,
     Message,
@@ -54,8 +54,7 @@ def parse_request(body: Any) -> Chunk:
     validate_value_count(count_values(body))
     if isinstance(body, dict) and "message" in body:
         body = {"messages": [body["message"]], **body}
-    validate_messages(body, _is_message)
-    validate_message_count(body["messages"])
+    validate_change(body, _is_message)
     for name in ("messageId", "answerId", "lastResponseId"):
         if not isinstance(body.get(name), str | None):
             raise RequestError(f'"{name}" must be a string')
@@ -96,6 +95,10 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
     has_proof = body.get("lastResponseId") is not None
     if has_proof:
         _require_current(body["lastResponseId"] == transcript.newest_id)
+    shown = resolve_references(body, transcript.messages)
+    if shown is None:
+        raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
+    body = {**body, "messages": shown}
     resolved = (_resolve(transcript, sent, client_tools) for sent in body["messages"])
     messages = [message for message in resolved if message is not None]
     if _has_only_last_message(body):
@@ -115,6 +118,8 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
             messages = _with_missed_answers(messages, kept)
             _require_kept(messages, kept)
         answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
+    if has_proof:
+        _require_listed_removals(transcript.messages, [*messages, answer], body.get("removedIds", []))
     require_capacity(messages, transcript.all_versions)
     validate_chat_value_count(transcript.count_values_with([*messages, answer]))
     metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
@@ -166,7 +171,7 @@ def apply_update(transcript: Transcript, updated: list[Message], update_id: str)
         ValueError: The result is not a list of messages that pages can load and send back.
     """
     if updated != []:
-        validate_messages({"messages": updated}, _is_message)
+        validate_messages(updated, _is_message)
     messages = []
     for message in copy_messages(updated):
         stored = transcript.find(message["id"])
@@ -304,6 +309,13 @@ def _require_kept(messages: list[Message], kept: list[Message]) -> None:
         is_kept = is_same(message, copy) if message["role"] == "user" else message["id"] == copy.get("id")
         if not is_kept:
             raise RequestError(UNSHOWN_TEXT, HTTPStatus.CONFLICT)
+
+
+def _require_listed_removals(stored: list[Message], messages: list[Message], removed_ids: list[str]) -> None:
+    """Reject a request that omits a stored message without listing it as removed."""
+    listed_ids = {message["id"] for message in messages}.union(removed_ids)
+    if not all(message["id"] in listed_ids for message in stored):
+        raise RequestError(UNSHOWN_TEXT, HTTPStatus.CONFLICT)
 
 
 def _require_last_message_as_target(body: Chunk) -> None:

@@ -212,7 +212,11 @@ class UIMessageStreams(ChatBackend):
         parse_request({"messages": [question]})
 
         def change(transcript: Transcript, response_id: str) -> list[Message]:
-            request = {"messages": append_question(transcript, question), "lastResponseId": transcript.newest_id}
+            request = {
+                "messages": append_question(transcript, question),
+                "lastResponseId": transcript.newest_id,
+                "removedIds": [message["id"] for message in transcript.messages],
+            }
             return apply_request(transcript, request, response_id, ())
 
         chat = await self._read_chat(chat_id, tenant, Meter())

@@ -3,12 +3,11 @@
 // A local change stays on the page until the chat changes elsewhere. The page then shows the stored messages, with its
 // unsent tool answers, followed by its unsent questions.
 import { isToolUIPart } from "ai";
+import { encodeReferences } from "../references.js";
+import { StoredVersions, versionOf } from "./stored-versions.js";
 
-/** @import { UIMessage } from "ai" */
+/** @import { UIMessage, UIMessageChunk } from "ai" */
 /** @import { History } from "./routes.js" */
-
-/** The backend drops all other fields from the parts of a page's message. That is not a change from elsewhere. */
-const STORED_PART_FIELDS = ["type", "text", "mediaType", "filename", "url", "id", "data"];
 
 /**
  * The effect of a change from elsewhere on a request that has not been stored.
@@ -24,8 +23,12 @@ export class Conversation {
   #stored = [];
   /** The conversation as of `responseId`. Every difference between it and the page is a local change. */
   #base;
-  /** @type {Set<string>} The IDs of all messages that are known to have been stored. */
-  #storedIds = new Set();
+  #versions = new StoredVersions();
+  /**
+   * @type {Map<string, {version: string | undefined, altered: UIMessage}>} What the application has made of each new
+   *   question, by ID. If the question's request fails, a later one uploads the same.
+   */
+  #alterations = new Map();
   /** @type {Map<string, UIMessage["parts"][number]>} The answered tool calls, which a replay resets on the page. */
   #answeredCalls = new Map();
   /** The cursor of the last history, or an empty string before the first one. */
@@ -61,14 +64,14 @@ export class Conversation {
     this.#base = this.#stored;
     this.cursor = history.cursor;
     this.responseId = history.responseId;
-    for (const { id } of history.messages) this.#storedIds.add(id);
+    for (const message of history.messages) this.#versions.record(message);
     // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
-    for (const id of history.removedIds) this.#storedIds.add(id);
+    for (const id of history.removedIds) this.#versions.recordId(id);
 
     const stored = this.#stored.map((message) =>
       message === this.answer ? this.#withToolAnswers(message, page) : message,
     );
-    if (isSameConversation(oldBase, stored) && !unsent.some(({ id }) => this.#storedIds.has(id))) {
+    if (isSameConversation(oldBase, stored) && !unsent.some(({ id }) => this.hasStored(id))) {
       const answers = new Map(stored.filter(({ role }) => role === "assistant").map((answer) => [answer.id, answer]));
       const messages = page.map((message) => answers.get(message.id) ?? message);
       return { messages, hasChanged: false, validity: "applicable" };
@@ -84,11 +87,12 @@ export class Conversation {
    * @param {UIMessage[]} page
    */
   confirm(sent, answer, page) {
-    this.#base = [...sent.filter((message) => canBeStored(message) && message.id !== answer.id), answer];
-    this.responseId = metadataOf(answer).responseId ?? "";
-    for (const { id } of this.#base) this.#storedIds.add(id);
-
     const last = sent[sent.length - 1];
+    this.#base = [...sent.filter((message) => this.#isStorable(message) && message.id !== answer.id), answer];
+    this.responseId = metadataOf(answer).responseId ?? "";
+    for (const message of this.#base) this.#versions.record(message);
+    if (last.id === answer.id) this.#versions.record({ ...answer, parts: last.parts });
+
     return page.flatMap((message) => {
       if (message.id === answer.id) return [{ ...message, metadata: answer.metadata }];
       return isSameVersion(message, last) ? [message, answer] : [message];
@@ -113,23 +117,56 @@ export class Conversation {
    */
   findUnsentQuestions(page) {
     let start = page.length;
-    while (page[start - 1]?.role === "user" && !this.#storedIds.has(page[start - 1].id)) start--;
+    while (page[start - 1]?.role === "user" && !this.hasStored(page[start - 1].id)) start--;
     return page.slice(start);
   }
 
   /** @param {string} id */
   hasStored(id) {
-    return this.#storedIds.has(id);
+    return this.#versions.hasId(id);
   }
 
   /**
-   * Return whether the backend can derive a request's messages from the last one alone.
+   * Return the fields with which a request describes its messages as a change of the stored conversation.
    * @param {UIMessage[]} request
+   * @param {UIMessage | undefined} altered The application's version of the last message.
    */
-  changesOnlyLast(request) {
-    const index = this.#base.findIndex(({ id }) => id === request.at(-1)?.id);
-    const earlier = index < 0 ? this.#base : this.#base.slice(0, index);
-    return isSameConversation(request.slice(0, -1).filter(canBeStored), earlier);
+  encodeChange(request, altered) {
+    const last = request.at(-1);
+    if (last?.role === "user" && altered?.role === "user" && !this.#versions.hasVersion(last)) {
+      this.#alterations.set(last.id, { version: versionOf(last), altered });
+    }
+    const messages = request.filter((message) => message === last || this.#isStorable(message));
+    const sentIds = new Set(messages.map(({ id }) => id));
+    const change = encodeReferences(messages, this.#base, (message) => this.#versions.isUnchanged(message));
+    return {
+      lastResponseId: this.responseId,
+      previousMessageId: change.previousMessageId,
+      messages: change.messages.map((item) => (typeof item === "string" ? item : this.#withAlteration(item))),
+      removedIds: this.#base.map(({ id }) => id).filter((id) => !sentIds.has(id)),
+    };
+  }
+
+  /**
+   * @param {string} answerId
+   * @param {UIMessageChunk} chunk
+   */
+  recordChunk(answerId, chunk) {
+    this.#versions.recordChunk(answerId, chunk);
+  }
+
+  /** @param {UIMessage} message */
+  #withAlteration(message) {
+    const alteration = this.#alterations.get(message.id);
+    return alteration && alteration.version === versionOf(message) ? alteration.altered : message;
+  }
+
+  /**
+   * Return false for a message that the backend ignores, because the application has made it up.
+   * @param {UIMessage} message
+   */
+  #isStorable(message) {
+    return message.role === "system" ? this.hasStored(message.id) : canBeStored(message);
   }
 
   /**
@@ -165,7 +202,7 @@ export class Conversation {
     const last = request.at(-1);
     const kept = request.filter(({ id }) => oldIds.has(id));
     if (!last || !isSameConversation(kept, oldBase)) return "conflicting";
-    if (last.role === "user") return this.#storedIds.has(last.id) ? "conflicting" : "applicable";
+    if (last.role === "user") return this.hasStored(last.id) ? "conflicting" : "applicable";
     if (this.answer && isSameVersion(last, this.answer)) return "applicable";
 
     const stored = this.#stored.find(({ id }) => id === last.id);
@@ -222,19 +259,9 @@ function isSameConversation(first, second) {
 }
 
 /**
- * Compare two messages. An answer keeps its version while its response extends it.
  * @param {UIMessage} first
  * @param {UIMessage} second
  */
 function isSameVersion(first, second) {
-  if (first === second) return true;
-  if (first.id !== second.id) return false;
-  if (first.role === "assistant") return metadataOf(first).responseId === metadataOf(second).responseId;
-  return encodeContent(first) === encodeContent(second);
-}
-
-/** @param {{parts: Record<string, unknown>[], metadata?: unknown}} message */
-function encodeContent({ parts, metadata }) {
-  const values = parts.map((part) => STORED_PART_FIELDS.map((name) => part[name]));
-  return JSON.stringify([values, metadata]);
+  return first === second || (first.id === second.id && versionOf(first) === versionOf(second));
 }

@@ -1,7 +1,9 @@
 // The delivery of one response to a `Chat`.
+import { abortReason } from "../connection/abort.js";
 import { metadataOf } from "./conversation.js";
 
 /** @import { UIMessageChunk } from "ai" */
+/** @import { Conversation } from "./conversation.js" */
 /** @import { OpenResponse } from "./routes.js" */
 
 const TERMINAL_TYPES = ["finish", "abort", "error"];
@@ -26,10 +28,15 @@ export class Delivery {
   /** @type {OpenResponse["reader"] | undefined} */
   #reader;
   #hasFinalStatus = false;
+  #conversation;
 
-  /** @param {string} answerId The ID of the message that the response writes. */
-  constructor(answerId) {
+  /**
+   * @param {string} answerId The ID of the message that the response writes.
+   * @param {Conversation} conversation It learns of each chunk.
+   */
+  constructor(answerId, conversation) {
     this.answerId = answerId;
+    this.#conversation = conversation;
     /** @type {UnderlyingDefaultSource<UIMessageChunk>} */
     const source = {
       start: (controller) => {
@@ -43,7 +50,7 @@ export class Delivery {
 
   /** @param {AbortSignal | undefined} signal The signal that the `Chat` has passed to its transport. */
   abortOn(signal) {
-    signal?.addEventListener("abort", () => this.#end("aborted", signal.reason));
+    signal?.addEventListener("abort", () => this.#end("aborted", abortReason(signal)));
   }
 
   /**
@@ -75,6 +82,7 @@ export class Delivery {
       const { responseStatus } = metadataOf({ metadata: chunk.messageMetadata });
       if (responseStatus) this.#hasFinalStatus = responseStatus !== "streaming";
     }
+    this.#conversation.recordChunk(this.answerId, chunk);
     this.#controller?.enqueue(chunk);
     if (!TERMINAL_TYPES.includes(chunk.type)) return;
     // A backend that cannot read the cluster also sends an error, although the answer may continue.

@@ -1,5 +1,6 @@
 // The requests of a page to the routes of its backend.
 import { DefaultChatTransport } from "ai";
+import { throwIfAborted } from "../connection/abort.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
@@ -46,28 +47,26 @@ export class ChatRoutes {
 
   /**
    * Send the page's messages. The request cannot be aborted, because the page must learn whether they were stored.
+   *
+   * The application adds fields to the body, and may alter the last message. It cannot change the rest of the list,
+   * because shortening a request must not shorten the stored chat.
    * @param {SendOptions} request
-   * @param {{lastResponseId: string, answerId: string}} fields
-   * @param {boolean} changesOnlyLast Whether the application may omit the earlier messages.
+   * @param {(altered: UIMessage | undefined) => object} encode Takes the application's version of the last message, and
+   *   returns the fields that describe the change.
    */
-  async send(request, fields, changesOnlyLast) {
+  async send(request, encode) {
     const { prepareSendMessagesRequest: prepare } = this.#options;
     const transport = new DefaultChatTransport({
       ...this.#options,
       fetch: this.#fetch,
       async prepareSendMessagesRequest(context) {
-        const { id, messages, trigger, messageId } = context;
-        const prepared = await prepare?.(context);
-        /** @type {{messages?: unknown[], [field: string]: unknown}} */
-        const body = { ...(prepared?.body ?? { ...context.body, id, messages, trigger, messageId }) };
-        const sent = body.messages ?? [body.message];
-        if (sent.length === 1 && !changesOnlyLast) {
-          body.messages = [...messages.slice(0, -1), ...sent];
-          body.trigger = trigger;
-          // The backend would append a lone message, although the user has removed all earlier ones.
-          if (messages.length === 1) delete body.message;
-        }
-        return { ...prepared, body: { ...body, ...fields } };
+        const { id, trigger, messageId } = context;
+        // The application may modify its argument, which must not change the page.
+        const prepared = await prepare?.({ ...context, messages: JSON.parse(JSON.stringify(context.messages)) });
+        /** @type {{message?: UIMessage, messages?: UIMessage[]}} */
+        const { message, messages, ...fields } = prepared?.body ?? context.body ?? {};
+        const altered = [message, messages].flat().find((item) => item && item.id === context.messages.at(-1)?.id);
+        return { ...prepared, body: { id, ...fields, trigger, messageId, ...encode(altered) } };
       },
     });
     return openResponse(await transport.sendMessages({ ...request, abortSignal: undefined }));
@@ -133,7 +132,7 @@ export class ChatRoutes {
 
   /** @type {typeof fetch} */
   #fetch = async (url, init = {}) => {
-    init.signal?.throwIfAborted();
+    throwIfAborted(init.signal);
     const { fetch = globalThis.fetch } = this.#options;
     const onTimeout = () => closeDeadConnections(fetch, this.#api, init.credentials);
     const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout };

@@ -2,6 +2,7 @@
 //
 // One loop makes all requests, one at a time. A load therefore never races with the page's own request, and a tab holds
 // only one of the six connections that a browser opens to a host over HTTP/1.1.
+import { throwIfAborted } from "../connection/abort.js";
 import { ConnectionStatus } from "./connection-status.js";
 import { Conversation, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
@@ -140,7 +141,7 @@ export class Synchronizer {
 
     const last = chat.lastMessage;
     const isContinuation = last?.role === "assistant" && options.trigger === "submit-message";
-    const delivery = new Delivery(isContinuation ? last.id : chat.generateId());
+    const delivery = new Delivery(isContinuation ? last.id : chat.generateId(), this.#conversation);
     delivery.abortOn(options.abortSignal);
     this.#delivery?.cancel();
     this.#delivery = delivery;
@@ -257,7 +258,7 @@ export class Synchronizer {
   async #load(signal) {
     const conversation = this.#conversation;
     const history = await this.#routes.load(conversation.cursor, signal);
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     const wasCurrent = history.responseId === conversation.responseId;
     const request = this.#request;
     const { messages, hasChanged, validity } = conversation.merge(history, this.#chat.messages);
@@ -346,11 +347,12 @@ export class Synchronizer {
     const count = chat.messages.findIndex(({ id }) => id === request.lastId) + 1;
     if (count === 0 && request.lastId) return this.#dropRequest(request);
     const messages = chat.messages.slice(0, count);
-    const fields = { lastResponseId: this.#conversation.responseId, answerId: request.delivery.answerId };
-    const changesOnlyLast = this.#conversation.changesOnlyLast(messages);
+    const { answerId } = request.delivery;
+    /** @param {UIMessage | undefined} altered */
+    const encode = (altered) => ({ ...this.#conversation.encodeChange(messages, altered), answerId });
     let response;
     try {
-      response = await this.#routes.send({ ...request.options, messages }, fields, changesOnlyLast);
+      response = await this.#routes.send({ ...request.options, messages }, encode);
     } catch (error) {
       if (this.#request === request) this.#handleSendError(request, /** @type {Error} */ (error));
       return;
@@ -416,7 +418,7 @@ export class Synchronizer {
     // The chat may have changed since the load, and a stream cannot deliver the question of a newer answer.
     const isShown = metadataOf(response.answer).responseId === metadataOf(this.#chat.lastMessage).responseId;
     if (signal.aborted || !isShown) return response.reader.cancel();
-    this.#delivery = new Delivery(response.answer.id);
+    this.#delivery = new Delivery(response.answer.id, this.#conversation);
     this.#delivery.begin(response);
     this.#chat.resumeStream();
   }

@@ -205,7 +205,7 @@ export function createChatHandler(options) {
     const log = await ChatLog.open(backend, chat);
     /** @type {{offset: string, events?: Event[]}} */
     const history = await log.history(query.get("after") ?? "");
-    if (chat.isShared) history.events = history.events?.map(toVisitorEvent);
+    if (chat.isShared && history.events) history.events = toVisitorEvents(history.events);
     return respond(history);
   }
 
@@ -285,7 +285,7 @@ function respondWithEvents(page, chat) {
   requireSupportedEvents(page.events);
   const isReplaced = page.events.some((event) => customName(event) === MESSAGES_REPLACED);
   let events = page.events.filter((event) => customName(event) !== COMPACTED);
-  if (chat.isShared) events = events.map(toVisitorEvent);
+  if (chat.isShared) events = toVisitorEvents(events);
   const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
   response.headers.set("Stream-Next-Offset", page.nextOffset);
   response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
@@ -293,13 +293,15 @@ function respondWithEvents(page, chat) {
 }
 
 /**
- * Return an event as a visitor receives it. TanStack AI executes tools and asks for approvals when a run finishes,
- * unless the run was cancelled.
- * @param {Event} event
- * @returns {Event}
+ * Return events as a visitor receives them. TanStack AI executes tools and asks for approvals when a run finishes,
+ * unless the run was cancelled. Its 0.x clients also do so for two custom events.
+ * @param {Event[]} events
+ * @returns {Event[]}
  */
-function toVisitorEvent(event) {
-  return event.type === "RUN_FINISHED" ? { ...event, ...CANCELLED } : event;
+function toVisitorEvents(events) {
+  return events
+    .filter((event) => !["tool-input-available", "approval-requested"].includes(customName(event) ?? ""))
+    .map((event) => (event.type === "RUN_FINISHED" ? { ...event, ...CANCELLED } : event));
 }
 
 /** @param {unknown} error */

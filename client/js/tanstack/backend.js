@@ -1,7 +1,9 @@
 // The HTTP requests of a TanStack AI page.
+import { throwIfAborted } from "../connection/abort.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 import { connect, ReadError } from "../durable-streams.js";
-import { COMPACTED, customName, MESSAGES_REPLACED } from "./events.js";
+import { encodeReferences } from "../references.js";
+import { COMPACTED, customName, listShown, MESSAGES_REPLACED } from "./events.js";
 
 /** @import { Options } from "../durable-streams.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
@@ -49,6 +51,11 @@ export class Backend {
     this.#streams = options.url ? connect({ ...options, url: options.url }) : undefined;
   }
 
+  /** The latest response whose question is in the latest history. */
+  get cachedResponseId() {
+    return this.#cached?.lastResponseId ?? "";
+  }
+
   /** @param {AbortSignal} [signal] */
   loadHistory(signal) {
     return this.#fetchHistory((after) => {
@@ -58,14 +65,15 @@ export class Backend {
   }
 
   /**
-   * Start a response, and return the history before it.
-   * @param {object} fields
+   * Start a response, and return the history before it. The request refers to the messages of the latest history.
+   * @param {{messages: Message[], [field: string]: unknown}} fields
    * @param {Record<string, string>} [extraHeaders]
    */
   send(fields, extraHeaders) {
     const headers = { ...extraHeaders, "content-type": "application/json" };
     return this.#fetchHistory((after) => {
-      const body = JSON.stringify({ ...fields, after });
+      const change = encodeReferences(fields.messages, listSettled(this.#cached?.messages ?? []), isUnchanged);
+      const body = JSON.stringify({ ...fields, ...change, after });
       return this.#call(this.#api, { method: "POST", headers, body });
     });
   }
@@ -185,6 +193,26 @@ export function isTemporary(error) {
 }
 
 /**
+ * Return the messages of a history that a page shows, up to the last question. Its response can change the others.
+ * @param {Message[]} messages
+ */
+function listSettled(messages) {
+  const shown = listShown(messages);
+  return shown.slice(0, shown.map(({ role }) => role).lastIndexOf("user") + 1);
+}
+
+/**
+ * Return whether a message adds nothing to the stored one. The backend takes only the content of questions from a page.
+ * @param {Message} message
+ * @param {Message} stored
+ */
+function isUnchanged(message, stored) {
+  if (message.role !== stored.role) return false;
+  if (message.role !== "user") return true;
+  return JSON.stringify([message.parts, message.metadata]) === JSON.stringify([stored.parts, stored.metadata]);
+}
+
+/**
  * @param {Response} page
  * @returns {Promise<ChatEvent[]>}
  */
@@ -212,5 +240,5 @@ async function checkStatus(response) {
  */
 async function sleep(durationMs, signal) {
   await new Promise((resolve) => setTimeout(resolve, durationMs));
-  signal?.throwIfAborted();
+  throwIfAborted(signal);
 }

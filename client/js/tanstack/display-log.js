@@ -3,7 +3,7 @@
 // TanStack AI collects the messages of a request, awaits `onResponse`, and only then calls the connection. A message that
 // arrives in between is absent from the request, although the user has not removed it. Each entry therefore has a time.
 // Only entries from that interval are ignored, so a change of the clock at any other moment has no effect.
-import { MESSAGE_START_TYPES } from "./events.js";
+import { listShown, MESSAGE_START_TYPES } from "./events.js";
 
 /** @import { ChatEvent, Message } from "./events.js" */
 
@@ -42,7 +42,7 @@ export class DisplayLog {
    */
   prepare({ type, messages = [] }) {
     if (type !== "MESSAGES_SNAPSHOT") return;
-    const ids = new Set(listShownIds(messages));
+    const ids = new Set(listShown(messages).map(({ id }) => id));
     this.#shownAtMsById = new Map([...this.#shownAtMsById].filter(([id]) => ids.has(id)));
   }
 
@@ -50,7 +50,7 @@ export class DisplayLog {
   observe({ type, messages = [], messageId, parentMessageId }) {
     const nowMs = Date.now();
     if (type === "MESSAGES_SNAPSHOT") {
-      this.#shownAtMsById = new Map(listShownIds(messages).map((id) => [id, this.#shownAtMsById.get(id) ?? nowMs]));
+      this.#shownAtMsById = new Map(listShown(messages).map(({ id }) => [id, this.#shownAtMsById.get(id) ?? nowMs]));
       this.#snapshotAtMs = nowMs;
     } else if (MESSAGE_START_TYPES.includes(type) || type === "TEXT_MESSAGE_CONTENT") {
       const id = parentMessageId ?? messageId;
@@ -81,17 +81,4 @@ export class DisplayLog {
     }
     return { view, removedIds };
   }
-}
-
-/**
- * Return the IDs in a snapshot that the page's requests include. TanStack AI omits activities, and merges a message that
- * has only reasoning into the next answer.
- * @param {Message[]} messages
- */
-function listShownIds(messages) {
-  return messages.flatMap(({ id, role, parts = [] }, index) => {
-    const isOnlyThinking = parts.length > 0 && parts.every(({ type }) => type === "thinking");
-    const isMerged = isOnlyThinking && messages[index + 1]?.role === "assistant";
-    return role === "activity" || isMerged ? [] : [id];
-  });
 }

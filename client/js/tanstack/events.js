@@ -1,6 +1,6 @@
 // The AG-UI events and the messages of TanStack AI, with the fields that a connection uses.
 
-/** @typedef {{id: string, role: string, parts?: {type: string}[]}} Message */
+/** @typedef {{id: string, role: string, parts?: {type: string}[], metadata?: unknown}} Message */
 /** @typedef {{metadata?: Record<string, {interruptedRunId?: string}>}} Interrupt */
 
 /**
@@ -33,6 +33,19 @@ export const CANCELLED = { type: "RUN_FINISHED", finishReason: "stop", outcome: 
 /** @param {ChatEvent} event */
 export function customName(event) {
   return event.type === "CUSTOM" ? event.name : undefined;
+}
+
+/**
+ * Return the messages of a snapshot that the page's requests include. TanStack AI omits activities, and merges a message
+ * that has only reasoning into the next answer.
+ * @param {Message[]} messages
+ */
+export function listShown(messages) {
+  return messages.filter(({ role, parts = [] }, index) => {
+    const isOnlyThinking = parts.length > 0 && parts.every(({ type }) => type === "thinking");
+    const isMerged = isOnlyThinking && messages[index + 1]?.role === "assistant";
+    return role !== "activity" && !isMerged;
+  });
 }
 
 /**

@@ -1,5 +1,6 @@
 // The connection of one page to its chat. It shows a history and then follows the stream. A request interrupts that, and
 // the page continues from the request's outcome.
+import { throwIfAborted } from "../connection/abort.js";
 import { ReadError } from "../durable-streams.js";
 import { isTemporary } from "./backend.js";
 import { ClientState } from "./client-state.js";
@@ -41,8 +42,8 @@ import { UnsentQuestions } from "./unsent.js";
  *   | {state: "retryable" | "withheld" | "failed", error: unknown}} Outcome
  */
 
-/** How long a request without a reply tries to learn whether it was stored, before it reports its error. */
-const RECOVERY_TIMEOUT_MS = 5000;
+/** How long a request waits for a history that it can do without. */
+const OPTIONAL_LOAD_TIMEOUT_MS = 5000;
 /** The statuses of a read after its chat was deleted, has expired or is no longer shared. */
 const GONE_STATUSES = [404, 409, 410];
 
@@ -66,6 +67,8 @@ export class Session {
   };
   /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
   #answeredId = "";
+  /** @type {Set<string | undefined>} The message IDs that have come from the backend. */
+  #namedIds = new Set();
 
   /** @param {Backend} backend */
   constructor(backend) {
@@ -172,6 +175,9 @@ export class Session {
       const added = messages.filter(({ id }) => !view.refusedIds.has(id));
       change = { messages: added, removedIds: [], lastResponseId: "" };
     }
+    change.messages = change.messages.map((message) => this.#omitStoredParts(message, isQuestion && !resume));
+    // Without this load, the request would upload the turns that other pages have added.
+    if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
     try {
       const history = await this.#backend.send({ ...change, data, runId, tools, resume }, run.headers);
       return { state: "accepted", history };
@@ -189,15 +195,31 @@ export class Session {
   }
 
   /**
+   * Return what the backend needs of a message. Of an answer, that is its ID, and in a continuation its tool results.
+   * @param {Message} message
+   * @param {boolean} isQuestion Whether the request ends with a question.
+   */
+  #omitStoredParts(message, isQuestion) {
+    const { id, role, parts = [] } = message;
+    // Until its response has named an answer, the backend recognizes it by its content.
+    if (role === "user" || !this.#namedIds.has(id)) return message;
+    return { id, role, parts: isQuestion ? [] : parts.filter(({ type }) => type === "tool-result") };
+  }
+
+  /**
    * Return the outcome of a request if the backend has stored it, and only its reply was lost.
    * @param {string} requestId
    * @returns {Promise<Outcome | undefined>}
    */
   async #recover(requestId) {
-    const history = await this.#backend.loadHistory(AbortSignal.timeout(RECOVERY_TIMEOUT_MS)).catch(() => undefined);
+    const history = await this.#tryLoadHistory();
     if (!history?.requestIds.includes(requestId)) return undefined;
     if (history.isPending && history.requestIds.at(-1) === requestId) return { state: "accepted", history };
     return { state: "settled" };
+  }
+
+  #tryLoadHistory() {
+    return this.#backend.loadHistory(AbortSignal.timeout(OPTIONAL_LOAD_TIMEOUT_MS)).catch(() => undefined);
   }
 
   /** @param {AbortSignal} [signal] */
@@ -216,14 +238,16 @@ export class Session {
     const display = this.#display;
     try {
       for await (const event of this.#read(signal, loaded)) {
-        signal.throwIfAborted();
+        throwIfAborted(signal);
         this.#client.observe(event);
         if (event.type === "RUN_ERROR") this.#client.error = { kind: "answer", responseId: this.#position.responseId };
+        for (const { id } of event.messages ?? []) this.#namedIds.add(id);
+        this.#namedIds.add(event.parentMessageId ?? event.messageId);
         display.prepare(event);
         yield event;
         // An answer in flight appears after the unsent questions. Their retry takes it off the page, but must keep it.
         if (this.#unsent.isEmpty || event.type === "MESSAGES_SNAPSHOT") display.observe(event);
-        signal.throwIfAborted();
+        throwIfAborted(signal);
       }
     } catch (error) {
       if (!signal.aborted) throw error;
@@ -240,7 +264,7 @@ export class Session {
     const outcome = await this.#request;
     const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
     const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     const isUnchanged = this.#display.hasHistory && history.offset === this.#position.offset;
     const keepsPage = outcome?.state === "retryable" && isUnchanged;
     this.#request = undefined;
@@ -300,7 +324,7 @@ export class Session {
       const page = await this.#backend.retry(read, signal).catch((error) => {
         if (attemptCount === 1) throw error;
       });
-      signal.throwIfAborted();
+      throwIfAborted(signal);
       // The chat has expired or was replaced during an outage, so the page needs a new history.
       if (!page) return;
       if (page.events.length > 0) {

@@ -8,7 +8,7 @@ import { applyRequest, parseRequest, toPrompt } from "../server/ai-sdk/requests.
 import { Transcript } from "../server/ai-sdk/transcript.js";
 
 const VECTORS = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/ai_sdk.json", import.meta.url)));
-const lookUp = (name) => structuredClone(VECTORS.messages[name]);
+const lookUp = (name) => (name.startsWith("#") ? name.slice(1) : structuredClone(VECTORS.messages[name]));
 
 function buildTranscript(stored) {
   const transcript = new Transcript();

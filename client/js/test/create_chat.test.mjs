@@ -87,7 +87,7 @@ test("sends an early message after the history, with the history's proof", async
   const messages = [question("old")];
   await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages, responseId: "r0", cursor: "r0.1" }));
   const { body } = await page.beginAnswer();
-  assert.deepEqual([textsOf(body.messages), body.lastResponseId], [["old", "new"], "r0"]);
+  assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.lastResponseId], ["old", ["new"], "r0"]);
   assert.deepEqual(page.states, ["loading", "connected"]);
 });
 
@@ -140,12 +140,67 @@ test("keeps a local change if the backend has only dropped a field of a question
   assert.deepEqual(page.chat.messages, []);
 });
 
-test("adds its proof to a body that the application has prepared", async () => {
-  const prepareSendMessagesRequest = ({ id, messages }) => ({ body: { id, message: messages.at(-1) } });
-  const page = await new Page({ prepareSendMessagesRequest }).load();
-  page.chat.sendMessage({ text: "one" });
+/** Return a page that has loaded two questions, and whose application appends "!" to the text of every message. */
+async function openAlteringPage() {
+  function prepareSendMessagesRequest({ messages }) {
+    for (const { parts } of messages) parts[0].text += "!";
+    return { body: { messages: messages.slice(-2), model: "small" } };
+  }
+  const page = new Page({ prepareSendMessagesRequest });
+  const history = { ...EMPTY_HISTORY, messages: [question("one"), question("two")], responseId: "r0" };
+  await page.respond("/api/chat/c", Response.json(history));
+  return page;
+}
+
+test("the application adds fields, and alters only a new question", async () => {
+  const page = await openAlteringPage();
+  page.chat.sendMessage({ text: "three" });
   const { body } = await page.beginAnswer();
-  assert.deepEqual(Object.keys(body), ["id", "message", "lastResponseId", "answerId"]);
+  assert.deepEqual([body.id, body.model, body.previousMessageId, body.removedIds], ["c", "small", "two", []]);
+  assert.deepEqual(textsOf(body.messages), ["three!"]);
+  assert.deepEqual(textsOf(page.chat.messages), ["one", "two", "three", ""]);
+});
+
+test("the application alters an edited question", async () => {
+  const page = await openAlteringPage();
+  page.chat.sendMessage({ text: "edited", messageId: "one" });
+  const { body } = await page.beginAnswer();
+  assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["", ["edited!"], ["two"]]);
+});
+
+test("the application cannot alter the question of a regeneration", async () => {
+  const page = await openAlteringPage();
+  page.chat.regenerate();
+  const { body } = await page.beginAnswer();
+  assert.deepEqual([body.previousMessageId, body.messages], ["two", []]);
+});
+
+test("an unsent question goes along as the application has altered it for its own request", async () => {
+  const page = await openAlteringPage();
+  page.chat.sendMessage({ text: "three" });
+  await page.respond("/api/chat", new Response("", { status: 429 }));
+  page.chat.sendMessage({ text: "four" });
+  const { body } = await page.beginAnswer();
+  assert.deepEqual(textsOf(body.messages), ["three!", "four!"]);
+});
+
+test("uploads a question that the application has modified in place", async () => {
+  const page = await openAlteringPage();
+  page.chat.messages[0].parts[0].text = "modified";
+  page.chat.regenerate();
+  const { body } = await page.beginAnswer();
+  assert.deepEqual([textsOf(body.messages.slice(0, 1)), body.messages[1]], [["modified"], "two"]);
+});
+
+test("does not upload a tool result that it has just received", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.write(toEvent(CALL_CHUNK) + toEvent({ type: "tool-output-available", toolCallId: "call", output: 1 }));
+  await advance();
+  page.chat.sendMessage({ text: "two" });
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual(textsOf(body.messages), ["two"]);
 });
 
 test("reports and repeats a load that gets no response", async () => {
@@ -253,7 +308,7 @@ test("sends an approval automatically once an interrupted answer has been recove
   await advance(1000);
   await page.reload(stored);
   const { body } = await page.beginAnswer("r2");
-  assert.equal(body.messages[1].parts[0].approval.approved, true);
+  assert.equal(body.messages.at(-1).parts[0].approval.approved, true);
 });
 
 test("follows the answer of a lost response if the user retries after a stop", async () => {

@@ -15,7 +15,7 @@ const answers = JSON.parse(
 function applyRequest({ chat, request, clientTools = [] }) {
   const transcript = new Transcript();
   for (const name of chat) transcript.extend(structuredClone(suite.events[name]));
-  const body = { ...request, messages: request.messages.map((name) => suite.messages[name]) };
+  const body = { ...request, messages: request.messages.map((name) => suite.messages[name] ?? name.slice(1)) };
   transcript.extend(planRequest(transcript, parseRequest(body), clientTools));
   const outputs = {};
   const approvals = {};

@@ -1,5 +1,13 @@
 // Generated from client/js by `make js`; do not edit. SPDX-License-Identifier: Apache-2.0
 
+// client/js/connection/abort.js
+function abortReason(signal) {
+  return signal?.reason ?? new DOMException("The operation was aborted.", "AbortError");
+}
+function throwIfAborted(signal) {
+  if (signal?.aborted) throw abortReason(signal);
+}
+
 // client/js/connection/errors.js
 var ReadError = class extends Error {
   /** @param {{status: number, code?: string, message?: string}} fields */
@@ -106,6 +114,77 @@ function toEntryUrl(path) {
 }
 function encodePath(path) {
   return path.split("/").map(encodeURIComponent).join("/");
+}
+
+// client/js/connection/response.js
+var StreamingResponse = class _StreamingResponse {
+  /**
+   * @param {ReadableStream<Uint8Array<ArrayBuffer>> | Uint8Array<ArrayBuffer> | string} body
+   * @param {ResponseInit & Partial<Pick<Response, "redirected" | "type" | "url">>} init It may be another response.
+   */
+  constructor(body, { status = 200, statusText = "", headers, redirected = false, type = "default", url = "" }) {
+    this.body = body instanceof ReadableStream ? body : toStream(body);
+    this.status = status;
+    this.statusText = statusText;
+    this.ok = status >= 200 && status < 300;
+    this.headers = new Headers(headers);
+    this.redirected = redirected;
+    this.type = type;
+    this.url = url;
+  }
+  get bodyUsed() {
+    return this.body.locked;
+  }
+  /** @returns {Response} */
+  clone() {
+    const [own, copy] = this.body.tee();
+    this.body = own;
+    return new _StreamingResponse(copy, this);
+  }
+  async bytes() {
+    const reader = this.body.getReader();
+    const chunks = [];
+    let length = 0;
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      chunks.push(chunk.value);
+      length += chunk.value.length;
+    }
+    const bytes = new Uint8Array(length);
+    let offset = 0;
+    for (const chunk of chunks) {
+      bytes.set(chunk, offset);
+      offset += chunk.length;
+    }
+    return bytes;
+  }
+  async arrayBuffer() {
+    return (await this.bytes()).buffer;
+  }
+  async text() {
+    return new TextDecoder().decode(await this.bytes());
+  }
+  async json() {
+    return JSON.parse(await this.text());
+  }
+  async blob() {
+    return new Blob([await this.bytes()], { type: this.headers.get("content-type") ?? "" });
+  }
+  async formData() {
+    return new Response(await this.blob(), { headers: this.headers }).formData();
+  }
+};
+function toErrorResponse({ status, code, message }) {
+  const headers = { "content-type": "application/json" };
+  return new Response(JSON.stringify({ error: { code, message } }), { status, headers });
+}
+function toStream(content) {
+  const bytes = typeof content === "string" ? new TextEncoder().encode(content) : content;
+  return new ReadableStream({
+    start(controller) {
+      controller.enqueue(bytes);
+      controller.close();
+    }
+  });
 }
 
 // client/js/connection/sse.js
@@ -216,7 +295,7 @@ async function respond(read, idleReads, isSse, signal) {
     }, LINGER_MS);
   }
   function cancel() {
-    events?.error(signal?.reason);
+    events?.error(abortReason(signal));
     events = void 0;
     read.queue = [];
     read.end();
@@ -224,17 +303,15 @@ async function respond(read, idleReads, isSse, signal) {
   }
   signal?.addEventListener("abort", cancel);
   let page = read.delivered ? { payload: "", control: read.delivered } : await read.next();
-  signal?.throwIfAborted();
+  throwIfAborted(signal);
   if (!page) {
     finish();
-    if (!read.error) return void 0;
-    const { status, code, message } = read.error;
-    return Response.json({ error: { code, message } }, { status });
+    return read.error && toErrorResponse(read.error);
   }
   lifetimeTimer = setTimeout(finish, RESPONSE_LIFETIME_MS);
   if (!isSse) {
     while (!isFinished && page && !page.payload && !page.control.streamClosed) page = await read.next();
-    signal?.throwIfAborted();
+    throwIfAborted(signal);
     finish();
     return toLongPollResponse(
       page?.payload ?? "",
@@ -258,7 +335,7 @@ async function respond(read, idleReads, isSse, signal) {
   };
   const headers = new Headers({ "content-type": "text/event-stream" });
   if (read.format.encoding) headers.set("stream-sse-data-encoding", read.format.encoding);
-  return new Response(new ReadableStream(source, { highWaterMark: 0 }), { headers });
+  return new StreamingResponse(new ReadableStream(source, { highWaterMark: 0 }), { headers });
 }
 function parseLiveRead(relativeUrl, init) {
   const [path] = relativeUrl.split("?");
@@ -283,7 +360,7 @@ function toLongPollResponse(payload, control, format) {
   if (control.streamClosed) headers.set("stream-closed", "true");
   if (!payload) return new Response(null, { status: 204, headers });
   headers.set("content-type", format.contentType);
-  return new Response(decodePayload(payload, format), { headers });
+  return new StreamingResponse(decodePayload(payload, format), { headers });
 }
 async function toInit(request) {
   const { method, headers, signal, cache, redirect, keepalive } = request;
@@ -420,7 +497,7 @@ var JobReader = class {
         event.data
       ), offset: event.offset };
     }
-    this.signal?.throwIfAborted();
+    throwIfAborted(this.signal);
   }
   /**
    * Send a read, and repeat it after a transient failure.
@@ -430,7 +507,7 @@ var JobReader = class {
   async request(method, query = "") {
     const { signal } = this;
     for (let failures = 1; ; failures++) {
-      signal?.throwIfAborted();
+      throwIfAborted(signal);
       try {
         const response = await this.#transport.sendWithFailover(encodePath(this.#path) + query, { method, signal });
         if (response.ok) return { headers: response.headers, body: await response.text() };
@@ -820,8 +897,13 @@ async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout }
     request.abort(silenceError(timeoutMs));
     onTimeout();
   }, timeoutMs);
-  const response = await send({ ...init, signal }).finally(() => clearTimeout(timer));
-  return withSilenceTimeout(response, silenceMs, onTimeout);
+  try {
+    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout);
+  } catch (error) {
+    throw request.signal.aborted ? silenceError(timeoutMs) : error;
+  } finally {
+    clearTimeout(timer);
+  }
 }
 function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {
 }) {
@@ -841,8 +923,7 @@ function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout 
     },
     cancel: (reason) => reader.cancel(reason)
   };
-  const limited = new Response(new ReadableStream(source, { highWaterMark: 0 }), response);
-  return Object.defineProperties(limited, { url: { value: response.url }, redirected: { value: response.redirected } });
+  return new StreamingResponse(new ReadableStream(source, { highWaterMark: 0 }), response);
 }
 function closeDeadConnections(send, url, credentials) {
   if (!globalThis.location) return;
@@ -1002,7 +1083,7 @@ var Multiplexer = class {
     const body = this.#createBody();
     const nextId = this.#nextId;
     const response = await this.#post(root, body, signal);
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     const { status } = response;
     if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
       this.#transport.hasMultiplexed = true;
@@ -1013,7 +1094,7 @@ var Multiplexer = class {
       return response.body;
     }
     const problem = await response.json().catch(() => null);
-    signal.throwIfAborted();
+    throwIfAborted(signal);
     const wrongRoot = { message: `${root} is not the stream root of a server with multiplexed reads` };
     const error = new ReadError({ ...status === 404 ? wrongRoot : problem?.error, status });
     if (this.#transport.isTransient(error, this.#init.headers)) throw error;
@@ -1207,6 +1288,7 @@ var TRANSPORT = /* @__PURE__ */ Symbol.for("durable-streams-cluster.transport");
 var READ_TIMEOUTS = { responseMs: 2e4 };
 var LIVE_READ_TIMEOUTS = { responseMs: 45e3, silenceMs: 45e3 };
 var IDEMPOTENT_WRITE_TIMEOUTS = { responseMs: 1e4 };
+var LOGGED_OUT = { status: 401, code: "logged_out", message: "the user is logged out" };
 var Transport = class {
   /** The time until which live reads use plain requests. */
   fallbackUntil = 0;
@@ -1340,9 +1422,7 @@ var Transport = class {
     for (let mayRepeat = !(init.body instanceof ReadableStream); ; mayRepeat = false) {
       const token = await tokens?.get();
       this.reportState();
-      if (token === null) {
-        return Response.json({ error: { code: "logged_out", message: "the user is logged out" } }, { status: 401 });
-      }
+      if (token === null) return toErrorResponse(LOGGED_OUT);
       if (token) headers.set("authorization", `Bearer ${token}`);
       const response = await this.fetch(url.href, { ...init, headers, credentials });
       if (!token || response.status !== 401 && response.status !== 403) return response;
@@ -1375,7 +1455,7 @@ function connect(options) {
     if (input instanceof Request) init = await toInit(new Request(input, init));
     const live = Date.now() < transport.fallbackUntil ? void 0 : parseLiveRead(url, init);
     if (!live) return transport.sendWithFailover(url, init);
-    init.signal?.throwIfAborted();
+    throwIfAborted(init.signal);
     const group = groupBy(live.headers, init.credentials);
     const key = `${group.key} ${live.url}`;
     const read = [...idleReads].find((idle) => idle.key === key && idle.continuesAt(live.offset)) ?? new StreamRead(group.getMultiplexer, key, live.url, live.offset);

@@ -16,5 +16,5 @@ def test_rejects_ambiguous_result_of_before_send(result: object) -> None:
 def test_validation_encodes_one_message_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     encoded: list[Any] = []
     monkeypatch.setattr(chats, "encode_chunk", encoded.append)
-    chats.validate_messages({"messages": [{"id": "a"}, {"id": "b"}], "model": "m"}, lambda _: True)
-    assert encoded == [{"messages": [], "model": "m"}, {"id": "a"}, {"id": "b"}]
+    chats.validate_messages([{"id": "a"}, {"id": "b"}], lambda _: True)
+    assert encoded == [{"messages": [{"id": "a"}]}, {"messages": [{"id": "b"}]}]

@@ -22,7 +22,8 @@ def apply_request(vector: dict[str, Any]) -> dict[str, Any]:
     log = ChatLog("chat")
     for name in vector["chat"]:
         log.extend(deepcopy(SUITE["events"][name]), START)
-    body = {**vector["request"], "messages": [SUITE["messages"][name] for name in vector["request"]["messages"]]}
+    sent = [name[1:] if name.startswith("#") else SUITE["messages"][name] for name in vector["request"]["messages"]]
+    body = {**vector["request"], "messages": sent}
     log.extend(log.plan_request(parse_request(body), vector.get("clientTools", ())), START)
     messages = log.build_messages()
     resume = ag_ui_run_input("chat", body, messages).get("resume") or ()

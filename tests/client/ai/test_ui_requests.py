@@ -18,7 +18,7 @@ VECTORS = json.loads((Path(__file__).parent / "vectors" / "ai_sdk.json").read_te
 
 
 def look_up(names: list[str]) -> list[Any]:
-    return [deepcopy(VECTORS["messages"][name]) for name in names]
+    return [name[1:] if name.startswith("#") else deepcopy(VECTORS["messages"][name]) for name in names]
 
 
 def build_transcript(stored: list[dict[str, list[str]]]) -> Transcript:

@@ -90,7 +90,9 @@ class Chat:
 
     async def replace(self, messages: list[Any], *chunks: Any) -> list[Any]:
         """Like ``complete``, for a page that proves that it has shown the whole chat."""
-        return await self.complete(messages, *chunks, lastResponseId=(await self.history())["responseId"])
+        history = await self.history()
+        removed_ids = [message["id"] for message in history["messages"]]
+        return await self.complete(messages, *chunks, lastResponseId=history["responseId"], removedIds=removed_ids)
 
     async def messages(self) -> list[Any]:
         return await self.helper.messages(self.id, tenant=self.tenant)

@@ -23,6 +23,8 @@ process.channel.unref();
 globalThis.Headers = polyfill.Headers;
 globalThis.Request = polyfill.Request;
 globalThis.Response = polyfill.Response;
+delete AbortSignal.prototype.reason;
+delete AbortSignal.prototype.throwIfAborted;
 globalThis.fetch = () => assert.fail("the global fetch does not stream");
 
 /** Like the response of `expo/fetch`, it does not extend `Response`. It is frozen, so that a modification fails. */

@@ -31,6 +31,10 @@ async function serve(request) {
   const user = authenticate(request);
   if (route === "prompts") return new Response(prompts.get(id) ?? "null");
   if (route === "token") return Response.json(await mint(signingKey, { read: tenantPrefix(user), ttlSeconds: 1 }));
+  if (action === "messages" && request.method === "PUT") {
+    const messages = await request.json();
+    await chats.updateMessages(id, () => messages, { user });
+  }
   if (action === "messages") return Response.json(await chats.messages(id, { user }));
   if (action === "removed") return Response.json(await chats.removedMessages(id, { user }));
   if (action !== "notices") return chats(request);

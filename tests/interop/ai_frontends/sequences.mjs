@@ -236,6 +236,10 @@ class Tab {
   #displayed = new Set();
   /** What the tab had displayed when it collected the messages of each request, by the request's run ID. */
   #displayedByRunId = new Map();
+  /** The messages of each request of `chatConnection`, whose body has only the change. */
+  #messagesByRunId = new Map();
+  /** The size of the largest request body. */
+  maxUploadBytes = 0;
   #lag;
   catchUp = () => {};
 
@@ -251,7 +255,7 @@ class Tab {
     const api = backends[index] + chat.path;
     const options = history
       ? this.#useOfficialTransport(api, `${backends[index]}/streams`, history)
-      : { connection: chatConnection({ api, ...reads, fetch: this.#fetch, onRetry() {} }) };
+      : { connection: this.#connect({ api, ...reads, fetch: this.#fetch, onRetry() {} }) };
     this.connection = options.connection;
     this.stop ??= options.connection.stop;
     const onChunk = (event) => {
@@ -268,6 +272,15 @@ class Tab {
     const callbacks = { onChunk, onMessagesChange, onResponse };
     this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, ...callbacks, ...options });
     this.client.attach();
+  }
+
+  #connect(options) {
+    const connection = chatConnection(options);
+    const send = (messages, data, signal, run) => {
+      this.#messagesByRunId.set(run.runId, JSON.parse(JSON.stringify(messages)));
+      return connection.send(messages, data, signal, run);
+    };
+    return { ...connection, send };
   }
 
   #useOfficialTransport(sendUrl, root, { messages, path, offset, lastResponseId }) {
@@ -324,7 +337,9 @@ class Tab {
 
   async #post(url, init) {
     const { chat, fault } = this;
-    const { messages, resume, runId, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body);
+    const { messages: uploaded, resume, runId, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body);
+    const messages = this.#messagesByRunId.get(runId) ?? uploaded;
+    this.maxUploadBytes = Math.max(this.maxUploadBytes, init.body.length);
     const [question] = questionsOf(messages.slice(-1));
     this.fault = undefined;
     if (fault) count(fault);
@@ -609,6 +624,37 @@ async function checkTokenExpiryDuringAnswer() {
   tab.close();
 }
 
+async function checkUploadSize() {
+  const chat = new Chat("agent with photos", "bob");
+  const toMessage = (id) => ({ id: `m${id}`, role: id % 2 ? "assistant" : "user", parts: [toPart(`Message ${id}`)] });
+  const toPart = (content) => ({ type: "text", content });
+  const body = JSON.stringify([...Array(400).keys()].map(toMessage));
+  await fetch(`${backends[0]}${chat.path}/messages`, { method: "PUT", headers: { cookie: chat.cookie }, body });
+  const tabs = [new Tab(chat, 0), new Tab(chat, 1)];
+  const [{ client }, other] = tabs;
+  for (const tab of tabs) tab.client.subscribe();
+  async function perform(action) {
+    await action;
+    await assertAgree(chat, tabs);
+  }
+  const photo = { type: "image", source: { type: "data", mimeType: "image/jpeg", value: "A".repeat(3_000_000) } };
+  await perform(other.client.sendMessage({ content: [toPart("1 text"), photo] }));
+  await perform(client.sendMessage({ content: [toPart("2 text"), photo] }));
+  tabs[0].maxUploadBytes = 0;
+  await perform(client.reload());
+  await perform(other.client.sendMessage(`${"long ".repeat(4000)}reasoning`));
+  await perform(client.sendMessage("3 text"));
+  const [question] = client.getMessages().slice(-2);
+  chat.removable.add("3 text");
+  client.setMessagesManually([...client.getMessages().slice(0, -2), { ...question, parts: [toPart("4 text")] }]);
+  await perform(client.reload());
+  await perform(client.sendMessage("5 server_approval"));
+  await perform(act(tabs[0], "approve", "", (choices) => choices[0]));
+  assert.match(JSON.stringify(client.getMessages().slice(-2)), /Visited Oslo/);
+  assert.ok(tabs[0].maxUploadBytes < 2000, `${tabs[0].maxUploadBytes} bytes`);
+  for (const tab of tabs) tab.close();
+}
+
 // A backend answers once it has started.
 await Promise.all(backends.map((url) => fetch(`${url}/prompts/none`)));
 let [nextSeed, endSeed] = seeds.split(":").map(Number);
@@ -623,5 +669,6 @@ async function work() {
   }
 }
 await Promise.all([checkTokenExpiryDuringAnswer(), ...Array.from({ length: CONCURRENCY }, work)]);
+await checkUploadSize();
 console.log(counts);
 process.exit(failures ? 1 : 0);

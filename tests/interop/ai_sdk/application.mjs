@@ -103,8 +103,7 @@ function createDyingHandlers() {
 
 async function send(transport, request) {
   const prompt = new Promise((resolve) => promptListeners.set(request, resolve));
-  const { messages } = await request.clone().json();
-  const dies = questionOf(messages).includes(" dies ");
+  const dies = request.headers.has("x-dies");
   const response = await (dies ? createDyingHandlers() : handlers)[transport](request);
   if (response.status !== 200 || !request.headers.has("x-report-prompt")) return response;
   const received = (await prompt).map((message) => ({ id: message.id, text: textOf(message) }));

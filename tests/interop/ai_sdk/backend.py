@@ -116,7 +116,7 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
     @app.post("/api/chat")
     async def send(request: Request) -> Response:
         body = await request.json()
-        if " dies " not in question_of(body["messages"]):
+        if "x-dies" not in request.headers:
             return await send_and_report_prompt(chats, request, body)
         async with Client(target, token=token) as dying_client:  # Once closed, it is as silent as a dead process.
             dying = UIMessageStreams(dying_client, lease_duration_s=1, format_error=lambda _: "scripted death")

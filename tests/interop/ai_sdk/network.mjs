@@ -2,7 +2,7 @@
 import { randomInt } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
-import { callBackend, config } from "./support.mjs";
+import { callBackend, config, textOf } from "./support.mjs";
 
 /** @typedef {"send" | "history" | "stream" | "changes" | "stop" | "cluster"} Route */
 
@@ -46,10 +46,14 @@ class Gate {
 
 export class Network {
   downloadedBytes = 0;
+  /** The size of the largest request body. */
+  maxUploadBytes = 0;
+  /** The messages from which `createChat` has made its latest request, whose body has only the change. */
+  requestedMessages;
   /** @type {Route[]} The routes of all requests so far. */
   requests = [];
   /** Passes a send request to the backend. A test can replace it to refuse messages, or to add headers. */
-  deliver = (_body, forward) => forward();
+  deliver = (_messages, forward) => forward();
   #headers;
   #link = new AbortController();
   #interceptors = new Map();
@@ -164,6 +168,9 @@ export class Network {
     if (route !== "send") return callBackend(url, { ...init, headers });
     // A send request is never aborted before its headers, so that the test knows its outcome.
     const forward = (extra) => callBackend(url, { ...init, headers: { ...headers, ...extra }, signal: undefined });
-    return this.deliver(JSON.parse(init.body), forward);
+    this.maxUploadBytes = Math.max(this.maxUploadBytes, init.body.length);
+    const messages = this.requestedMessages ?? JSON.parse(init.body).messages;
+    if (textOf(messages.findLast(({ role }) => role === "user"))?.includes(" dies ")) headers["x-dies"] = "true";
+    return this.deliver(messages, forward);
   }
 }

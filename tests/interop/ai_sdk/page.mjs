@@ -78,7 +78,11 @@ export class Page {
       ...init,
     };
     if (isSynced) {
-      this.chat = ai.createChat(ai.AbstractChat, { ...options, fetch, onRetry() {} });
+      const prepareSendMessagesRequest = (request) => {
+        this.network.requestedMessages = structuredClone(request.messages);
+        return init.prepareSendMessagesRequest?.(request);
+      };
+      this.chat = ai.createChat(ai.AbstractChat, { ...options, fetch, prepareSendMessagesRequest, onRetry() {} });
       return;
     }
     if (transport === "proxied") {

@@ -713,6 +713,23 @@ scenario("a stop keeps a tool result for the next request", VERSIONS, async (tab
   assert.equal((await storedCall()).output, TOOL_OUTPUT);
 });
 
+scenario("a request uploads only what has changed", LATEST, async (tabs) => {
+  await importTexts(tabs.id, turns(...Array(200).keys()));
+  const [page, other] = [tabs.synced(), tabs.synced()];
+  const photo = { type: "file", mediaType: "image/jpeg", url: `data:image/jpeg;base64,${"A".repeat(3_000_000)}` };
+  for (const sender of [other, page]) {
+    await sender.chat.sendMessage({ parts: [{ type: "text", text: question(200) }, photo] });
+  }
+  page.network.maxUploadBytes = 0;
+  await page.chat.regenerate();
+  await page.send(question(201));
+  await page.chat.sendMessage({ text: question(202), messageId: page.chat.messages.at(-2).id });
+  await page.send("approved_tool ends 0");
+  await page.approve();
+  await page.waitForTexts([...turns(...Array(201).keys(), 200, 202), ...turn("approved_tool ends 0")]);
+  assert.ok(page.network.maxUploadBytes < 1000, `${page.network.maxUploadBytes} bytes`);
+});
+
 // Scenarios that run alone
 
 async function timeOutRequest(tabs) {

@@ -44,6 +44,16 @@ const STARTS = ["after the load", "after the load", "before the load", "during t
 const CHANGES = ["truncate", "remove", "rewrite", "forge", "clear", "switchBranch", "switchBranch"];
 const LOSSES = [undefined, undefined, undefined, undefined, undefined, undefined, "request", "response"];
 const ENDINGS = ["ends", "ends", "ends", "ends", "slow", "slow", "slow", "hangs", "hangs", "fails", "dies"];
+const garble = (message) => Object.assign(message, withText(message, "garbled"));
+/** The lists that an application's `prepareSendMessagesRequest` returns. None of them may affect the stored chat. */
+const PREPARATIONS = {
+  default: undefined,
+  shortened: ({ messages }) => ({ body: { messages: messages.slice(-2) } }),
+  "only the last": ({ messages }) => ({ body: { message: messages.at(-1) } }),
+  empty: () => ({ body: { messages: [] } }),
+  reordered: ({ messages }) => ({ body: { messages: messages.reverse() } }),
+  altered: ({ messages }) => ({ body: { messages: [...messages.slice(0, -1).map(garble), messages.at(-1)] } }),
+};
 const REFUSAL = "scripted refusal";
 const CONFLICT = /changed in another tab|removed or replaced/;
 const ANSWER_FAILURE = /scripted (failure|death)|The answer was interrupted/;
@@ -238,9 +248,12 @@ class Sequence {
     const isSynced = this.pick([true, true, false]);
     const hasQueue = this.pick([true, false]) && isSynced && this.options.version === 7;
     const transport = isSynced ? this.options.transport : "default";
-    const page = new Tab({ ...this.options, transport, isSynced, experimental_queue: hasQueue });
+    const preparation = isSynced ? this.pick(Object.keys(PREPARATIONS)) : "default";
+    const init = { experimental_queue: hasQueue, prepareSendMessagesRequest: PREPARATIONS[preparation] };
+    const page = new Tab({ ...this.options, transport, isSynced, ...init });
+    this.note(`  ${preparation} requests`);
     this.tabs[tab] = page;
-    page.network.deliver = ({ messages }, forward) =>
+    page.network.deliver = (messages, forward) =>
       this.write((before) => this.deliver(page, tab, messages, forward, before));
     const start = this.pick(STARTS);
     this.note(`  ${isSynced ? "synchronized" : "plain"} page starts ${start}`, `in tab ${tab}, queue: ${hasQueue}`);

@@ -12,7 +12,7 @@ import { eventually, newChatId, question, storedMessages, turns } from "./suppor
 /** The model's prompt for each request. */
 const prompts = [];
 const network = new Network();
-network.deliver = async (_body, forward) => {
+network.deliver = async (_messages, forward) => {
   const response = await forward({ "x-report-prompt": "true" });
   prompts.push(JSON.parse(response.headers.get("x-prompt")));
   return response;

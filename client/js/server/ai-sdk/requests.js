@@ -1,18 +1,11 @@
 // The effect of a page's request, or of an update by the backend, on the stored messages, without I/O.
 //
-// A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so
+// A request describes the conversation that the page shows, which becomes the stored one. It may be stale or forged, so
 // it supplies only the order of the messages, the user's messages, and the answers to pending tool calls. It may
-// remove any message if its `lastResponseId` proves that the page has shown the whole chat. Without that field, it may
-// remove only the message that it edits or regenerates, and the later ones.
+// remove the messages in its `removedIds` if its `lastResponseId` proves that the page has shown the whole chat. Without
+// that proof, it may remove only the message that it edits or regenerates, and the later ones.
 import { RequestError } from "../chats/errors.js";
-import {
-  pickAllowed,
-  pickMetadata,
-  requireCapacity,
-  validateChatValueCount,
-  validateFileUrl,
-  validateMessageCount,
-} from "../chats/input.js";
+import { pickAllowed, pickMetadata, requireCapacity, validateChatValueCount, validateFileUrl } from "../chats/input.js";
 import {
   copyJson,
   createMatcher,
@@ -23,16 +16,19 @@ import {
   replaceLoneSurrogates,
   validateMessages,
 } from "../chats/json.js";
+import { resolveReferences, validateChange } from "../chats/references.js";
 import { createId } from "../chats/store.js";
 import { INTERRUPTED_TOOL_TEXT, isPendingTool, isTool, repairUIMessages } from "./interruptions.js";
 import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
+/** @import { Change } from "../chats/references.js" */
 /** @import { Message, Part } from "./messages.js" */
 /** @import { Transcript } from "./transcript.js" */
 
 /**
- * @typedef {{messages: Message[], message?: Message, trigger?: string, messageId?: string | null,
- *   answerId?: string | null, lastResponseId?: string | null}} ChatRequest
+ * @typedef {{message?: Message, trigger?: string, messageId?: string | null, answerId?: string | null,
+ *   lastResponseId?: string | null}} RequestFields
+ * @typedef {RequestFields & {messages: Message[]}} ChatRequest A request whose references have been resolved.
  */
 
 export const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
@@ -44,14 +40,13 @@ const REVOKED_TEXT = "A message on this page has been removed or replaced. Reloa
 /**
  * Return a request of the AI SDK, with a lone `message` as its `messages`.
  * @param {Record<string, any>} body
- * @returns {ChatRequest}
+ * @returns {RequestFields & Change<Message>}
  * @throws {RequestError} The request is invalid.
  */
 export function parseRequest(body) {
   /** @type {any} */
   const request = "message" in body ? { messages: [body.message], ...body } : body;
-  validateMessages(request.messages, isMessage);
-  validateMessageCount(request.messages);
+  validateChange(request, isMessage);
   for (const name of ["messageId", "answerId", "lastResponseId"]) {
     if (typeof (request[name] ?? "") !== "string") throw new RequestError(`"${name}" must be a string`);
   }
@@ -78,15 +73,18 @@ function isPart(part, role) {
 /**
  * Return the messages after a request. The last one is the assistant message that the response extends.
  * @param {Transcript} transcript
- * @param {ChatRequest} request
+ * @param {RequestFields & Change<Message>} change
  * @param {string} responseId The ID of the new response.
  * @param {string[]} clientTools The names of the tools whose results the page may supply.
  * @returns {Message[]}
  * @throws {RequestError} The request is based on an outdated copy of the chat, or supplies what only the backend may.
  */
-export function applyRequest(transcript, request, responseId, clientTools) {
-  const hasProof = typeof request.lastResponseId === "string";
-  if (hasProof) requireCurrent(request.lastResponseId === transcript.newestId);
+export function applyRequest(transcript, change, responseId, clientTools) {
+  const hasProof = typeof change.lastResponseId === "string";
+  if (hasProof) requireCurrent(change.lastResponseId === transcript.newestId);
+  const shown = resolveReferences(change, transcript.messages);
+  if (!shown) throw new RequestError(STALE_TEXT, 409);
+  const request = { ...change, messages: shown };
   let messages = request.messages.flatMap((sent) => resolve(transcript, sent, clientTools) ?? []);
   if (hasOnlyLastMessage(request)) messages = [...findMessagesBefore(transcript, request.messages[0].id), ...messages];
   const isRegeneration = request.trigger === "regenerate-message";
@@ -106,6 +104,7 @@ export function applyRequest(transcript, request, responseId, clientTools) {
     messages = withMissedAnswers(messages, kept);
     requireKept(messages, kept);
   }
+  if (hasProof) requireListedRemovals(transcript.messages, [...messages, answer], change.removedIds);
   requireCapacity(messages, transcript.allVersions);
   validateChatValueCount(transcript.countValuesWith([...messages, answer]));
   return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
@@ -290,6 +289,17 @@ function requireKept(messages, kept) {
     const isKept = message.role === "user" ? isSame(message, copy) : message.id === copy?.id;
     if (!isKept) throw new RequestError(UNSHOWN_TEXT, 409);
   }
+}
+
+/**
+ * Reject a request that omits a stored message without listing it as removed.
+ * @param {Message[]} stored
+ * @param {Message[]} messages
+ * @param {string[]} [removedIds]
+ */
+function requireListedRemovals(stored, messages, removedIds = []) {
+  const listedIds = new Set([...messages.map(({ id }) => id), ...removedIds]);
+  if (!stored.every(({ id }) => listedIds.has(id))) throw new RequestError(UNSHOWN_TEXT, 409);
 }
 
 /**

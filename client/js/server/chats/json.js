@@ -101,6 +101,11 @@ export function validateMessages(messages, isMessage) {
   if (!Array.isArray(messages) || messages.length === 0 || !messages.every(isMessage)) {
     throw new RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"');
   }
+  requireDistinctIds(messages);
+}
+
+/** @param {{id: string}[]} messages */
+export function requireDistinctIds(messages) {
   if (new Set(messages.map(({ id }) => id)).size < messages.length) {
     throw new RequestError("each message must have a different ID");
   }

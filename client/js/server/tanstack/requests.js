@@ -1,12 +1,14 @@
 // The events with which a page or the backend changes a chat. docs/reference/tanstack-ai.md has the rules.
 import { RequestError } from "../chats/errors.js";
-import { requireCapacity, validateChatValueCount, validateMessageCount } from "../chats/input.js";
+import { requireCapacity, validateChatValueCount } from "../chats/input.js";
 import { copyJson, createMatcher, isObject, isSame, validateMessages } from "../chats/json.js";
+import { isReference, resolveReferences, validateChange } from "../chats/references.js";
 import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
 import { countEventValues, countOutputValues, resolveQuestion, toAllowedResult } from "./input.js";
 import { UNANSWERED_CALL_ERROR } from "./prompt.js";
 import { findAnswerStart, findParts, findUnansweredCalls, indexById } from "./transcript.js";
 
+/** @import { Change } from "../chats/references.js" */
 /** @import { Event } from "./events.js" */
 /** @import { Message, Transcript } from "./transcript.js" */
 
@@ -17,7 +19,7 @@ import { findAnswerStart, findParts, findUnansweredCalls, indexById } from "./tr
 
 /**
  * @typedef {object} PageRequest
- * @property {Message[]} sent
+ * @property {Change<Message>} change Its references are to the history `after`.
  * @property {Set<string> | undefined} removedIds The messages that the page has shown and its user has removed. Only
  *   `chatConnection` sends them.
  * @property {string | undefined} lastResponseId The latest response that the page has seen, if it names one.
@@ -25,6 +27,8 @@ import { findAnswerStart, findParts, findUnansweredCalls, indexById } from "./tr
  * @property {string} requestId
  * @property {string} after The `lastResponseId` of the history that the page already has.
  */
+
+/** @typedef {PageRequest & {sent: Message[]}} ResolvedRequest `sent` has all messages of the page. */
 
 const CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again";
 const UNPROVEN_TEXT =
@@ -39,13 +43,10 @@ const MAX_APPENDED_MESSAGES = 10;
  * @returns {PageRequest}
  * @throws {RequestError} The request is invalid.
  */
-export function parseRequest({ messages, data, lastResponseId, removedIds, resume = [], runId = "", after }) {
+export function parseRequest(body) {
   // The content of other messages is not stored, so it cannot make a request invalid.
-  validateMessages(messages, (message) => isMessage(message) && (message.role !== "user" || hasValidParts(message)));
-  validateMessageCount(messages);
-  if (removedIds !== undefined && !(Array.isArray(removedIds) && removedIds.every(isText))) {
-    throw new RequestError('"removedIds" must be an array of message IDs');
-  }
+  validateChange(body, (message) => isMessage(message) && (message.role !== "user" || hasValidParts(message)));
+  const { previousMessageId, messages, data, lastResponseId, removedIds, resume = [], runId = "", after } = body;
   if (!isText(runId) || runId.length > MAX_REQUEST_ID_LENGTH) {
     throw new RequestError(`"runId" must be a string of at most ${MAX_REQUEST_ID_LENGTH} characters`);
   }
@@ -58,7 +59,7 @@ export function parseRequest({ messages, data, lastResponseId, removedIds, resum
   // Only pages send `data`. Any other caller has seen no response, so it can only add messages.
   const defaultResponseId = data === undefined ? "" : undefined;
   return {
-    sent: messages,
+    change: { previousMessageId, messages },
     removedIds: removedIds && new Set(removedIds),
     // The official transport can send application data only.
     lastResponseId: [lastResponseId, data?.lastResponseId].find(isText) ?? defaultResponseId,
@@ -77,7 +78,7 @@ export function parseRequest({ messages, data, lastResponseId, removedIds, resum
  * @throws {RequestError} The request conflicts with a change that its page has not seen, or supplies a forbidden result.
  */
 export function planRequest(transcript, request, clientTools) {
-  const events = encodeRequest(transcript, request, clientTools);
+  const events = encodeRequest(transcript, { ...request, sent: listSentMessages(transcript, request) }, clientTools);
   let { valueCount } = transcript;
   for (const event of events) valueCount += countEventValues(event);
   // The response can store a payload as the result of a tool.
@@ -87,8 +88,25 @@ export function planRequest(transcript, request, clientTools) {
 }
 
 /**
+ * Return all messages of a page. The tool results in a referenced answer are not the page's, so it has no parts.
  * @param {Transcript} transcript
  * @param {PageRequest} request
+ * @returns {Message[]}
+ */
+function listSentMessages({ messages, starts, latestId }, { change, after }) {
+  const history = after === latestId ? messages : (starts.get(after)?.messages ?? []);
+  const known = history.map((message) => (message.role === "user" ? message : { ...message, parts: [] }));
+  const sent = resolveReferences(change, known);
+  if (sent) return sent;
+  // The page shows a chat that was deleted, so only what follows its references can still apply.
+  const uploaded = change.messages.slice(change.messages.map(isReference).lastIndexOf(true) + 1);
+  if (uploaded.length === 0) throw new RequestError(CONFLICT_TEXT, 409);
+  return /** @type {Message[]} */ (uploaded);
+}
+
+/**
+ * @param {Transcript} transcript
+ * @param {ResolvedRequest} request
  * @param {string[]} clientTools
  * @returns {Event[]}
  */
@@ -148,7 +166,7 @@ export function findNewMessages(events) {
 /**
  * Return whether a request proves that its page has shown the latest version of every stored turn.
  * @param {Transcript} transcript
- * @param {PageRequest} request
+ * @param {ResolvedRequest} request
  */
 function hasShownAllTurns({ messages, latestId }, { sent, removedIds, lastResponseId }) {
   // An empty ID proves nothing: the page may still show a chat that was deleted.
@@ -160,7 +178,7 @@ function hasShownAllTurns({ messages, latestId }, { sent, removedIds, lastRespon
 /**
  * Return the conversation of a page that has shown every turn. An answer that it has missed stays with its question.
  * @param {Transcript} transcript
- * @param {PageRequest} request
+ * @param {ResolvedRequest} request
  * @param {string} [askedId] The question that gets a new answer.
  */
 function followPage(transcript, { sent, removedIds }, askedId) {
@@ -202,7 +220,7 @@ function resolveMessages(transcript, sent) {
  * Return the conversation after a question without proof. New questions are appended. A page without `chatConnection`
  * can also edit or regenerate a stored question, unless it is known to be stale.
  * @param {Transcript} transcript
- * @param {PageRequest} request
+ * @param {ResolvedRequest} request
  */
 function applyQuestion(transcript, { sent, removedIds, lastResponseId = transcript.latestId }) {
   const { messages: stored, versions, starts, latestId } = transcript;
@@ -262,7 +280,7 @@ function requireSameLastTurn(stored, messages) {
  * Return the new tool results of a request that continues the latest response.
  * @param {Transcript} transcript
  * @param {Message[]} messages
- * @param {PageRequest} request
+ * @param {ResolvedRequest} request
  * @param {string[]} clientTools
  */
 function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume }, clientTools) {

@@ -1,6 +1,8 @@
-import type { UIMessage } from "ai";
+import type { UIMessage, UIMessageChunk } from "ai";
 import type { History } from "./routes.js";
 export type RequestValidity = "applicable" | "obsolete" | "conflicting";
+/** @import { UIMessage, UIMessageChunk } from "ai" */
+/** @import { History } from "./routes.js" */
 /**
  * The effect of a change from elsewhere on a request that has not been stored.
  * - `applicable`: The request only adds a question or tool answers, and can follow the change.
@@ -52,10 +54,21 @@ export declare class Conversation {
     /** @param {string} id */
     hasStored(id: string): boolean;
     /**
-     * Return whether the backend can derive a request's messages from the last one alone.
+     * Return the fields with which a request describes its messages as a change of the stored conversation.
      * @param {UIMessage[]} request
+     * @param {UIMessage | undefined} altered The application's version of the last message.
      */
-    changesOnlyLast(request: UIMessage[]): boolean;
+    encodeChange(request: UIMessage[], altered: UIMessage | undefined): {
+        lastResponseId: string;
+        previousMessageId: string;
+        messages: (string | UIMessage<any, import("ai").UIDataTypes, import("ai").UITools>)[];
+        removedIds: string[];
+    };
+    /**
+     * @param {string} answerId
+     * @param {UIMessageChunk} chunk
+     */
+    recordChunk(answerId: string, chunk: UIMessageChunk): void;
 }
 /**
  * Return the fields that the backend adds to the metadata of an answer.

@@ -1,4 +1,5 @@
 import type { UIMessageChunk } from "ai";
+import type { Conversation } from "./conversation.js";
 import type { OpenResponse } from "./routes.js";
 export type DeliveryState = "open" | "complete" | "aborted" | "broken" | "cancelled";
 /**
@@ -19,8 +20,11 @@ export declare class Delivery {
     state: DeliveryState;
     /** The ID of the response, once that has begun. */
     responseId: string;
-    /** @param {string} answerId The ID of the message that the response writes. */
-    constructor(answerId: string);
+    /**
+     * @param {string} answerId The ID of the message that the response writes.
+     * @param {Conversation} conversation It learns of each chunk.
+     */
+    constructor(answerId: string, conversation: Conversation);
     /** @param {AbortSignal | undefined} signal The signal that the `Chat` has passed to its transport. */
     abortOn(signal: AbortSignal | undefined): void;
     /**

@@ -49,14 +49,14 @@ export declare class ChatRoutes {
     });
     /**
      * Send the page's messages. The request cannot be aborted, because the page must learn whether they were stored.
+     *
+     * The application adds fields to the body, and may alter the last message. It cannot change the rest of the list,
+     * because shortening a request must not shorten the stored chat.
      * @param {SendOptions} request
-     * @param {{lastResponseId: string, answerId: string}} fields
-     * @param {boolean} changesOnlyLast Whether the application may omit the earlier messages.
+     * @param {(altered: UIMessage | undefined) => object} encode Takes the application's version of the last message, and
+     *   returns the fields that describe the change.
      */
-    send(request: SendOptions, fields: {
-        lastResponseId: string;
-        answerId: string;
-    }, changesOnlyLast: boolean): Promise<OpenResponse>;
+    send(request: SendOptions, encode: (altered: UIMessage | undefined) => object): Promise<OpenResponse>;
     /**
      * Open a replay of the newest answer, if there is one.
      * @param {AbortSignal} signal It has no effect once the response has been returned.

@@ -15,11 +15,6 @@ export declare function sendWithTimeouts(send: (init: RequestInit) => Promise<Re
     onTimeout: () => void;
 }): Promise<Response>;
 /**
- * Return a successful response with a body that fails with a `TypeError` if the server is silent.
- * @param {Response} response
- */
-export declare function withSilenceTimeout(response: Response, silenceMs?: number, onTimeout?: () => void): Response;
-/**
  * Make a browser close its idle connections to a server, if they are dead.
  *
  * After one connection has died, the idle ones are probably dead too, and each would cost a retry another timeout.

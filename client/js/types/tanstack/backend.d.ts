@@ -46,14 +46,19 @@ export declare class Backend {
      * @param {Partial<Options>} options
      */
     constructor(api: string, options: Partial<Options>);
+    /** The latest response whose question is in the latest history. */
+    get cachedResponseId(): string;
     /** @param {AbortSignal} [signal] */
     loadHistory(signal?: AbortSignal): Promise<History>;
     /**
-     * Start a response, and return the history before it.
-     * @param {object} fields
+     * Start a response, and return the history before it. The request refers to the messages of the latest history.
+     * @param {{messages: Message[], [field: string]: unknown}} fields
      * @param {Record<string, string>} [extraHeaders]
      */
-    send(fields: object, extraHeaders?: Record<string, string>): Promise<History>;
+    send(fields: {
+        messages: Message[];
+        [field: string]: unknown;
+    }, extraHeaders?: Record<string, string>): Promise<History>;
     /** @param {string} responseId */
     stop(responseId: string): Promise<void>;
     /**

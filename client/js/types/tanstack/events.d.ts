@@ -4,6 +4,7 @@ export type Message = {
     parts?: {
         type: string;
     }[];
+    metadata?: unknown;
 };
 export type Interrupt = {
     metadata?: Record<string, {
@@ -42,7 +43,7 @@ export type ChatEvent = {
         interrupts?: Interrupt[];
     };
 };
-/** @typedef {{id: string, role: string, parts?: {type: string}[]}} Message */
+/** @typedef {{id: string, role: string, parts?: {type: string}[], metadata?: unknown}} Message */
 /** @typedef {{metadata?: Record<string, {interruptedRunId?: string}>}} Interrupt */
 /**
  * @typedef {object} ChatEvent
@@ -81,6 +82,12 @@ export declare const CANCELLED: {
 };
 /** @param {ChatEvent} event */
 export declare function customName(event: ChatEvent): string | undefined;
+/**
+ * Return the messages of a snapshot that the page's requests include. TanStack AI omits activities, and merges a message
+ * that has only reasoning into the next answer.
+ * @param {Message[]} messages
+ */
+export declare function listShown(messages: Message[]): Message[];
 /**
  * Return a run that fails without a message.
  * @param {string} runId

@@ -32,9 +32,10 @@ export declare function stopResponse(cluster: Cluster, path: string): Promise<vo
 export declare function readToEnd(store: ChatStore, chat: Chat, message: Message): Promise<MessageBuilder>;
 /**
  * Return a complete UI message stream.
+ * @param {Chat} chat
  * @param {Chunk[]} chunks
  */
-export declare function replayResponse(chunks: Chunk[]): Response;
+export declare function replayResponse(chat: Chat, chunks: Chunk[]): Response;
 /**
  * Return a UI message stream that has the chunks of `replay`, and then follows a response to its end.
  * @param {{store: ChatStore, onError: (error: unknown) => void}} backend

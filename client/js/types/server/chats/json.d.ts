@@ -36,6 +36,10 @@ export declare function countTextValues(text: string): number;
  * @param {(message: any) => boolean} isMessage
  */
 export declare function validateMessages(messages: unknown, isMessage: (message: any) => boolean): void;
+/** @param {{id: string}[]} messages */
+export declare function requireDistinctIds(messages: {
+    id: string;
+}[]): void;
 /**
  * Return whether a JSON value is nested more than `depth` levels deep.
  * @param {unknown} value

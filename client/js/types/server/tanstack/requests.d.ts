@@ -1,3 +1,4 @@
+import type { Change } from "../chats/references.js";
 import type { Event } from "./events.js";
 import type { Message, Transcript } from "./transcript.js";
 export type Resolution = {
@@ -11,7 +12,10 @@ export type Resolution = {
     };
 };
 export type PageRequest = {
-    sent: Message[];
+    /**
+     * Its references are to the history `after`.
+     */
+    change: Change<Message>;
     /**
      * The messages that the page has shown and its user has removed. Only
      * `chatConnection` sends them.
@@ -28,12 +32,15 @@ export type PageRequest = {
      */
     after: string;
 };
+export type ResolvedRequest = PageRequest & {
+    sent: Message[];
+};
 /**
  * @param {Record<string, any>} body
  * @returns {PageRequest}
  * @throws {RequestError} The request is invalid.
  */
-export declare function parseRequest({ messages, data, lastResponseId, removedIds, resume, runId, after }: Record<string, any>): PageRequest;
+export declare function parseRequest(body: Record<string, any>): PageRequest;
 /**
  * Return the events that store what a page's request changes.
  * @param {Transcript} transcript
