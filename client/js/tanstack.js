@@ -7,11 +7,15 @@ export { syncChatList } from "./chat-list.js";
 
 /** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 
+/** With `pageSize`, TanStack AI passes only the new messages to `send`, as if the user had removed all others. */
+const PAGING_TEXT = 'chatConnection loads the history itself; remove the option "history" from useChat';
+
 /**
  * @typedef {object} ChatConnection
  * @property {(signal?: AbortSignal) => AsyncIterable<any>} subscribe Called by TanStack AI.
  * @property {(messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>} send Called by
  *   TanStack AI.
+ * @property {(threadId: string, options?: {limit?: number}) => Promise<any>} hydrate Called by TanStack AI.
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested. It retries until
  *   the backend is reachable.
@@ -30,10 +34,19 @@ export { syncChatList } from "./chat-list.js";
 export function chatConnection({ api, shareId, ...options }) {
   const backend = shareId === undefined ? new Backend(api, options) : new SharedBackend(api, shareId, options);
   const session = new Session(backend);
+  let isPaged = false;
   return {
     subscribe: (signal = new AbortController().signal) => session.subscribe(signal),
     // A stop does not abort the request, because it needs the response ID in the reply.
-    send: (messages, data, _signal, run) => session.send(messages, data, run),
+    async send(messages, data, _signal, run) {
+      if (isPaged) throw new TypeError(PAGING_TEXT);
+      await session.send(messages, data, run);
+    },
+    async hydrate(_threadId, paging) {
+      isPaged = paging?.limit !== undefined;
+      if (isPaged) throw new TypeError(PAGING_TEXT);
+      return { messages: [], activeRun: null, interrupts: null };
+    },
     cancelRun: () => session.stop(),
     stop: () => session.stop(),
     currentError: ({ error }) => (error && session.isOutdated(error) ? undefined : error),

@@ -24,10 +24,7 @@ export class Conversation {
   /** The conversation as of `responseId`. Every difference between it and the page is a local change. */
   #base;
   #versions = new StoredVersions();
-  /**
-   * @type {Map<string, {version: string | undefined, altered: UIMessage}>} What the application has made of each new
-   *   question, by ID. If the question's request fails, a later one uploads the same.
-   */
+  /** @type {Map<string, UIMessage>} What the application has made of each new question, for all later uploads. */
   #alterations = new Map();
   /** @type {Map<string, UIMessage["parts"][number]>} The answered tool calls, which a replay resets on the page. */
   #answeredCalls = new Map();
@@ -134,7 +131,7 @@ export class Conversation {
   encodeChange(request, altered) {
     const last = request.at(-1);
     if (last?.role === "user" && altered?.role === "user" && !this.#versions.hasVersion(last)) {
-      this.#alterations.set(last.id, { version: versionOf(last), altered });
+      if (!isSameVersion(altered, last)) this.#alterations.set(keyOfVersion(last), altered);
     }
     const messages = request.filter((message) => message === last || this.#isStorable(message));
     const sentIds = new Set(messages.map(({ id }) => id));
@@ -157,8 +154,7 @@ export class Conversation {
 
   /** @param {UIMessage} message */
   #withAlteration(message) {
-    const alteration = this.#alterations.get(message.id);
-    return alteration && alteration.version === versionOf(message) ? alteration.altered : message;
+    return this.#alterations.get(keyOfVersion(message)) ?? message;
   }
 
   /**
@@ -264,4 +260,9 @@ function isSameConversation(first, second) {
  */
 function isSameVersion(first, second) {
   return first === second || (first.id === second.id && versionOf(first) === versionOf(second));
+}
+
+/** @param {UIMessage} message */
+function keyOfVersion(message) {
+  return `${message.id} ${versionOf(message)}`;
 }

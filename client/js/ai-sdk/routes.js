@@ -65,7 +65,7 @@ export class ChatRoutes {
         const prepared = await prepare?.({ ...context, messages: JSON.parse(JSON.stringify(context.messages)) });
         /** @type {{message?: UIMessage, messages?: UIMessage[]}} */
         const { message, messages, ...fields } = prepared?.body ?? context.body ?? {};
-        const altered = [message, messages].flat().find((item) => item && item.id === context.messages.at(-1)?.id);
+        const altered = findLastMessage([message ?? [], messages ?? []].flat(), context.messages);
         return { ...prepared, body: { id, ...fields, trigger, messageId, ...encode(altered) } };
       },
     });
@@ -158,6 +158,21 @@ export class SharedChatRoutes extends ChatRoutes {
   }
 
   async stop() {}
+}
+
+/**
+ * Return the application's version of the page's last message, if it has one.
+ * @param {UIMessage[]} prepared
+ * @param {UIMessage[]} page
+ * @throws {TypeError} The application has replaced it. The page's version may contain what the application has redacted.
+ */
+function findLastMessage(prepared, page) {
+  const found = prepared.find(({ id }) => id === page.at(-1)?.id);
+  const pageIds = new Set(page.map(({ id }) => id));
+  if (!found && prepared.some(({ id }) => !pageIds.has(id))) {
+    throw new TypeError("prepareSendMessagesRequest must return the last message with its id, or omit it");
+  }
+  return found;
 }
 
 /**

@@ -1,6 +1,7 @@
 // The AG-UI events and the messages of TanStack AI, with the fields that a connection uses.
 
-/** @typedef {{id: string, role: string, parts?: {type: string}[], metadata?: unknown}} Message */
+/** @typedef {{type: string, id?: string, toolCallId?: string}} Part */
+/** @typedef {{id: string, role: string, parts?: Part[], metadata?: unknown}} Message */
 /** @typedef {{metadata?: Record<string, {interruptedRunId?: string}>}} Interrupt */
 
 /**
@@ -9,6 +10,7 @@
  * @property {string} [runId]
  * @property {string} [messageId]
  * @property {string} [parentMessageId]
+ * @property {string} [toolCallId]
  * @property {string} [role]
  * @property {Message[]} [messages]
  * @property {string} [message] The text of an error.

@@ -17,6 +17,7 @@ import {
   TERMINAL_TYPES,
 } from "./events.js";
 import { FirstLoad } from "./first-load.js";
+import { StoredAnswers } from "./stored-answers.js";
 import { UnsentQuestions } from "./unsent.js";
 
 /** @import { Backend, History } from "./backend.js" */
@@ -53,6 +54,7 @@ export class Session {
   #display = new DisplayLog();
   #reading = new AbortController();
   #unsent = new UnsentQuestions();
+  #answers = new StoredAnswers();
   /** @type {FirstLoad | undefined} */
   #firstLoad;
   /** @type {Promise<Outcome> | undefined} The page's latest request, until the page shows its outcome. */
@@ -67,8 +69,6 @@ export class Session {
   };
   /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
   #answeredId = "";
-  /** @type {Set<string | undefined>} The message IDs that have come from the backend. */
-  #namedIds = new Set();
 
   /** @param {Backend} backend */
   constructor(backend) {
@@ -175,7 +175,7 @@ export class Session {
       const added = messages.filter(({ id }) => !view.refusedIds.has(id));
       change = { messages: added, removedIds: [], lastResponseId: "" };
     }
-    change.messages = change.messages.map((message) => this.#omitStoredParts(message, isQuestion && !resume));
+    change.messages = change.messages.map((message) => this.#answers.omitStoredParts(message));
     // Without this load, the request would upload the turns that other pages have added.
     if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
     try {
@@ -192,18 +192,6 @@ export class Session {
       for (const { id } of messages) view.refusedIds.add(id);
       return { state: "failed", error };
     }
-  }
-
-  /**
-   * Return what the backend needs of a message. Of an answer, that is its ID, and in a continuation its tool results.
-   * @param {Message} message
-   * @param {boolean} isQuestion Whether the request ends with a question.
-   */
-  #omitStoredParts(message, isQuestion) {
-    const { id, role, parts = [] } = message;
-    // Until its response has named an answer, the backend recognizes it by its content.
-    if (role === "user" || !this.#namedIds.has(id)) return message;
-    return { id, role, parts: isQuestion ? [] : parts.filter(({ type }) => type === "tool-result") };
   }
 
   /**
@@ -241,8 +229,7 @@ export class Session {
         throwIfAborted(signal);
         this.#client.observe(event);
         if (event.type === "RUN_ERROR") this.#client.error = { kind: "answer", responseId: this.#position.responseId };
-        for (const { id } of event.messages ?? []) this.#namedIds.add(id);
-        this.#namedIds.add(event.parentMessageId ?? event.messageId);
+        this.#answers.observe(event);
         display.prepare(event);
         yield event;
         // An answer in flight appears after the unsent questions. Their retry takes it off the page, but must keep it.

@@ -168,6 +168,22 @@ test("the application alters an edited question", async () => {
   assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["", ["edited!"], ["two"]]);
 });
 
+test("an edit back to an earlier text is altered again", async () => {
+  const page = await openAlteringPage();
+  for (const [index, text] of ["first", "second", "first"].entries()) {
+    page.chat.sendMessage({ text, messageId: "two" });
+    const { body } = await page.beginAnswer(`r${index + 1}`);
+    assert.deepEqual(textsOf(body.messages), [`${text}!`]);
+  }
+});
+
+test("sends nothing if the application replaces the question with another message", async () => {
+  const page = await new Page({ prepareSendMessagesRequest: () => ({ body: { message: question("***") } }) }).load();
+  page.chat.sendMessage({ text: "secret" });
+  await advance();
+  assert.match(page.chat.error.message, /with its id/);
+});
+
 test("the application cannot alter the question of a regeneration", async () => {
   const page = await openAlteringPage();
   page.chat.regenerate();

@@ -11,6 +11,12 @@ export type ChatConnection = {
      */
     send: (messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>;
     /**
+     * Called by TanStack AI.
+     */
+    hydrate: (threadId: string, options?: {
+        limit?: number;
+    }) => Promise<any>;
+    /**
      * Called by the `stop` of TanStack AI, but only in the page that sent.
      */
     cancelRun: () => Promise<void>;
@@ -27,12 +33,12 @@ export type ChatConnection = {
         error?: Error;
     }) => Error | undefined;
 };
-/** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 /**
  * @typedef {object} ChatConnection
  * @property {(signal?: AbortSignal) => AsyncIterable<any>} subscribe Called by TanStack AI.
  * @property {(messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>} send Called by
  *   TanStack AI.
+ * @property {(threadId: string, options?: {limit?: number}) => Promise<any>} hydrate Called by TanStack AI.
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested. It retries until
  *   the backend is reachable.

@@ -307,3 +307,28 @@ test("in a chat of 200 turns, a page downloads the history once, and then only t
   await waitForText(pages, [...texts, "edited text", "An answer"]);
   assertDownloads("edit", 15_000);
 });
+
+test("TanStack AI's paging fails instead of removing the messages that it omits", async (t) => {
+  const app = new Application(t);
+  const stored = await app.seed(2);
+  const paged = app.createPage({ persistence: true, history: { pageSize: 50 } });
+  paged.subscribe();
+  for (const text of ["one text", "two text"]) await paged.sendMessage(text);
+  assert.match(paged.getError().message, /remove the option "history"/);
+  const page = app.createPage({ persistence: true });
+  page.subscribe();
+  await page.sendMessage("text");
+  await waitForText([page], [...stored, "text", "An answer"]);
+});
+
+test("a client tool's result does not upload the results of the backend's tools", async (t) => {
+  const bodies = [];
+  const page = await new Application(t).open("chat", {}, (init, send) => {
+    if (init.body) bodies.push(init.body);
+    return send();
+  });
+  await page.sendMessage("server_tool+client_tool");
+  await waitForText([page], ["server_tool+client_tool", "An answer"]);
+  assert.match(JSON.stringify(page.getMessages()), /Visited/);
+  assert.doesNotMatch(bodies.join(), /Visited/);
+});

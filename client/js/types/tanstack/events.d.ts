@@ -1,9 +1,12 @@
+export type Part = {
+    type: string;
+    id?: string;
+    toolCallId?: string;
+};
 export type Message = {
     id: string;
     role: string;
-    parts?: {
-        type: string;
-    }[];
+    parts?: Part[];
     metadata?: unknown;
 };
 export type Interrupt = {
@@ -16,6 +19,7 @@ export type ChatEvent = {
     runId?: string;
     messageId?: string;
     parentMessageId?: string;
+    toolCallId?: string;
     role?: string;
     messages?: Message[];
     /**
@@ -43,7 +47,8 @@ export type ChatEvent = {
         interrupts?: Interrupt[];
     };
 };
-/** @typedef {{id: string, role: string, parts?: {type: string}[], metadata?: unknown}} Message */
+/** @typedef {{type: string, id?: string, toolCallId?: string}} Part */
+/** @typedef {{id: string, role: string, parts?: Part[], metadata?: unknown}} Message */
 /** @typedef {{metadata?: Record<string, {interruptedRunId?: string}>}} Interrupt */
 /**
  * @typedef {object} ChatEvent
@@ -51,6 +56,7 @@ export type ChatEvent = {
  * @property {string} [runId]
  * @property {string} [messageId]
  * @property {string} [parentMessageId]
+ * @property {string} [toolCallId]
  * @property {string} [role]
  * @property {Message[]} [messages]
  * @property {string} [message] The text of an error.
