@@ -17,8 +17,8 @@ from typing import Any
 import uvloop
 
 from durable_streams_client import Client
-from durable_streams_client.ai.vercel import UIMessageStreams
-from durable_streams_client.ai.writer import FLUSH_INTERVAL_S
+from durable_streams_client.ai.ai_sdk.backend import UIMessageStreams
+from durable_streams_client.ai.chats.answer_writer import FLUSH_INTERVAL_S
 
 Deltas = AsyncIterator[dict[str, Any]]
 StartResponse = Callable[[str, Deltas], Awaitable[str]]

@@ -159,7 +159,7 @@ async def main(address: str, listener_fd: str, url: str, key: str) -> None:
 
 
 if __name__ == "__main__":
-    logging.getLogger("durable_streams_client.ai.writer").addFilter(
+    logging.getLogger("durable_streams_client.ai.chats.answer_writer").addFilter(
         lambda record: record.getMessage() != "model response failed"
     )
     asyncio.run(main(*sys.argv[1:]))

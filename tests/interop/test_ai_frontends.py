@@ -180,13 +180,13 @@ def make_backend(helper: ChatSessions) -> FastAPI:
     app = FastAPI()
     chats = defaultdict[str, Chat](Chat)
     producers: dict[str, Any] = {}
-    start_writing = helper._start_writing
+    start_writing = helper._writer.start_writing
 
     def record_producer(path: str, response_id: str, source: Any, sink: Any, finalize: Any) -> Any:
         producers[path] = sink.producer
         return start_writing(path, response_id, source, sink, finalize)
 
-    helper._start_writing = record_producer
+    helper._writer.start_writing = record_producer
 
     @app.post("/chats/{chat_id}")
     async def send(chat_id: str, body: dict[str, Any]) -> Response:

@@ -11,13 +11,13 @@ provider's client through the durable proxy.
 Requires the ``[ai]`` extra.
 """
 
-from durable_streams_client.ai.ag_ui_input import ag_ui_run_input
-from durable_streams_client.ai.chats import ChatSummary
-from durable_streams_client.ai.httpx_transport import DurableTransport
+from durable_streams_client.ai.ai_sdk.backend import UIMessageStreams
+from durable_streams_client.ai.chats.store import ChatSummary
 from durable_streams_client.ai.providers import ag_ui_events, chat_completions_prompt, ui_message_chunks
-from durable_streams_client.ai.read_proxy import ReadProxy
-from durable_streams_client.ai.tanstack import ChatSessions
-from durable_streams_client.ai.vercel import UIMessageStreams
+from durable_streams_client.ai.proxies.httpx_transport import DurableTransport
+from durable_streams_client.ai.proxies.read_proxy import ReadProxy
+from durable_streams_client.ai.tanstack.backend import ChatSessions
+from durable_streams_client.ai.tanstack.run_input import ag_ui_run_input
 from durable_streams_client.paths import tenant_prefix
 
 __all__ = [

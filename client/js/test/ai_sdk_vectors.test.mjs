@@ -1,4 +1,4 @@
-// The AI SDK's request rules. tests/client/ai/test_ui_requests.py runs the same vectors in Python.
+// The AI SDK's request rules. tests/client/ai/ai_sdk/test_requests.py runs the same vectors in Python.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";

@@ -1,4 +1,4 @@
-// The merging of deltas. tests/client/ai/test_chunk_writer.py runs the same vectors.
+// The merging of deltas. tests/client/ai/chats/test_chunk_writer.py runs the same vectors.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";

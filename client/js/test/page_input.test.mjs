@@ -1,4 +1,4 @@
-// The allow lists and the limits for a page's request. tests/client/ai/test_page_input.py runs the same vectors.
+// The allow lists and the limits for a page's request. tests/client/ai/chats/test_input.py runs the same vectors.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";

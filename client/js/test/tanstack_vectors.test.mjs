@@ -1,4 +1,4 @@
-// The rules for TanStack AI. tests/client/ai/test_tanstack_vectors.py runs the same vectors.
+// The rules for TanStack AI. tests/client/ai/tanstack/test_vectors.py runs the same vectors.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";

@@ -3,8 +3,8 @@
 import json
 import sys
 
-from durable_streams_client.ai.ui_messages import UIMessageBuilder, end_chunks
-from durable_streams_client.ai.ui_requests import model_messages
+from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder, end_chunks
+from durable_streams_client.ai.ai_sdk.requests import model_messages
 
 
 def main() -> None:

@@ -183,5 +183,5 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
 
 
 if __name__ == "__main__":
-    logging.getLogger("durable_streams_client.ai.writer").disabled = True  # The pages check the errors.
+    logging.getLogger("durable_streams_client.ai.chats.answer_writer").disabled = True  # The pages check the errors.
     asyncio.run(main(*sys.argv[1:]))

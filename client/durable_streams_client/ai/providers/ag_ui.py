@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from typing import Any, assert_never
 from uuid import uuid4
 
-from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.chats.chunks import Chunk
+from durable_streams_client.ai.chats.fields import to_text
 from durable_streams_client.ai.providers import events
 from durable_streams_client.ai.providers.events import Block, Event, Signature, ToolCall
-from durable_streams_client.ai.providers.fields import to_text
 
 
 class AgUiEncoder:

@@ -2,9 +2,7 @@
 
 from collections.abc import Mapping
 
-from durable_streams_client.ai.providers.builder import INCOMPLETE_CALL_ERROR, ResponseBuilder
-from durable_streams_client.ai.providers.events import FinishReason, Signature, ToolCall
-from durable_streams_client.ai.providers.fields import (
+from durable_streams_client.ai.chats.fields import (
     Fields,
     describe_error,
     get_int,
@@ -13,6 +11,8 @@ from durable_streams_client.ai.providers.fields import (
     get_text,
     to_text,
 )
+from durable_streams_client.ai.providers.builder import INCOMPLETE_CALL_ERROR, ResponseBuilder
+from durable_streams_client.ai.providers.events import FinishReason, Signature, ToolCall
 
 _FINISH_REASONS: Mapping[str, FinishReason] = {
     "end_turn": "stop",

@@ -7,13 +7,13 @@ from contextlib import aclosing
 from typing import Any
 from uuid import uuid4
 
-from durable_streams_client.ai.chunks import Chunk, ResponseSource, SseParser, open_source
+from durable_streams_client.ai.chats.chunks import Chunk, ResponseSource, SseParser, open_source
+from durable_streams_client.ai.chats.fields import Fields, describe_error, get_object, get_text
 from durable_streams_client.ai.providers.ag_ui import AgUiEncoder
 from durable_streams_client.ai.providers.anthropic_messages import AnthropicMessagesParser
 from durable_streams_client.ai.providers.builder import ResponseBuilder
 from durable_streams_client.ai.providers.chat_completions import ChatCompletionsParser
 from durable_streams_client.ai.providers.events import Encoder, Event
-from durable_streams_client.ai.providers.fields import Fields, describe_error, get_object, get_text
 from durable_streams_client.ai.providers.responses import ResponsesParser
 from durable_streams_client.ai.providers.ui_message import UIMessageEncoder
 from durable_streams_client.errors import ModelError

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol
 
-from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.chats.chunks import Chunk
 
 BlockKind = Literal["text", "reasoning"]
 FinishReason = Literal["stop", "length", "tool-calls", "content-filter", "other"]

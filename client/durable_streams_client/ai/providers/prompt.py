@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from durable_streams_client.ai.providers.fields import Fields, get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chats.fields import Fields, get_object, get_objects, get_text, to_text
 from durable_streams_client.errors import UnsupportedPartError
 
 ATTACHMENT_TYPES = ("file", "image", "audio", "video", "document")

@@ -3,9 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from durable_streams_client.ai.providers.builder import INCOMPLETE_CALL_ERROR, ResponseBuilder
-from durable_streams_client.ai.providers.events import BlockKind, FinishReason, Signature, ToolCall
-from durable_streams_client.ai.providers.fields import (
+from durable_streams_client.ai.chats.fields import (
     Fields,
     describe_error,
     get_int,
@@ -14,6 +12,8 @@ from durable_streams_client.ai.providers.fields import (
     get_text,
     to_text,
 )
+from durable_streams_client.ai.providers.builder import INCOMPLETE_CALL_ERROR, ResponseBuilder
+from durable_streams_client.ai.providers.events import BlockKind, FinishReason, Signature, ToolCall
 from durable_streams_client.errors import ModelError
 
 _INCOMPLETE_REASONS: Mapping[str, FinishReason] = {

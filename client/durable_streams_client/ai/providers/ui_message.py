@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import assert_never
 
-from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.providers import events
 from durable_streams_client.ai.providers.events import Event, Signature, ToolCall
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from typing import Any
 
-from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.errors import ModelError
 
 Part = dict[str, Any]

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_client.ai import ag_ui_events, ui_message_chunks
-from durable_streams_client.ai.chunks import Chunk, iter_chunks, open_source
+from durable_streams_client.ai.chats.chunks import Chunk, iter_chunks, open_source
 from tests.client.ai.corpus import STREAMS, ProviderStream
 from tests.client.ai.providers.pages import Part, build_ui_message, check_ag_ui_order, collect, iterate
 

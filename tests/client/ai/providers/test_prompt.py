@@ -6,7 +6,7 @@ import pytest
 
 from durable_streams_client import UnsupportedPartError
 from durable_streams_client.ai import ag_ui_run_input, chat_completions_prompt
-from durable_streams_client.ai.writer import format_default_error
+from durable_streams_client.ai.chats.answer_writer import format_default_error
 
 VERCEL_CALL = {"type": "tool-add", "toolCallId": "c", "input": {"a": 1}}
 TANSTACK_CALL = {"type": "tool-call", "id": "c", "name": "add", "input": {"a": 1}}

@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from durable_streams_client import Client, errors
-from durable_streams_client.ai.httpx_transport import DurableTransport
+from durable_streams_client.ai.proxies.httpx_transport import DurableTransport
 
 pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
 

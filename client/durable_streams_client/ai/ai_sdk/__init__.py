@@ -1,0 +1,5 @@
+"""The chat backend for Vercel's AI SDK. ``client/js/server/ai-sdk`` has the same modules in JavaScript.
+
+``backend`` has the routes. ``requests`` derives the new conversation from a request and the ``transcript``, ``log``
+commits it, and ``responses`` writes and follows the answer.
+"""

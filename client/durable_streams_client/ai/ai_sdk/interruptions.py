@@ -1,0 +1,142 @@
+"""The unfinished state of an answer of Vercel's AI SDK, and its removal from a prompt, without I/O.
+
+An unfinished step contributes its text, its files and the application's tool calls, without the provider's IDs and
+signatures. Its reasoning and its hosted tool calls are omitted, because they are invalid without those. A call of the
+application that has no result ends with an error.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from durable_streams_client.ai.chats.chunks import Chunk
+
+Message = dict[str, Any]
+Part = dict[str, Any]
+
+INTERRUPTED_TOOL_TEXT = "The tool call was interrupted."
+_MARKER_TYPE = "data-interrupted"
+"""The type of the part that marks an interrupted step. The AI SDK's messages do not record the end of a step."""
+_PENDING_TOOL_STATES = ("input-streaming", "input-available", "approval-requested", "approval-responded")
+_PROVIDER_PART_TYPES = ("reasoning", "reasoning-file", "custom")
+_PROVIDER_FIELDS = ("providerMetadata", "callProviderMetadata", "resultProviderMetadata")
+
+
+def is_tool(part: Part) -> bool:
+    """Return whether a part is a tool call. Only the type tells, because an application's parts can have any fields."""
+    return bool(part["type"] == "dynamic-tool" or part["type"].startswith("tool-"))
+
+
+def is_pending_tool(part: Part) -> bool:
+    """Return whether a part is a tool call without any result."""
+    return is_tool(part) and part.get("state") in _PENDING_TOOL_STATES
+
+
+def is_unfinished_tool(part: Part) -> bool:
+    """Return whether a part is a tool call without a final result."""
+    return is_pending_tool(part) or (is_tool(part) and part.get("preliminary") is True)
+
+
+class StepTracker:
+    """An observer of an answer's chunks that knows whether an interruption would leave provider state unfinished."""
+
+    def __init__(self) -> None:
+        self._has_provider_state = False
+
+    def observe(self, chunk: Chunk) -> None:
+        """Follow the next chunk."""
+        kind = str(chunk.get("type"))
+        if kind.startswith("tool-output-"):  # A continuation starts with the results of calls whose step has finished.
+            return
+        if kind in ("start-step", "finish-step", "reset-step", _MARKER_TYPE):
+            self._has_provider_state = False
+        elif kind == "reasoning-start" or chunk.get("providerMetadata") is not None or chunk.get("providerExecuted"):
+            self._has_provider_state = True
+
+    def markers(self) -> list[Chunk]:
+        """Return the chunk that marks the current step as interrupted, if it needs one."""
+        return [{"type": _MARKER_TYPE, "data": {}}] if self._has_provider_state else []
+
+
+def repair_messages(messages: list[Message]) -> list[Message]:
+    """Return the messages without what providers reject. The calls of the last one may still wait for a result."""
+    repaired = []
+    for message in messages:
+        parts = message["parts"]
+        if message["role"] == "assistant":
+            if message is not messages[-1]:
+                parts = [_end_unfinished_tool(part) for part in parts]
+            parts = [_to_valid_error(part) for part in _repair_steps(parts)]
+        if any(map(_has_content, parts)):
+            repaired.append({**message, "parts": parts})
+    return repaired
+
+
+def _end_unfinished_tool(part: Part) -> Part:
+    if not is_unfinished_tool(part):
+        return part
+    partial_fields = ("input", "rawInput") if part["state"] == "input-streaming" else ("output", "preliminary")
+    return {**_omit(part, *partial_fields), "state": "output-error", "errorText": INTERRUPTED_TOOL_TEXT}
+
+
+def _repair_steps(parts: list[Part]) -> Iterator[Part]:
+    # A hosted call can span steps, which refer to it. An empty step follows the end of an interrupted response.
+    is_in_hosted_call = False
+    for step in _split_steps(parts):
+        if all(part["type"] == "step-start" for part in step):
+            is_in_hosted_call = False
+        if any(_is_interrupted_tool(part) and part.get("providerExecuted") for part in step):
+            is_in_hosted_call = True
+        if is_in_hosted_call or any(map(_shows_interruption, step)):
+            yield from (_omit(part, *_PROVIDER_FIELDS) for part in step if _is_portable(part))
+        else:
+            yield from step
+
+
+def _split_steps(parts: list[Part]) -> list[list[Part]]:
+    steps: list[list[Part]] = [[]]
+    for part in parts:
+        if part["type"] == "step-start":
+            steps.append([])
+        steps[-1].append(part)
+    return steps
+
+
+def _shows_interruption(part: Part) -> bool:
+    """Return whether a part proves that the provider's response was cut short."""
+    if part["type"] in ("text", "reasoning"):
+        return part.get("state") == "streaming"
+    return part["type"] == _MARKER_TYPE or _lacks_input(part)
+
+
+def _is_portable(part: Part) -> bool:
+    """Return whether any provider accepts a part without its IDs and signatures."""
+    if is_tool(part):
+        return not part.get("providerExecuted") and not _lacks_input(part)
+    if part["type"] == "text":
+        return bool(part["text"].strip())
+    return part["type"] not in (_MARKER_TYPE, *_PROVIDER_PART_TYPES)
+
+
+def _is_interrupted_tool(part: Part) -> bool:
+    return is_tool(part) and part.get("errorText") == INTERRUPTED_TOOL_TEXT
+
+
+def _lacks_input(part: Part) -> bool:
+    return _is_interrupted_tool(part) and "input" not in part
+
+
+def _to_valid_error(part: Part) -> Part:
+    """Give a failed call an input, and remove its approval. That may be unanswered, which is invalid in this state."""
+    if not is_tool(part) or part["state"] != "output-error":
+        return part
+    return {"input": {}, **_omit(part, "approval")}
+
+
+def _has_content(part: Part) -> bool:
+    if part["type"] in ("text", "reasoning"):
+        return bool(part["text"])
+    return bool(part["type"] != "step-start")
+
+
+def _omit(part: Part, *names: str) -> Part:
+    return {name: value for name, value in part.items() if name not in names}

@@ -1,0 +1,266 @@
+"""Conversion between the messages of Vercel's AI SDK and the chunks that build them, without I/O."""
+
+import json
+from collections.abc import Iterator
+from copy import deepcopy
+from typing import Any
+
+from durable_streams_client.ai.ai_sdk.interruptions import (
+    INTERRUPTED_TOOL_TEXT,
+    Message,
+    Part,
+    StepTracker,
+    is_tool,
+    is_unfinished_tool,
+)
+from durable_streams_client.ai.ai_sdk.progress import progress_key
+from durable_streams_client.ai.chats.chunks import Chunk
+
+TERMINAL_STATUSES = {"finish": "finished", "abort": "stopped", "error": "failed"}
+"""The ``responseStatus`` of a message, for each type of chunk that ends a response."""
+ABORT_CHUNK = {"type": "abort"}
+MAX_REPLAY_DELTA_CHARACTERS = 32_768
+"""The longest text in one chunk of a replay. Each chunk must fit into an append."""
+
+_TOOL_STATES = {
+    "tool-input-start": "input-streaming",
+    "tool-input-available": "input-available",
+    "tool-input-error": "output-error",
+    "tool-approval-request": "approval-requested",
+    "tool-output-available": "output-available",
+    "tool-output-error": "output-error",
+    "tool-output-denied": "output-denied",
+}
+_CALL_FIELDS = ("toolCallId", "title", "toolMetadata", "providerExecuted")
+_RESULT_FIELDS = ("output", "errorText", "preliminary")
+_APPROVAL_FIELDS = {
+    "approvalId": "id",
+    "approvalDescriptor": "descriptor",
+    "reason": "requestReason",
+    "inputSchemaInput": "inputSchemaInput",
+    "isAutomatic": "isAutomatic",
+    "signature": "signature",
+}
+"""The name in a part's ``approval`` of each field of an approval request."""
+
+
+def pick(source: Chunk, *names: str) -> dict[str, Any]:
+    """Return those of the named fields that exist."""
+    return {name: source[name] for name in names if name in source}
+
+
+def tool_name(part: Part) -> str:
+    """Return the name of the tool that a part calls."""
+    return str(part["toolName"] if part["type"] == "dynamic-tool" else part["type"].removeprefix("tool-"))
+
+
+def start_chunk(message: Message) -> Chunk:
+    """Return the chunk that tells a page the ID and the metadata of an assistant message."""
+    return {"type": "start", "messageId": message["id"], "messageMetadata": message["metadata"]}
+
+
+def error_chunk(text: str) -> Chunk:
+    """Return the chunk that makes a page show an error."""
+    return {"type": "error", "errorText": text}
+
+
+def end_chunks(terminal: Chunk) -> list[Chunk]:
+    """Return the last chunks of a response that ends with a ``finish``, ``abort`` or ``error`` chunk."""
+    status = {"type": "message-metadata", "messageMetadata": {"responseStatus": TERMINAL_STATUSES[terminal["type"]]}}
+    if terminal["type"] == "finish":
+        return [status, terminal]
+    # If the last step had tool results, `sendAutomaticallyWhen` would restart the response, so an empty step follows.
+    # A page publishes that step only with its next update, which the repeated status causes.
+    return [status, {"type": "start-step"}, status, terminal]
+
+
+class UIMessageBuilder:
+    """A builder that applies a response's chunks to an assistant message, with the same result as the AI SDK.
+
+    It ignores a chunk that is unknown or malformed, so that one bad response cannot make a chat unreadable.
+    """
+
+    def __init__(self, message: Message) -> None:
+        self.initial = message
+        self.message = deepcopy(message)
+        self.has_progress = False
+        self.terminal: Chunk | None = None
+        """The chunk that has ended the response."""
+        self._parts: list[Part] = self.message["parts"]
+        self._step = StepTracker()
+        self._open_texts: dict[tuple[str, str], Part] = {}
+        """The text and reasoning parts that have not ended, by type and ID."""
+
+    def feed(self, chunks: list[Chunk], *, is_last: bool) -> list[Chunk]:
+        """Apply stored chunks, and return the chunks that bring a page to the same state.
+
+        Neither a stop request nor a lease knows which parts are open when it ends a response. The chunks that end those
+        parts are therefore inserted here.
+        """
+        applied: list[Chunk] = []
+        for stored in chunks:
+            is_interruption = stored.get("messageMetadata") in (
+                {"responseStatus": "stopped"},
+                {"responseStatus": "failed"},
+            )
+            for chunk in (*self._end_open_parts(), stored) if is_interruption else (stored,):
+                applied.append(chunk)
+                self._step.observe(chunk)
+                if progress_key(chunk) is not None:
+                    self.has_progress = True
+                try:
+                    self._apply(chunk)
+                except (LookupError, TypeError):
+                    continue
+        if is_last and self.terminal is None:
+            applied += self.feed(end_chunks(ABORT_CHUNK), is_last=False)
+        return applied
+
+    def _end_open_parts(self) -> Iterator[Chunk]:
+        for kind, part_id in self._open_texts:
+            yield {"type": f"{kind}-end", "id": part_id}
+        yield from self._step.markers()
+        for part in filter(is_tool, self._parts[self._step_start() :]):
+            if part["state"] == "input-streaming":  # Discard the partial input that the page has parsed.
+                yield {"type": "tool-input-start", **_call_fields(part)}
+        for part in filter(is_unfinished_tool, self._parts):
+            yield {"type": "tool-output-error", "toolCallId": part["toolCallId"], "errorText": INTERRUPTED_TOOL_TEXT}
+
+    def _apply(self, chunk: Chunk) -> None:
+        kind = str(chunk["type"])
+        if kind.startswith(("text-", "reasoning-")) and kind != "reasoning-file":
+            self._apply_text(chunk)
+        elif kind in _TOOL_STATES:
+            self._apply_tool(chunk)
+        elif kind == "tool-approval-response":
+            calls = {part["approval"]["id"]: part for part in filter(is_tool, self._parts) if "approval" in part}
+            part = calls[chunk["approvalId"]]
+            part["approval"].update(pick(chunk, "approved", "reason"))
+            part.update(pick(chunk, "providerExecuted"), state="approval-responded")
+        elif kind.startswith("data-"):
+            self._apply_data(chunk)
+        elif kind in ("file", "reasoning-file", "source-url", "source-document", "custom", "steering-message"):
+            self._parts.append(dict(chunk))
+        elif kind == "start-step":
+            self._parts.append({"type": "step-start"})
+        elif kind == "reset-step":
+            del self._parts[self._step_start() :]
+            self._open_texts.clear()
+        elif kind in TERMINAL_STATUSES:
+            self.terminal = chunk
+        if isinstance(metadata := chunk.get("messageMetadata"), dict):
+            self.message["metadata"] = _merge(self.message["metadata"], metadata)
+
+    def _apply_text(self, chunk: Chunk) -> None:
+        kind, _, phase = chunk["type"].partition("-")
+        key = kind, chunk["id"]
+        if phase == "start":
+            part_id = pick(chunk, "id") if kind == "reasoning" else {}
+            self._open_texts[key] = {"type": kind, **part_id, "text": "", "state": "streaming"}
+            self._parts.append(self._open_texts[key])
+        part = self._open_texts[key]
+        part.update(pick(chunk, "providerMetadata", "citations"))
+        if phase == "delta" and isinstance(chunk["delta"], str):
+            # CPython extends a string in place only if one local variable refers to it. Otherwise, each delta would
+            # copy the whole text.
+            text = part.pop("text")
+            text += chunk["delta"]
+            part["text"] = text
+        elif phase == "end":
+            self._open_texts.pop(key)["state"] = "done"
+
+    def _apply_tool(self, chunk: Chunk) -> None:
+        state = _TOOL_STATES[chunk["type"]]
+        is_input = chunk["type"].startswith("tool-input-")
+        # Some providers reuse a call ID in a later step.
+        candidates = self._parts[self._step_start() if is_input else 0 :]
+        call_id = chunk["toolCallId"]
+        calls = [part for part in filter(is_tool, candidates) if part["toolCallId"] == call_id]
+        if is_input and not calls:
+            name = chunk["toolName"]
+            calls = [{"type": "dynamic-tool", "toolName": name} if chunk.get("dynamic") else {"type": f"tool-{name}"}]
+            self._parts += calls
+        part = calls[-1]
+        for field in _RESULT_FIELDS:
+            part.pop(field, None)
+        part.update(pick(chunk, "input", *_CALL_FIELDS, *_RESULT_FIELDS), state=state)
+        if "providerMetadata" in chunk:
+            field = "resultProviderMetadata" if state.startswith("output-") else "callProviderMetadata"
+            part[field] = chunk["providerMetadata"]
+        if state == "approval-requested":
+            part["approval"] = {name: chunk[field] for field, name in _APPROVAL_FIELDS.items() if field in chunk}
+
+    def _apply_data(self, chunk: Chunk) -> None:
+        if chunk.get("transient"):
+            return
+        if chunk.get("id") is not None:
+            for part in self._parts:
+                if (part["type"], part.get("id")) == (chunk["type"], chunk["id"]):
+                    part["data"] = chunk["data"]
+                    return
+        self._parts.append(dict(chunk))
+
+    def _step_start(self) -> int:
+        """Return the index of the first part of the current step."""
+        return max((index + 1 for index, part in enumerate(self._parts) if part["type"] == "step-start"), default=0)
+
+
+def replay_chunks(message: Message, sdk_version: int) -> Iterator[Chunk]:
+    """Yield the chunks that rebuild an assistant message. On a page, it replaces the message that has the same ID."""
+    yield start_chunk(message)
+    for index, part in enumerate(message["parts"]):
+        kind = part["type"]
+        if kind in ("text", "reasoning"):
+            part_id = part.get("id", f"replay-{index}")
+            yield {"type": f"{kind}-start", "id": part_id, **pick(part, "providerMetadata")}
+            for delta in _split(part["text"]):
+                yield {"type": f"{kind}-delta", "id": part_id, "delta": delta}
+            if part.get("state") != "streaming":
+                yield {"type": f"{kind}-end", "id": part_id, **pick(part, "citations")}
+        elif is_tool(part):
+            yield from _replay_tool(part, sdk_version)
+        else:
+            yield {"type": "start-step"} if kind == "step-start" else part
+    yield {"type": "message-metadata", "messageMetadata": {}}  # Make the page publish an empty last step.
+
+
+def _replay_tool(part: Part, sdk_version: int) -> Iterator[Chunk]:
+    state = part["state"]
+    call_id = pick(part, "toolCallId")
+    if state in ("input-available", "approval-requested"):
+        yield {"type": "tool-input-available", **_call_fields(part), "input": part.get("input")}
+    else:  # `tool-input-available` would make the page execute the tool again.
+        yield {"type": "tool-input-start", **_call_fields(part)}
+        if "input" in part:
+            for delta in _split(json.dumps(part["input"])):
+                yield {"type": "tool-input-delta", **call_id, "inputTextDelta": delta}
+    if approval := part.get("approval"):
+        fields = {field: approval[name] for field, name in _APPROVAL_FIELDS.items() if name in approval}
+        yield {"type": "tool-approval-request", **call_id, **fields}
+        if "approved" in approval and sdk_version >= 7:  # Version 6 rejects this chunk.
+            answer = pick(approval, "approved", "reason")
+            yield {"type": "tool-approval-response", "approvalId": approval["id"], **answer}
+    if state.startswith("output-"):
+        metadata = {"providerMetadata": part["resultProviderMetadata"]} if "resultProviderMetadata" in part else {}
+        yield {"type": f"tool-{state}", **call_id, **pick(part, *_RESULT_FIELDS), **metadata}
+
+
+def _split(text: str) -> Iterator[str]:
+    for start in range(0, len(text), MAX_REPLAY_DELTA_CHARACTERS):
+        yield text[start : start + MAX_REPLAY_DELTA_CHARACTERS]
+
+
+def _call_fields(part: Part) -> Chunk:
+    fields = {**pick(part, *_CALL_FIELDS), "toolName": tool_name(part)}
+    if part["type"] == "dynamic-tool":
+        fields["dynamic"] = True
+    if "callProviderMetadata" in part:
+        fields["providerMetadata"] = part["callProviderMetadata"]
+    return fields
+
+
+def _merge(old: Any, new: Any) -> Any:
+    """Merge JSON objects recursively. Any other new value replaces the old one."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return old | {name: _merge(old.get(name), value) for name, value in new.items()}
+    return new

@@ -1,0 +1,215 @@
+"""The stream of one response: creating it, writing it, stopping it, and sending it to a page."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from functools import partial
+
+from starlette.responses import StreamingResponse
+from starlette.types import Receive, Scope, Send
+
+from durable_streams_client.ai.ai_sdk.compaction import Compactor
+from durable_streams_client.ai.ai_sdk.interruptions import Message
+from durable_streams_client.ai.ai_sdk.messages import (
+    ABORT_CHUNK,
+    TERMINAL_STATUSES,
+    UIMessageBuilder,
+    end_chunks,
+    error_chunk,
+    start_chunk,
+)
+from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
+from durable_streams_client.ai.chats.answer_writer import ResponseWriter
+from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
+from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.chats.download import send_in_parts
+from durable_streams_client.ai.chats.json import MAX_DEPTH, exceeds_depth
+from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat, retry_write
+from durable_streams_client.ai.chats.user_limits import RequestMeter
+from durable_streams_client.errors import (
+    DurableStreamError,
+    LeaseExpiredError,
+    ModelError,
+    OverloadedError,
+    QuotaExceededError,
+    StreamClosedError,
+    StreamFullError,
+    StreamNotFoundError,
+)
+from durable_streams_client.streams.producer import Producer
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import Offset, WriterLease
+
+log = logging.getLogger(__name__)
+
+SSE_HEADERS = {
+    # Without no-transform, a compressing proxy such as a Next.js rewrite buffers the whole response.
+    "Cache-Control": "no-store, no-transform",
+    "X-Accel-Buffering": "no",
+    "X-Vercel-AI-UI-Message-Stream": "v1",
+}
+KEEP_ALIVE_INTERVAL_S = 5.0
+"""The longest silence on a connection to a page. ``createChat`` assumes a dead network after 13 seconds."""
+MAX_CHUNK_DEPTH = MAX_DEPTH - 10
+"""The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request."""
+RESERVED_METADATA = ("responseId", "responseStatus")
+DONE_EVENT = b"data: [DONE]\n\n"
+
+
+async def create_response(writer: ResponseWriter, stream: Stream, message: Message, ttl_s: int | None) -> None:
+    """Create the stream of a response that extends ``message``. The expiry of its lease ends it with an error."""
+    lease = WriterLease(writer.lease_duration_s, encode_chunks(end_chunks(error_chunk(writer.format_expiry()))))
+    body = encode_chunks([start_chunk(message)])
+    await retry_write(lambda: stream.create(ttl_s=ttl_s, body=body, lease=lease, timeout_s=WRITE_TIMEOUT_S))
+
+
+async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) -> None:
+    """Close the stream of a response, unless the response has ended."""
+    response = chat.child(response_id)
+
+    async def close() -> None:
+        with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
+            try:
+                await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=WRITE_TIMEOUT_S)
+            except (OverloadedError, QuotaExceededError, StreamFullError):
+                # A stop must work even if nothing more can be stored.
+                await response.close(timeout_s=WRITE_TIMEOUT_S)
+
+    await retry_write(close)
+    writer.notify_stopped(response.path, response_id)
+
+
+async def read_to_end(chat: Chat, message: Message) -> UIMessageBuilder:
+    """Read a response that extends ``message`` until it has ended."""
+    builder = UIMessageBuilder(message)
+    async with chat.child(message["metadata"]["responseId"]).consume() as consumer:
+        async for page in consumer:
+            builder.feed(await asyncio.to_thread(page.json), is_last=False)
+    builder.feed([], is_last=True)
+    return builder
+
+
+async def follow_response(
+    writer: ResponseWriter, compactor: Compactor, chat: Chat, message: Message, replay: Sequence[Chunk] = ()
+) -> AsyncGenerator[bytes, None]:
+    """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
+    builder = UIMessageBuilder(message)
+    if replay:
+        yield await chat.meter.to_thread(encode_events, replay)
+    try:
+        async with chat.child(message["metadata"]["responseId"]).consume() as consumer:
+            while builder.terminal is None:
+                # After a disconnect, Starlette cancels this task repeatedly, which would interrupt the cleanup of
+                # the read and leak its connection. Closing the consumer ends the separate task.
+                reading = asyncio.ensure_future(anext(consumer, None))
+                while not (await asyncio.wait([reading], timeout=KEEP_ALIVE_INTERVAL_S))[0]:
+                    yield b": keep-alive\n\n"
+                page = reading.result()
+                chunks = builder.feed(page.json() if page else [], is_last=page is None)
+                if builder.terminal is not None:
+                    # This precedes the last chunk, so that the page's next load reads no progress updates.
+                    await asyncio.shield(compactor.compact(chat, builder))
+                yield encode_events(chunks)
+    except DurableStreamError as error:
+        yield encode_events([error_chunk(writer.format_error(error))])
+    yield DONE_EVENT
+
+
+class EventStreamResponse(StreamingResponse):
+    """An SSE response that closes its generator. Starlette leaves that to the garbage collector after a disconnect."""
+
+    def __init__(self, meter: RequestMeter, events: AsyncGenerator[bytes, None]) -> None:
+        super().__init__(events, 200, SSE_HEADERS, "text/event-stream")
+        self._meter = meter
+        self._events = events
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the response (ASGI 3)."""
+        async with aclosing(self._events):
+            with self._meter.hold_request():
+                await super().__call__(scope, receive, partial(send_in_parts, send))
+
+
+class UIMessageSink:
+    """The ``ResponseSink`` for UI message chunks. Its producer renews the stream's lease."""
+
+    def __init__(
+        self, producer: Producer, report_failure: Callable[[Exception], str], *, is_copy: bool = False
+    ) -> None:
+        self.producer = producer
+        self._writer = ChunkWriter(producer)
+        self._report_failure = report_failure
+        self._is_copy = is_copy
+        """Whether the source is a stored response, which already has the chunks that precede its terminal chunk."""
+        self.meter = ResponseMeter()
+        self._terminal: Chunk = {"type": "finish"}
+        """The source's last chunk. It is written with the close, so that the lease's error cannot follow it."""
+
+    async def append(self, chunk: Chunk) -> None:
+        """Write a chunk of the source."""
+        kind = chunk.get("type")
+        # pydantic-ai emits `done` for the SSE marker `[DONE]`. It also continues after an error, where pages stop.
+        if kind == "done" or self._terminal["type"] != "finish":
+            return
+        if not self._is_copy:
+            self._check_limits(chunk)
+            chunk = _protect_metadata(chunk)
+            if kind == "error":  # Agent frameworks put an exception's text here.
+                chunk = {**chunk, "errorText": self._report_failure(ModelError(str(chunk.get("errorText"))))}
+        if kind in TERMINAL_STATUSES:
+            self._terminal = {name: value for name, value in chunk.items() if name != "messageMetadata"}
+        elif kind != "start":  # The stream already has a start chunk, with the ID of the stored message.
+            await self._writer.write(chunk)
+            return
+        if metadata := chunk.get("messageMetadata"):
+            await self._writer.write({"type": "message-metadata", "messageMetadata": metadata})
+
+    async def finish(self) -> Offset:
+        """End a response whose source is exhausted."""
+        return await self._close([self._terminal] if self._is_copy else end_chunks(self._terminal))
+
+    async def fail(self, text: str) -> Offset:
+        """End the response with an error message."""
+        chunks = end_chunks(error_chunk(text))
+        # Over HTTP, a stream that was recreated at this path would accept a producer's first batch. It has no lease, so
+        # it rejects this request.
+        await self.producer.set_final_message(encode_chunks(chunks))
+        return await self._close(chunks)
+
+    async def stop(self) -> Offset:
+        """End the response as cancelled."""
+        return await self._close(end_chunks(ABORT_CHUNK))
+
+    def _check_limits(self, chunk: Chunk) -> None:
+        if chunk.keys() == {"type", "id", "delta"} and isinstance(delta := chunk["delta"], str):
+            self.meter.add(chunk, len(delta))  # Serializing each token would be too slow.
+        elif exceeds_depth(dict(chunk), MAX_CHUNK_DEPTH):
+            raise ValueError(f"a {chunk.get('type')!r} chunk is nested more than {MAX_CHUNK_DEPTH} levels deep")
+        else:
+            self.meter.add(chunk, len(encode_chunk(chunk)))
+
+    async def _close(self, chunks: Sequence[Chunk]) -> Offset:
+        return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
+
+
+def _protect_metadata(chunk: Chunk) -> Chunk:
+    """Return a chunk of the source without the metadata that would overwrite a message's reserved fields."""
+    metadata = chunk.get("messageMetadata")
+    if metadata is None:
+        return chunk
+    allowed = {}
+    if isinstance(metadata, dict):
+        allowed = {name: value for name, value in metadata.items() if name not in RESERVED_METADATA}
+    if allowed != metadata:
+        log.warning(
+            "ignored message metadata that is not an object or has a reserved name",
+            extra={"fields": {"reserved": RESERVED_METADATA}},
+        )
+    return {**chunk, "messageMetadata": allowed}
+
+
+def encode_events(chunks: Sequence[Chunk]) -> bytes:
+    """Serialize chunks as server-sent events."""
+    return b"".join(b"data: %b\n\n" % encode_chunk(chunk) for chunk in chunks)

@@ -1,0 +1,251 @@
+"""The messages of a chat of Vercel's AI SDK, and the log records that change them, without I/O.
+
+Each request of a page and each update by the backend is one record, with these fields:
+
+- ``formatVersion``: The version of the format. A compaction record has it too.
+- ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
+- ``isUpdate``: Whether the backend made the change.
+- ``result``: The message that the previous response has written. It is null if there is none or if it is large.
+- ``retained``: The IDs of all responses so far that were too large to copy. Readers need their streams.
+- ``messages``: The new and changed messages.
+- ``keep`` and ``ids``: The conversation keeps its first ``keep`` messages, and continues with those in ``ids``.
+
+A compaction record has the ``result`` and the ``terminal`` chunk of the newest response, and replaces that response's
+stream. It repeats the ``responseId`` and ``retained`` of the previous record, because polls read only the last one.
+
+In ``result`` and ``messages``, a part is null if the message's previous version has the same part at that position.
+"""
+
+import re
+from typing import Any, NamedTuple
+
+from durable_streams_client.ai.ai_sdk.interruptions import Message, Part
+from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk
+from durable_streams_client.ai.chats.fields import get_object, get_text
+from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
+from durable_streams_client.ai.chats.input import count_values
+from durable_streams_client.ai.chats.json import is_same
+from durable_streams_client.ai.chats.versions import select_removed
+
+_CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
+
+
+class _Change(NamedTuple):
+    """The number of messages that a record has kept, and the IDs of the others."""
+
+    keep: int
+    old_ids: list[str]
+
+
+class Transcript:
+    """The conversation of a chat, and the messages that have left it. Callers must not modify the messages."""
+
+    def __init__(self) -> None:
+        self._ids: list[str] = []
+        self._logged: dict[str, Message] = {}
+        """The newest version of each message that the log has ever had, by ID."""
+        self._removed: dict[str, list[Message]] = {}
+        """The versions that were removed or replaced, by ID."""
+        self._revoked_ids: set[str] = set()
+        """The IDs of the messages that the backend has removed."""
+        self._revoked_counts: dict[str, int] = {}
+        """The number of removed versions that preceded a replacement by the backend, by ID."""
+        self._used_approvals: dict[str, set[str]] = {}
+        """The IDs of the approvals that the last response to each message has received."""
+        self._changes: list[_Change] = []
+        self._stored: list[Chunk] = []
+        """The records and the retained results. Only a request needs to count their values."""
+        self.result: Message | None = None
+        """The last message, with what the newest response has written so far. It is None after an update."""
+        self.response_ids: list[str] = []
+        self.retained_ids: list[str] = []
+        self.compacted: dict[str, Chunk] = {}
+        """The terminal chunk of each compacted response, by ID."""
+        self.extended_message: Message | None = None
+        """The message that the newest response extends, as it was at the start. It is None after an update."""
+
+    @property
+    def messages(self) -> list[Message]:
+        """The conversation."""
+        messages = [self._logged[message_id] for message_id in self._ids]
+        return messages if self.result is None else [*messages[:-1], self.result]
+
+    @property
+    def removed_messages(self) -> list[Message]:
+        """The messages and versions that are no longer in the conversation."""
+        removed = [message for versions in self._removed.values() for message in versions]
+        return select_removed(removed, self.messages)
+
+    @property
+    def all_versions(self) -> list[Message]:
+        """All versions of all messages, oldest first. It can have duplicates."""
+        return [version for message_id in self._logged for version in reversed(self.find_versions(message_id))]
+
+    @property
+    def newest_id(self) -> str:
+        """The ID of the newest response or update, or an empty string."""
+        return self.response_ids[-1] if self.response_ids else ""
+
+    def measure_result(self) -> int:
+        """Return the number of bytes that ``result`` would add to the log."""
+        if self.result is None:
+            return 0
+        return len(encode_chunk(_compress(self.result, self._logged[self.result["id"]])))
+
+    def changes_after(self, after: str) -> dict[str, Any]:
+        """Return what has changed since a page's previous load. An unknown cursor gets the whole conversation.
+
+        Args:
+            after: The cursor of that load: the ID of the newest record, and the number of complete messages.
+        """
+        messages = self.messages
+        changes = self._changes
+        keep = 0
+        cursor = _CURSOR.fullmatch(after)
+        if cursor and cursor[1] in self.response_ids:
+            changes = changes[self.response_ids.index(cursor[1]) + 1 :]
+            keep = min(int(cursor[2]), len(messages), *(change.keep for change in changes))
+        old_ids = dict.fromkeys(message_id for change in changes for message_id in change.old_ids)
+        current_ids = set(self._ids)
+        is_streaming = self.result is not None and self.result["metadata"]["responseStatus"] == "streaming"
+        complete_count = len(messages) - 1 if is_streaming else len(messages)
+        return {
+            "keep": keep,
+            "messages": messages[keep:],
+            "removedIds": [message_id for message_id in old_ids if message_id not in current_ids],
+            "responseId": self.newest_id,
+            "cursor": f"{self.newest_id}.{complete_count}",
+        }
+
+    def has_stored(self, message: Message) -> bool:
+        """Return whether the conversation has ever had this version of a user's message."""
+        return any(is_same(message, version) for version in self.find_versions(message["id"]))
+
+    def find_versions(self, message_id: str) -> list[Message]:
+        """Return the versions of a message, newest first."""
+        newest = self.find(message_id)
+        return [] if newest is None else [newest, *reversed(self._removed.get(message_id, []))]
+
+    def has_used_approval(self, message: Message, call: Part) -> bool:
+        """Return whether a call still has no result, although a response has received its approval."""
+        return _is_approved(call) and get_text(call["approval"], "id") in self._used_approvals.get(message["id"], ())
+
+    def find(self, message_id: str) -> Message | None:
+        """Return the newest version of a message, even if it is not in the conversation."""
+        if self.result is not None and self.result["id"] == message_id:
+            return self.result
+        return self._logged.get(message_id)
+
+    def is_revoked(self, message: Message) -> bool:
+        """Return whether the backend has removed a message, or has replaced this version of it."""
+        if message["id"] in self._revoked_ids:
+            return True
+        revoked = self._removed.get(message["id"], [])[: self._revoked_counts.get(message["id"], 0)]
+        return message != self.find(message["id"]) and message in revoked
+
+    def encode(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> bytes:
+        """Return the record that makes ``messages`` the conversation."""
+        return encode_chunk(self._to_record(messages, response_id, is_update=is_update, retains_result=retains_result))
+
+    def count_values_with(self, messages: list[Message]) -> int:
+        """Return the number of JSON values that the chat would store with ``messages`` as its conversation."""
+        return count_values([*self._stored, self._to_record(messages, "", is_update=False, retains_result=False)])
+
+    def _to_record(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> Chunk:
+        keep = 0
+        for old, new in zip(self.messages, messages, strict=False):
+            if not is_same(old, new):
+                break
+            keep += 1
+        changed = [message for message in messages[keep:] if not is_same(message, self.find(message["id"]))]
+        record = {
+            "formatVersion": FORMAT_VERSION,
+            "responseId": response_id,
+            "isUpdate": is_update,
+            "result": None,
+            "retained": self.retained_ids,
+            "messages": [_compress(message, self.find(message["id"])) for message in changed],
+            "keep": keep,
+            "ids": [message["id"] for message in messages[keep:]],
+        }
+        if retains_result:
+            record["retained"] = [*self.retained_ids, self.response_ids[-1]]
+        elif self.result is not None:
+            record["result"] = _compress(self.result, self._logged[self.result["id"]])
+        return record
+
+    def retains_result(self, record: Chunk) -> bool:
+        """Return whether ``result`` must be read to the end of its response before ``record`` is applied."""
+        return len(record["retained"]) > len(self.retained_ids)
+
+    def apply(self, record: Chunk) -> None:
+        """Apply the next record of the log."""
+        self._stored.append(record)
+        if "terminal" in record:
+            self._store(record["result"])
+            self.result = self._logged[record["result"]["id"]]
+            self.compacted[record["responseId"]] = record["terminal"]
+            return
+        if self.result is not None and self.retains_result(record):
+            self._stored.append(_compress(self.result, self._logged[self.result["id"]]))
+        if result := self.result if self.retains_result(record) else record["result"]:
+            self._store(result)
+        self.result = None
+        old_messages = [self._logged[message_id] for message_id in self._ids[record["keep"] :]]
+        for message in record["messages"]:
+            self._store(message)
+        self._ids[record["keep"] :] = record["ids"]
+        self._track_removals(old_messages, set(record["ids"]), is_update=record["isUpdate"])
+        self.retained_ids = record["retained"]
+        self.response_ids.append(record["responseId"])
+        self.extended_message = None if record["isUpdate"] else self._logged[self._ids[-1]]
+        if self.extended_message is not None:
+            approved = filter(_is_approved, self.extended_message["parts"])
+            self._used_approvals[self.extended_message["id"]] = {get_text(part["approval"], "id") for part in approved}
+        self._changes.append(_Change(record["keep"], [message["id"] for message in old_messages]))
+
+    def _store(self, message: Message) -> None:
+        parts = [
+            self._logged[message["id"]]["parts"][index] if part is None else part
+            for index, part in enumerate(message["parts"])
+        ]
+        self._logged[message["id"]] = {**message, "parts": parts}
+
+    def _track_removals(self, old_messages: list[Message], new_ids: set[str], *, is_update: bool) -> None:
+        self._revoked_ids -= new_ids
+        for old in old_messages:
+            message_id = old["id"]
+            is_removed = message_id not in new_ids
+            # A request only adds to an assistant message, so the older version has nothing to recover.
+            is_replaced = self._logged[message_id] is not old and (is_update or old["role"] == "user")
+            if not (is_removed or is_replaced):
+                continue
+            versions = self._removed.setdefault(message_id, [])
+            if not versions or versions[-1] is not old:
+                versions.append(old)
+            if is_update and is_removed:
+                self._revoked_ids.add(message_id)
+            if is_update:
+                self._revoked_counts[message_id] = len(versions)
+
+
+def _is_approved(part: Part) -> bool:
+    return part.get("state") == "approval-responded" and get_object(part, "approval").get("approved") is True
+
+
+def encode_compaction(request: Chunk, initial: Message, result: Message, terminal: Chunk) -> bytes:
+    """Return the compaction record of the response that has extended ``initial`` after the record ``request``."""
+    record = {
+        "formatVersion": FORMAT_VERSION,
+        "responseId": request["responseId"],
+        "retained": request["retained"],
+        "result": _compress(result, initial),
+        "terminal": terminal,
+    }
+    return encode_chunk(record)
+
+
+def _compress(message: Message, previous: Message | None) -> Message:
+    old_parts = dict(enumerate(previous["parts"])) if previous else {}
+    parts = [None if is_same(part, old_parts.get(index)) else part for index, part in enumerate(message["parts"])]
+    return {**message, "parts": parts}

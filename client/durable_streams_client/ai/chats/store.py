@@ -1,0 +1,138 @@
+"""What all chats have in common: their paths, titles and expiry, and the list of a tenant's chats.
+
+A chat is the stream ``tenants/TENANT/PREFIX/ID``, whose metadata holds the title. Its other streams are under
+``ID/-/``, which keeps them on the same shard.
+"""
+
+import contextlib
+from collections.abc import Awaitable, Callable, Collection
+from typing import TypedDict
+
+from durable_streams_client._internal.retry import RequestKind
+from durable_streams_client.ai.chats.chunks import JSON_TYPE, repair_surrogates
+from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.user_limits import Meter
+from durable_streams_client.client import Client
+from durable_streams_client.errors import (
+    DurableStreamError,
+    StreamExistsError,
+    StreamNotFoundError,
+)
+from durable_streams_client.paths import escape_segment, tenant_prefix, unescape_segment
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.retry_loop import retry_request
+from durable_streams_client.types import ListedStream
+
+MAX_CHAT_ID_BYTES = 256
+MAX_TITLE_CHARACTERS = 100
+WRITE_TIMEOUT_S = 5.0
+"""The timeout of a write. It outlasts an election, and bounds the wait of a user who is rate-limited."""
+
+
+class ChatSummary(TypedDict):
+    """An entry of a tenant's chat list."""
+
+    id: str
+    """The chat ID."""
+    title: str
+    """The first 100 characters of the chat's first user message."""
+    updated_at_ms: int
+    """The time of the last change, in Unix milliseconds."""
+
+
+def validate_client_tools(client_tools: Collection[str]) -> None:
+    """Raise ``TypeError`` for a string, in which every substring would count as the name of a tool."""
+    if isinstance(client_tools, str):
+        raise TypeError(f"client_tools must be a collection of names, such as [{client_tools!r}], not a string")
+
+
+class Chat:
+    """One operation's handle of a chat, which need not exist.
+
+    Attributes:
+        id: The chat ID.
+        stream: The chat's own stream.
+        meter: The page's request or the backend's own call, to which the operation is charged.
+    """
+
+    def __init__(self, client: Client, chat_id: str, path: str, ttl_s: int | None, meter: Meter) -> None:
+        self._client = client
+        self._ttl_s = ttl_s
+        self._child_prefix = f"{path}/-/"
+        self.id = chat_id
+        self.stream = client.stream(path, content_type=JSON_TYPE)
+        self.meter = meter
+
+    def child(self, name: str) -> Stream:
+        """Return a stream under the chat."""
+        return self._client.stream(self._child_prefix + name, content_type=JSON_TYPE)
+
+    async def list_children(self) -> dict[str, ListedStream]:
+        """Return the streams under the chat by their names."""
+        listing = self._client.list(self._child_prefix, timeout_s=WRITE_TIMEOUT_S)
+        return {listed.path.removeprefix(self._child_prefix): listed async for listed in listing}
+
+    async def create(self) -> None:
+        """Create the chat's own stream unless it exists."""
+        with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
+            await retry_write(lambda: self.stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S))
+
+    async def set_title(self, text: str) -> None:
+        """Store the text of the chat's first user message for the list of chats.
+
+        Call this after each commit, even if the title is unchanged: new metadata wakes the idle polls of all processes.
+        """
+        title = repair_surrogates(text[:MAX_TITLE_CHARACTERS])
+        with contextlib.suppress(DurableStreamError):  # The message is stored, so its request must not fail.
+            await self.stream.replace_metadata({"title": title}, timeout_s=WRITE_TIMEOUT_S)
+
+    async def delete(self) -> None:
+        """Delete all streams of the chat, which also ends its response in flight."""
+        # The chat's own stream goes first, so that a concurrent request cannot add a response after the listing.
+        with contextlib.suppress(StreamNotFoundError):
+            await self.stream.delete()
+        await self._client.delete_prefix(self._child_prefix)
+
+
+class ChatStore:
+    """The chats of all tenants, for one frontend."""
+
+    def __init__(self, client: Client, prefix: str, ttl_s: int | None) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._ttl_s = ttl_s
+
+    def prefix_of(self, tenant: str) -> str:
+        """Return the prefix of all streams of a tenant's chats."""
+        return f"{tenant_prefix(tenant)}{self._prefix}/"
+
+    def open(self, tenant: str, chat_id: object, meter: Meter | None = None) -> Chat:
+        """Return a tenant's chat. This sends no request. Without a meter, no user is charged.
+
+        Raises:
+            RequestError: The chat ID is invalid.
+        """
+        if not (isinstance(chat_id, str) and 0 < len(chat_id.encode(errors="surrogatepass")) <= MAX_CHAT_ID_BYTES):
+            raise RequestError(f"the chat ID must be a string of 1 to {MAX_CHAT_ID_BYTES} bytes")
+        path = self.prefix_of(tenant) + escape_segment(chat_id)
+        return Chat(self._client, chat_id, path, self._ttl_s, meter or Meter())
+
+    async def list_chats(self, tenant: str) -> list[ChatSummary]:
+        """Return the chats of a tenant that have messages, starting with the one that changed last."""
+        prefix = self.prefix_of(tenant)
+        chats = [
+            ChatSummary(
+                id=unescape_segment(segment),
+                title=listed.metadata.get("title", ""),
+                updated_at_ms=listed.last_append_at_ms,
+            )
+            async for listed in self._client.list(prefix)
+            if listed.last_append_at_ms is not None and "/" not in (segment := listed.path.removeprefix(prefix))
+        ]
+        return sorted(chats, key=lambda chat: chat["updated_at_ms"], reverse=True)
+
+
+async def retry_write(write: Callable[[], Awaitable[object]]) -> None:
+    """Repeat an idempotent write until its outcome is known, for example after a leader change."""
+    await retry_request(write, RequestKind.DEDUPLICATED_WRITE, loop_time() + WRITE_TIMEOUT_S)

@@ -1,0 +1,5 @@
+"""The chat backend for TanStack AI. ``client/js/server/tanstack`` has the same modules in JavaScript.
+
+``backend`` has the routes. ``requests`` derives events from a request and the ``transcript``, ``log`` commits them, and
+``responses`` writes the answer.
+"""

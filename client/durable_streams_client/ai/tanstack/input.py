@@ -1,0 +1,112 @@
+"""The allow lists for the questions and tool results of a TanStack AI page."""
+
+import json
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
+from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chats.input import (
+    count_values,
+    pick_allowed,
+    pick_metadata,
+    validate_file_url,
+    validate_value_count,
+)
+from durable_streams_client.ai.chats.json import is_same
+from durable_streams_client.ai.tanstack.events import is_replacement
+from durable_streams_client.ai.tanstack.messages import Message, Part, is_content_part, is_content_parts
+
+_SOURCE_TYPES = ("data", "url")
+"""A source of type ``file`` names a file in the application's account at the provider, which may be another user's."""
+
+
+def resolve_question(sent: Message, versions: Sequence[Message]) -> Message:
+    """Return the message to store for a page's question. An echo of a stored version keeps all fields of that version.
+
+    Args:
+        sent: The page's message.
+        versions: The stored versions of the message, newest first.
+
+    Raises:
+        RequestError: The question has the ID of an answer, or a part that only the backend may supply.
+    """
+    if versions and versions[0]["role"] != "user":
+        raise RequestError(f"the role of message {sent['id']!r} must be {versions[0]['role']!r}")
+    parts = list(map(_to_allowed_part, sent["parts"]))
+    question: Message = {"id": sent["id"], "role": "user", "parts": parts, **pick_metadata(sent)}
+    for version in versions:
+        if version["role"] == "user" and is_same(list(map(_to_allowed_part, version["parts"])), parts):
+            stored = repair_surrogates(version)
+            if is_same(pick_metadata(stored), pick_metadata(sent)):
+                return stored
+            return {**question, "parts": stored["parts"]}
+    _require_allowed_types(parts)
+    return question
+
+
+def to_allowed_result(result: Chunk) -> dict[str, Any]:
+    """Return the ``content`` and the ``metadata`` to store for the result of a client tool."""
+    text = to_text(result.get("content"))
+    if get_object(result, "metadata", "tanstack").get("toolResultKind") == "text":
+        return {"content": text, "metadata": {"tanstack": {"toolResultKind": "text"}}}
+    validate_value_count(count_output_values(text))
+    try:
+        output = json.loads(text)
+    except (ValueError, RecursionError):
+        return {"content": text}
+    if not is_content_parts(output):
+        return {"content": text}
+    _require_allowed_types(output)
+    return {"content": to_text(list(map(_to_allowed_part, output)))}
+
+
+def count_event_values(event: Chunk) -> int:
+    """Return the number of JSON values that an event counts against the chat's limit.
+
+    Only the types of events that can carry a page's values count, so the length of an answer does not matter.
+    """
+    if event.get("type") == "TOOL_CALL_RESULT":
+        return count_output_values(event.get("content"))
+    if event.get("type") == "MESSAGES_SNAPSHOT":
+        results = [message for message in get_objects(event, "messages") if message.get("role") == "tool"]
+        return count_values(event) + sum(count_output_values(result.get("content")) for result in results)
+    if event.get("type") == "TEXT_MESSAGE_START" or is_replacement(event):
+        return count_values(event)
+    return 0
+
+
+def count_output_values(output: object) -> int:
+    """Count the JSON values of a tool's output. Each load parses an output that is JSON text.
+
+    This function does not parse such text, in which an empty array or object therefore counts twice.
+    """
+    if not isinstance(output, str) or not output.lstrip().startswith(("[", "{")):
+        return count_values(output)
+    without_escapes = output.replace("\\\\", "").replace('\\"', "")
+    without_strings = re.sub('"[^"]*"', "", without_escapes)
+    return 1 + sum(map(without_strings.count, ",[{"))
+
+
+def _require_allowed_types(parts: Iterable[Part]) -> None:
+    for part in parts:
+        if part["type"] == "text" or part["type"].startswith("data-"):
+            continue
+        if not is_content_part(part) or get_text(part["source"], "type") not in _SOURCE_TYPES:
+            raise RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source')
+        if part["source"]["type"] == "url":
+            validate_file_url(part["source"]["value"])
+
+
+def _to_allowed_part(part: Part) -> Part:
+    if not is_content_part(part):
+        return pick_allowed(part, ("type", "id"), ("data",))
+    if part["type"] == "text":
+        return pick_allowed(part, ("type", "content"))
+    allowed: Part = {"type": part["type"], "source": pick_allowed(part["source"], ("type", "value", "mimeType"))}
+    # The metadata of a part holds the provider's options.
+    if metadata := pick_allowed(get_object(part, "metadata"), ("filename",)):
+        allowed["metadata"] = metadata
+    return allowed

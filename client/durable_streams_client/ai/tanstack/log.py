@@ -1,0 +1,188 @@
+"""The stream of a TanStack AI chat.
+
+A request is stored with the start of its response in one conditional append. Requests are thus serialized across
+processes, and a chat has at most one response in flight.
+
+Work that grows with the size of a chat runs in a thread, because the event loop must keep renewing the leases.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+
+from durable_streams_client.ai.chats.answer_writer import ResponseWriter, was_ended_by_other_client
+from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat
+from durable_streams_client.ai.tanstack.events import (
+    is_compaction,
+)
+from durable_streams_client.ai.tanstack.transcript import Transcript
+from durable_streams_client.errors import (
+    DurableStreamError,
+    LeaseExpiredError,
+    OffsetMismatchError,
+    OutcomeUnknownError,
+    RetentionGoneError,
+    StreamNotFoundError,
+)
+from durable_streams_client.streams.producer import ProducerConfig
+from durable_streams_client.streams.stream import MAX_READ_COUNT
+from durable_streams_client.types import START, WriterLease
+
+STOP_EPOCH = 1
+"""The producer epoch of a stop request. It fences the writer of a response, whose epoch is 0."""
+MAX_ATTEMPTS = 20
+"""The maximum number of attempts to store a request while other requests change the chat."""
+RECENT_REQUEST_COUNT = 10
+"""The number of requests that a history lists, so that a page can recognize one whose reply it has lost."""
+TRIM_DELAY_S = 10.0
+"""The time for which open pages can still read the events that a compaction has discarded."""
+
+
+class ChatLog:
+    """One operation's view of a chat, and the writes that depend on it. It is empty until ``load`` is called."""
+
+    def __init__(self, chat: Chat, writer: ResponseWriter) -> None:
+        self._writer = writer
+        self.chat = chat
+        self.transcript = Transcript(chat.id)
+
+    async def load(self) -> None:
+        """Read the chat from its start. A missing one is empty."""
+        while True:
+            self.transcript = Transcript(self.chat.id)
+            try:
+                await self._catch_up()
+            except StreamNotFoundError:
+                self.transcript = Transcript(self.chat.id)
+            except RetentionGoneError:  # A compaction has trimmed the stream during the read.
+                continue
+            return
+
+    async def load_after_end(self, response_id: str) -> None:
+        """Wait until a response whose writer has returned has also ended in the store, and read the chat."""
+        await self.load()
+        while self.transcript.open_items.response_id == response_id:
+            # A stop request may still hold the lease. Otherwise, its expiry appends the error.
+            with contextlib.suppress(StreamNotFoundError, RetentionGoneError):
+                async with self.chat.stream.consume(self.transcript.tail) as consumer:
+                    await anext(aiter(consumer), None)
+            await self.load()
+
+    async def create_if_missing(self) -> None:
+        """Create the chat if ``load`` has not found it."""
+        if self.transcript.tail == START:
+            await self.chat.create()
+            await self._catch_up()
+
+    async def commit(self, response_id: str, plan: Callable[[], Awaitable[list[Chunk]]]) -> str:
+        """Append the planned events, which start a response, after stopping the response in flight.
+
+        Returns:
+            The ID of the response before these events.
+        """
+        transcript = self.transcript
+        meter = self.chat.meter
+        for _ in range(MAX_ATTEMPTS):
+            previous_id = transcript.latest_response_id
+            events = await plan()  # This comes first, because a request that is rejected must not stop a response.
+            if not events:
+                return previous_id
+            data = await meter.to_thread(encode_chunks, events)
+            await meter.begin_write(len(data))
+            if transcript.open_items.response_id:
+                await self.stop(transcript.open_items.response_id)
+            else:
+                with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
+                    result = await self.chat.stream.append(data, if_match=transcript.tail, timeout_s=WRITE_TIMEOUT_S)
+                    await meter.to_thread(transcript.extend, events, result.next_offset)
+                    return previous_id
+            await self._catch_up()
+            if response_id in transcript.starts:  # An append whose outcome was unknown has been committed.
+                return previous_id
+        raise RequestError("other requests keep changing the chat; try again", HTTPStatus.CONFLICT)
+
+    async def stop(self, response_id: str) -> None:
+        """Take over the lease of a response if it is in flight, and then end what its writer has left open."""
+        stream = self.chat.stream
+        open_items = self.transcript.open_items
+        if not response_id or response_id != open_items.response_id:
+            return
+        lease = WriterLease(self._writer.lease_duration_s, encode_chunks(open_items.stop_events()))
+        config = ProducerConfig(delivery_timeout_s=WRITE_TIMEOUT_S)
+        try:
+            # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
+            async with stream.producer(response_id, epoch=STOP_EPOCH, config=config, lease=lease) as producer:
+                await self._catch_up()  # The writer could append until it was fenced.
+                if open_items.response_id == response_id:
+                    await producer.release_lease(*map(encode_chunk, open_items.stop_events()))
+        except LeaseExpiredError:
+            pass  # This request stalled, and the final message of its lease has stopped the response.
+        except DurableStreamError as error:
+            if not was_ended_by_other_client(error):
+                raise
+        self._writer.notify_stopped(stream.path, response_id)
+
+    async def compact(self) -> None:
+        """Append a copy of the retained events, and trim the originals. After a change, the next response does."""
+        data = await self.chat.meter.to_thread(self.transcript.plan_compaction)
+        if data is None:
+            return
+        with contextlib.suppress(OffsetMismatchError, StreamNotFoundError):
+            await self.chat.stream.append(data, if_match=self.transcript.tail, timeout_s=WRITE_TIMEOUT_S)
+            try:
+                await asyncio.sleep(TRIM_DELAY_S)
+            finally:  # A shutdown cancels only the delay.
+                await self.chat.stream.trim(before=self.transcript.tail, timeout_s=WRITE_TIMEOUT_S)
+
+    async def encode_history(self, after: str, **fields: str) -> bytes:
+        """Return the JSON of a page's initial state, without the messages that it has from the history ``after``."""
+        transcript = self.transcript
+        checkpoint = transcript.find_checkpoint()
+        offset = checkpoint.offset
+        replay = await self.chat.meter.to_thread(transcript.find_replay, checkpoint)
+        if replay:
+            offset = transcript.tail
+        elif checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
+            offset = (await self.chat.stream.read(offset, limit=checkpoint.skip_count)).next_offset
+        history = {
+            "path": self.chat.stream.path,
+            "offset": offset,
+            "lastResponseId": checkpoint.response_id,
+            "responseId": transcript.latest_response_id,
+            "isPending": transcript.is_pending,
+            "requestIds": transcript.request_ids[-RECENT_REQUEST_COUNT:],
+            **fields,
+        }
+        if error := transcript.find_error(checkpoint):
+            history["error"] = error
+
+        def encode() -> bytes:
+            messages = transcript.build_messages(checkpoint)
+            keep = transcript.count_unchanged(messages, after)
+            # The encoder holds the GIL, so it gets one message at a time.
+            changed = encode_chunks(messages[keep:])
+            events = b'"events":%b,' % encode_chunks(replay) if replay else b""
+            return b'{"keep":%d,"messages":%b,%b%b' % (keep, changed, events, encode_chunk(history).removeprefix(b"{"))
+
+        return await self.chat.meter.to_thread(encode)
+
+    async def _catch_up(self) -> None:
+        transcript = self.transcript
+        meter = self.chat.meter
+        while True:
+            page = await meter.read(self.chat.stream, transcript.tail, limit=MAX_READ_COUNT)
+            events = await meter.to_thread(page.json)
+            if transcript.tail == START and not page.up_to_date:
+                # Skip the events that wait for their trim.
+                last_page = await meter.read(self.chat.stream, tail=1)
+                last_events = await meter.to_thread(last_page.json)
+                if last_events and is_compaction(last_events[0]):
+                    page = last_page
+                    events = last_events
+            await meter.to_thread(transcript.extend, events, page.next_offset)
+            transcript.load_size.size_bytes += sum(map(len, page.bodies))
+            if page.up_to_date:
+                return

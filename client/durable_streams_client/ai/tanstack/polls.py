@@ -1,0 +1,58 @@
+"""The long polls with which pages of TanStack AI read the events of their chats."""
+
+import asyncio
+from contextlib import suppress
+
+from durable_streams_client.ai.chats.user_limits import RequestMeter
+from durable_streams_client.ai.chats.watcher import ChatWatcher
+from durable_streams_client.ai.tanstack.live_tails import LiveTails
+from durable_streams_client.client import Client
+from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import Offset, Page
+
+
+class EventPoller:
+    """The polls of one backend. Each returns one page of the stream, and does not parse it."""
+
+    def __init__(self, client: Client, ttl_s: int | None) -> None:
+        self._watcher = ChatWatcher(client)
+        self._ttl_s = ttl_s
+        self._tails = LiveTails()
+
+    async def wait_for_commit(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
+        """Return the events after an offset at which no response is in flight. The wait holds no cluster request."""
+        with self._watcher.register(stream.path) as waiter:
+            while True:
+                page = await meter.read(stream, offset)
+                if _ends_poll(page):
+                    return page
+                offset = page.next_offset
+                ttl_s = page.ttl_s or self._ttl_s  # Over HTTP, a page has no TTL.
+                renewal_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else None
+                with meter.idle(), suppress(TimeoutError):
+                    async with asyncio.timeout(renewal_interval_s):
+                        await waiter.wait()
+                await meter.charge_read()
+
+    async def wait_for_append(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
+        """Return the events after any offset. The polls of a chat share one live read."""
+        while True:
+            if self._tails.find(stream, offset) is None:
+                page = await meter.read(stream, offset)
+                if _ends_poll(page):
+                    return page
+                offset = page.next_offset
+            tail = self._tails.find(stream, offset) or self._tails.open(stream, offset)
+            if (buffered := await tail.read(offset)) is not None:
+                return buffered
+            await meter.charge_read()
+
+    async def close(self) -> None:
+        """End the watch and the live reads."""
+        await self._tails.close()
+        await self._watcher.close()
+
+
+def _ends_poll(page: Page) -> bool:
+    return any(page.bodies) or page.closed

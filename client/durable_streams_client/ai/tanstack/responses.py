@@ -1,0 +1,130 @@
+"""The writing of one response to a chat's stream."""
+
+import asyncio
+from collections.abc import Sequence
+from copy import copy
+from functools import partial
+from uuid import uuid4
+
+from durable_streams_client.ai.chats.answer_writer import ResponseWriter
+from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
+from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat
+from durable_streams_client.ai.tanstack.compaction import is_discardable
+from durable_streams_client.ai.tanstack.events import (
+    RESPONSE_ENDED,
+    TERMINAL_TYPES,
+    OpenItems,
+    WhitespaceBuffer,
+    confine_snapshot,
+    marker,
+    sanitize_event,
+    start_marker,
+    validate_event,
+)
+from durable_streams_client.ai.tanstack.input import (
+    count_event_values,
+)
+from durable_streams_client.ai.tanstack.transcript import LoadSize, Transcript
+from durable_streams_client.errors import (
+    ModelError,
+    OverloadedError,
+)
+from durable_streams_client.types import Offset, WriterLease
+
+
+class AgUiSink:
+    """The ``ResponseSink`` for AG-UI. It holds a producer lease on the chat's stream."""
+
+    def __init__(self, chat: Chat, writer: ResponseWriter) -> None:
+        response_id = uuid4().hex
+        self._open_items = OpenItems(chat.id)
+        self._open_items.observe(start_marker(response_id))
+        self.has_discardable_events = False
+        self._whitespace = WhitespaceBuffer()
+        self._earlier_messages: Sequence[Chunk] = ()
+        self._load_size = LoadSize()
+        self._expiry_text = writer.format_expiry()
+        self._report_failure = partial(writer.report_failure, chat.stream.path)
+        self._terminal: Chunk | None = None
+        """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
+        # Until the response has started, the final message must not disturb another response.
+        final_event = {**marker(RESPONSE_ENDED, response_id), "error": self._expiry_text}
+        lease = WriterLease(writer.lease_duration_s, encode_chunks([final_event]))
+        config = writer.producer_config(chat.meter.ticks_per_append)
+        self.producer = chat.stream.producer(response_id, config=config, lease=lease)
+        self._writer = ChunkWriter(self.producer)
+
+    async def acquire_lease(self) -> None:
+        """Wait briefly for the lease. Under backpressure, the producer itself would retry for an hour."""
+        try:
+            await asyncio.wait_for(self.producer.acquire_lease(), WRITE_TIMEOUT_S)
+        except TimeoutError:
+            raise OverloadedError("the cluster did not grant the response's lease", WRITE_TIMEOUT_S) from None
+
+    def set_context(self, transcript: Transcript, *, follows_question: bool) -> None:
+        """Set the state of the chat before the response, and whether the response starts an answer or continues one."""
+        self._earlier_messages = transcript.messages_before_answer
+        self._load_size = copy(transcript.load_size)
+        if follows_question:
+            self._open_items.expect_answer()
+
+    async def update_final_message(self) -> None:
+        """Make the expiry of the lease end all open items with an error."""
+        await self.producer.set_final_message(encode_chunks(self._open_items.error_events(self._expiry_text)))
+
+    async def append(self, chunk: Chunk) -> None:
+        """Write a chunk of the source."""
+        if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
+            return
+        chunk = sanitize_event(chunk)
+        validate_event(chunk)
+        self.has_discardable_events |= is_discardable(chunk)
+        if chunk.get("type") == "MESSAGES_SNAPSHOT":
+            chunk = confine_snapshot(chunk, self._earlier_messages)
+            self._charge_snapshot(chunk)
+        elif chunk.get("type") in ("RUN_ERROR", "SUBAGENT_ERROR"):  # Agent frameworks put an exception's text here.
+            chunk = {**chunk, "message": self._report_failure(ModelError(str(chunk.get("message"))))}
+        if self._terminal is not None:
+            await self._write(self._terminal)
+            self._terminal = None
+        if chunk.get("type") != "RUN_STARTED":
+            for event in self._open_items.missing_run_start():
+                await self._write(event)
+        if chunk.get("type") in TERMINAL_TYPES:
+            self._terminal = chunk
+        else:
+            await self._write(self._whitespace.apply(chunk))
+
+    async def finish(self) -> Offset:
+        """End a response whose source is exhausted."""
+        return await self._release(self._open_items.finish_events(self._terminal))
+
+    async def fail(self, text: str) -> Offset:
+        """End the response with an error message."""
+        return await self._release(self._open_items.error_events(text))
+
+    async def stop(self) -> Offset:
+        """End the response as cancelled."""
+        return await self._release(self._open_items.stop_events())
+
+    def _charge_snapshot(self, snapshot: Chunk) -> None:
+        """Fail the response if the chat is full. Each snapshot stores another copy of all that pages have sent."""
+        self._load_size.require_capacity()
+        self._load_size.size_bytes += len(encode_chunk(snapshot))
+        self._load_size.snapshot_value_count += count_event_values(snapshot)
+
+    async def _write(self, event: Chunk) -> None:
+        encode_chunk(event)  # An event that cannot be stored must fail before it starts or ends a part.
+        if self._open_items.observe(event):
+            # The final message must end a part before its start is stored, and until its end is stored. At worst it
+            # repeats an end event, which pages ignore.
+            await self.producer.flush()
+            await self.update_final_message()
+        await self._writer.write(event)
+
+    async def _release(self, events: Sequence[Chunk]) -> Offset:
+        if self._open_items.missing_run_start():
+            # A recreated stream would accept the first batch of a producer, but it rejects a change to the lease.
+            await self.update_final_message()
+        return (await self.producer.release_lease(*map(encode_chunk, events))).next_offset

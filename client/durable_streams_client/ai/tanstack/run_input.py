@@ -1,0 +1,101 @@
+"""Conversion of a TanStack AI chat to the input of an AG-UI agent. Performs no I/O."""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+from uuid import uuid4
+
+from durable_streams_client.ai.chats.chunks import Chunk
+from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chats.input import pick_allowed
+from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
+from durable_streams_client.ai.tanstack.events import AGENT_THREAD_ID
+
+
+def ag_ui_run_input(
+    chat_id: str,
+    body: Mapping[str, Any],
+    messages: Sequence[Mapping[str, Any]],
+    *,
+    tools: Iterable[Mapping[str, Any]] = (),
+) -> dict[str, Any]:
+    """Return the fields of a ``RunAgentInput``, for an agent framework such as pydantic-ai.
+
+    Each request gets a new thread ID, unless it replies to interrupts. An agent that stores its threads, as LangGraph
+    does, would otherwise add removed messages to the prompt, or those of another tenant's chat with the same ID.
+
+    Args:
+        chat_id: The chat ID, with which the thread ID starts.
+        body: The page's request. It supplies the approvals and the forwarded properties.
+        messages: The messages that ``ChatSessions`` passes to ``generate``.
+        tools: The definitions of the client tools, each with ``name``, ``description`` and ``parameters``. The page's
+            definitions are ignored, because a model treats them as the application's instructions.
+
+    Returns:
+        A JSON object with AG-UI's field names.
+
+    Raises:
+        UnsupportedPartError: An assistant's message has a file, which AG-UI cannot carry.
+    """
+    resume = [pick_allowed(entry, ("interruptId", "status"), ("payload",)) for entry in get_objects(body, "resume")]
+    interrupted_thread_id = _find_interrupted_thread(messages) if resume else ""
+    return {
+        "threadId": interrupted_thread_id or f"{chat_id}-{uuid4().hex}",
+        "runId": uuid4().hex,
+        "messages": [converted for message in messages for converted in _group_calls(_convert_message(message))],
+        "tools": [dict(tool) for tool in tools],
+        "resume": resume,
+        "forwardedProps": get_object(body, "data"),
+        "context": [],
+        "state": None,
+    }
+
+
+def _find_interrupted_thread(messages: Sequence[Chunk]) -> str:
+    """Return the thread of the latest interrupt after the last question, or an empty string."""
+    for message in reversed(messages):
+        if message["role"] == "user":  # A page chooses the metadata of a question.
+            break
+        if thread_id := get_text(get_object(message, "metadata"), AGENT_THREAD_ID):
+            return thread_id
+    return ""
+
+
+def _group_calls(messages: Iterable[Chunk]) -> list[Chunk]:
+    """Move each tool call to the assistant message before it. Providers require the results to follow that message."""
+    grouped: list[Chunk] = []
+    for message in messages:
+        if "toolCalls" in message and grouped and grouped[-1]["role"] == "assistant":
+            calls = [*grouped[-1].get("toolCalls", ()), *message["toolCalls"]]
+            grouped[-1] = {**grouped[-1], "toolCalls": calls}
+        else:
+            grouped.append(message)
+    return grouped
+
+
+def _convert_message(message: Chunk) -> Iterator[Chunk]:
+    """Yield one AG-UI message for a user's message, and one for each part of an assistant's message."""
+    if message["role"] == "user":
+        parts = [
+            {"type": "text", "text": part.get("content")} if part["type"] == "text" else part
+            for part in message["parts"]
+        ]
+        yield {"id": message["id"], "role": "user", "content": parts}
+        return
+    for index, part in enumerate(message["parts"]):
+        fields = {"id": f"{message['id']}-{index}" if index else message["id"], "role": message["role"]}
+        match part:
+            case {"type": "text", "content": text} | {"type": "structured-output", "raw": text}:
+                yield {**fields, "content": text}
+            case {"type": "thinking", "content": text}:
+                yield {**fields, "role": "reasoning", "content": text, "encryptedValue": part.get("signature")}
+            case {"type": "tool-call", "id": call_id, "name": name}:
+                # A call that was stopped has incomplete arguments and no input.
+                function = {"name": name, "arguments": json.dumps(part.get("input", {}), ensure_ascii=False)}
+                yield {**fields, "toolCalls": [{"id": call_id, "type": "function", "function": function}]}
+            case {"type": "tool-result", "toolCallId": call_id, "content": content}:
+                yield {**fields, "role": "tool", "toolCallId": call_id, "content": to_text(content)}
+            case {"type": part_type} if part_type in ATTACHMENT_TYPES:
+                raise unsupported_part_error(part, "AG-UI accepts no files in an assistant's message")
+            case _:
+                pass

@@ -1,0 +1,20 @@
+"""The validation that the chat backends of all frontends share."""
+
+from typing import Any
+
+import pytest
+
+from durable_streams_client.ai.chats import errors, json
+
+
+@pytest.mark.parametrize("result", [False, True, {"rowCount": 1}])
+def test_rejects_ambiguous_result_of_before_send(result: object) -> None:
+    with pytest.raises(TypeError, match="must return a Response"):
+        errors.to_refusal(result)
+
+
+def test_validation_encodes_one_message_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded: list[Any] = []
+    monkeypatch.setattr(json, "encode_chunk", encoded.append)
+    json.validate_messages([{"id": "a"}, {"id": "b"}], lambda _: True)
+    assert encoded == [{"messages": [{"id": "a"}]}, {"messages": [{"id": "b"}]}]

@@ -1,0 +1,101 @@
+"""Chats that other releases have stored. tests/client/js/chat_access.test.mjs has the same tests for TypeScript."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from durable_streams_client import Client
+from durable_streams_client.ai import ChatSessions, UIMessageStreams
+from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunks
+from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
+from tests.client.ai.apps import FakeResponse, wait_until_idle
+from tests.client.integrations.embedded import virtual_time_client
+from tests.support.chats import TENANT, Helper, read_prompt, send
+
+pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
+
+DIRECTORY = Path(__file__).parents[1] / "stored_chats"
+FIXTURES = {path.stem: json.loads(path.read_text()) for path in sorted(DIRECTORY.glob("python_*.json"))}
+NEWER = json.loads((DIRECTORY / "newer.json").read_text())
+ERROR_TEXT = "stored in format version 2"
+QUESTION = {"id": "next", "role": "user", "parts": [{"type": "data-note", "data": 1}]}
+
+
+def create_backend(client: Client, name: str) -> Helper:
+    return UIMessageStreams(client) if "ai_sdk" in name else ChatSessions(client)
+
+
+async def restore(client: Client, fixture: dict[str, Any]) -> None:
+    for stored in fixture["streams"]:
+        stream = client.stream(f"tenants/{TENANT}/{stored['path']}", content_type=JSON_TYPE)
+        await stream.create(metadata=stored["metadata"])
+        await stream.append(encode_chunks(stored["records"]), close=stored["closed"])
+
+
+@pytest.mark.parametrize("name", FIXTURES)
+async def test_loads_and_continues_stored_chat(name: str) -> None:
+    fixture = FIXTURES[name]
+    async with virtual_time_client() as client, create_backend(client, name) as chats:
+        await restore(client, fixture)
+        history = await chats.history_response("chat", tenant=TENANT)
+        assert json.loads(bytes(history.body))["messages"] == fixture["messages"]
+        assert await chats.removed_messages("chat", tenant=TENANT) == fixture["removedMessages"]
+        assert [chat["title"] for chat in await chats.list_chats(tenant=TENANT)] == [fixture["title"]]
+
+        stream = client.stream(chats.stream_path("chat", tenant=TENANT))
+        head = await stream.head()
+        answer = FakeResponse()
+        answer.emit({"choices": [{"index": 0, "delta": {"content": "Yes."}, "finish_reason": "stop"}]}, None)
+        await send(chats, "chat", "By train?", lambda _: answer)
+        await wait_until_idle()
+        assert (await chats.messages("chat", tenant=TENANT))[:-2] == fixture["messages"]
+        assert [message["content"] for message in (await read_prompt(chats, "chat"))[-2:]] == ["By train?", "Yes."]
+        assert FORMAT_VERSION in [record.get("formatVersion") for record in (await stream.read(head.offset)).json()]
+
+
+@pytest.mark.parametrize(("frontend", "kind"), [(frontend, kind) for frontend in NEWER for kind in NEWER[frontend]])
+async def test_refuses_newer_format_and_changes_nothing(frontend: str, kind: str) -> None:
+    async with virtual_time_client() as client, create_backend(client, frontend) as chats:
+        await restore(client, FIXTURES[f"python_{frontend}.v1"])
+        stream = client.stream(chats.stream_path("chat", tenant=TENANT), content_type=JSON_TYPE)
+        await stream.append(encode_chunks(NEWER[frontend][kind]))
+        before = [listed async for listed in client.list("tenants/")]
+
+        responses = [
+            await chats.history_response("chat", tenant=TENANT),
+            await chats.send_response("chat", {"messages": [QUESTION]}, lambda _: FakeResponse(), tenant=TENANT),
+        ]
+        if isinstance(chats, UIMessageStreams):
+            responses.append(await chats.resume_response("chat", tenant=TENANT))
+            responses.append(await chats.changes_response("chat", "", tenant=TENANT))
+        else:
+            responses.append(await chats.stop_response("chat", "r", tenant=TENANT))
+        for response in responses:
+            assert response.status_code == 503
+            assert ERROR_TEXT in bytes(response.body).decode()
+        with pytest.raises(ValueError, match=ERROR_TEXT):
+            await chats.update_messages("chat", lambda _: [], tenant=TENANT)
+        assert [listed async for listed in client.list("tenants/")] == before
+
+
+async def test_does_not_compact_response_after_newer_record() -> None:
+    async with virtual_time_client() as client, UIMessageStreams(client) as chats:
+        answer = FakeResponse()
+        await chats.send_response("chat", {"messages": [QUESTION]}, lambda _: answer, tenant=TENANT)
+        stream = client.stream(chats.stream_path("chat", tenant=TENANT), content_type=JSON_TYPE)
+        [record] = (await stream.read()).json()
+        result = await stream.append({**record, "formatVersion": FORMAT_VERSION + 1})
+        answer.emit({"type": "data-progress", "data": 1, "transient": True}, None)
+        await wait_until_idle()
+        assert (await stream.head()).offset == result.next_offset
+
+
+async def test_event_of_application_cannot_set_version() -> None:
+    async with virtual_time_client() as client, ChatSessions(client) as chats:
+        answer = FakeResponse()
+        answer.emit({"type": "CUSTOM", "name": "report", "value": 1, "formatVersion": FORMAT_VERSION + 1}, None)
+        await chats.send_response("chat", {"messages": [QUESTION]}, lambda _: answer, tenant=TENANT)
+        await wait_until_idle()
+        assert (await chats.messages("chat", tenant=TENANT))[0] == QUESTION
