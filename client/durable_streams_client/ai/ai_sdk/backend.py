@@ -2,13 +2,15 @@
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import cached_property, partial
+from http import HTTPStatus
 from types import TracebackType
 from typing import Any, Literal
 from uuid import UUID, uuid4, uuid5
 
+from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from durable_streams_client.ai.ai_sdk.changes import ChangePoller
@@ -16,12 +18,7 @@ from durable_streams_client.ai.ai_sdk.compaction import Compactor
 from durable_streams_client.ai.ai_sdk.direct_reads import location_response, start_copy, store_replay
 from durable_streams_client.ai.ai_sdk.interruptions import Message, is_pending_tool
 from durable_streams_client.ai.ai_sdk.log import MAX_COPIED_BYTES, Change, ChatLog
-from durable_streams_client.ai.ai_sdk.messages import (
-    ABORT_CHUNK,
-    error_chunk,
-    pick,
-    replay_chunks,
-)
+from durable_streams_client.ai.ai_sdk.messages import ABORT_CHUNK, error_chunk, pick, replay_chunks
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
 from durable_streams_client.ai.ai_sdk.requests import (
     append_question,
@@ -42,41 +39,59 @@ from durable_streams_client.ai.ai_sdk.responses import (
     read_to_end,
     stop_response,
 )
-from durable_streams_client.ai.chats.answer_writer import NO_STORE, resolve
-from durable_streams_client.ai.chats.backend import ChatBackend, Generate, route
-from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.chats.errors import RequestError, to_refusal
-from durable_streams_client.ai.chats.store import Chat, validate_client_tools
-from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, MeteredResponse, RequestMeter
+from durable_streams_client.ai.chats.answer_writer import resolve
+from durable_streams_client.ai.chats.backend import ChatBackend, OwnTenant
+from durable_streams_client.ai.chats.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
+from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, to_refusal
+from durable_streams_client.ai.chats.hooks import (
+    BeforeSend,
+    Generate,
+    GenerateContext,
+    Hooks,
+    Origin,
+    SendContext,
+    Status,
+)
+from durable_streams_client.ai.chats.json import read_json_object
+from durable_streams_client.ai.chats.routes import RouteContext, Routes
+from durable_streams_client.ai.chats.store import Chat
+from durable_streams_client.ai.chats.user_limits import MeteredResponse, RequestMeter
 from durable_streams_client.errors import ModelError, StreamNotFoundError
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.types import Offset
 
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
-OnFinish = Callable[[dict[str, Any], str, str], object]
-"""A function that takes the stored message, the response ID and the status. It may be asynchronous."""
 
 
-class UIMessageStreams(ChatBackend):
-    """Starlette or FastAPI handlers that store the chats of the AI SDK's ``useChat``.
+@dataclass(frozen=True, kw_only=True)
+class AiSdkFinishContext:
+    """What ``on_finish`` of ``AiSdkChats`` receives.
 
-    ::
+    Attributes:
+        message: The stored assistant message. After a continuation, it includes the earlier parts.
+        response_id: The ID of the response.
+        status: ``finished``, ``stopped`` or ``failed``.
+        chat_id: The chat ID.
+        tenant: The owner of the chat.
+        user: The user who has sent the request.
+    """
 
-        async with Client("127.0.0.1:4438") as client, UIMessageStreams(client) as chats: ...
+    message: dict[str, Any]
+    response_id: str
+    status: Status
+    chat_id: str
+    tenant: str
+    user: str
 
-        @app.post("/api/chat")
-        async def send(body: dict, user: User) -> Response:
-            return await chats.send_response(body.get("id"), body, generate, tenant=user)
 
-        @app.get("/api/chat/{id}/stream")
-        async def resume(id: str, user: User) -> Response:
-            return await chats.resume_response(id, tenant=user)
+class AiSdkChats(ChatBackend):
+    """The backend of the AI SDK's ``useChat``, versions 6 and 7, for Starlette or FastAPI.
 
-    The metadata of each assistant message has a ``responseId`` and a ``responseStatus``, which is ``streaming``,
-    ``finished``, ``stopped`` or ``failed``. Use the instance as an async context manager for the lifetime of the
-    application. Each handler responds with status 400 to invalid input, and with 413 to an exhausted quota.
+    Use the instance as an async context manager for the lifetime of the application::
 
-    Each tenant has separate limits for the methods that return a response. A request over a limit waits or gets 429.
+        @app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"])
+        async def chat(request: Request, user: str = Depends(authenticate)) -> Response:
+            return await chats.dispatch_request(request, generate, user=user)
     """
 
     _default_prefix = "chats"
@@ -87,76 +102,66 @@ class UIMessageStreams(ChatBackend):
 
     @cached_property
     def _poller(self) -> ChangePoller:
-        return ChangePoller(self._client)
+        return ChangePoller(self._watcher)
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await super().__aexit__(exc_type, exc, traceback)
         await self._compactor.close()
-        await self._poller.close()
 
-    @route
-    async def send_response(
+    async def dispatch_request(
         self,
-        chat_id: str,
-        body: Any,
+        request: Request,
         generate: Generate,
         *,
-        tenant: str,
+        user: str | None,
+        tenant: str | OwnTenant = OwnTenant.USER,
         client_tools: Collection[str] = (),
+        before_send: BeforeSend | None = None,
+        on_finish: Callable[[AiSdkFinishContext], object] | None = None,
         read_url: str | None = None,
-        before_send: Callable[[list[dict[str, Any]]], Awaitable[Response | None] | Response | None] | None = None,
-        on_finish: OnFinish | None = None,
+        sdk_version: Literal[6, 7] = 6,
     ) -> Response:
-        """Store the conversation that the page shows, and write the response in the background.
+        """Serve any request of a page. Route all ``GET``, ``POST`` and ``DELETE`` requests under one path to it.
 
-        The content of assistant messages comes from the store. A request removes only the messages that its page has
-        shown, or the message that it edits or regenerates and the later ones. They move to ``removed_messages``. A chat
-        has one response at a time, so this stops the one that is in flight.
+        The functions may be asynchronous. ``generate`` and ``on_finish`` run in the background, so they must not use a
+        resource that ends with the request, such as its database session.
 
         Args:
-            chat_id: The chat ID.
-            body: The JSON request of the AI SDK. One that has only the last ``message`` keeps the earlier ones.
-            generate: A function that takes the stored messages and returns UI message chunks: mappings, pydantic models
-                or SSE text. See ``ui_message_chunks``. It continues if the page disconnects.
-            tenant: The owner of the chat.
+            request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
+            generate: A function that takes a ``GenerateContext``, and returns an async iterable of UI message chunks:
+                mappings, pydantic models or SSE text. See ``ui_message_chunks``.
+            user: The ID of the signed-in user, to whom the limits apply. Without one, the request gets status 401.
+            tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
+                omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
             client_tools: The names of the tools whose results a page may supply.
-            read_url: Only for ``@durable-streams/aisdk-transport``: the base URL at which pages read streams, such as
-                ``https://example.com/v1/stream`` or the mount point of a ``ReadProxy``.
-            before_send: A function that checks a valid request before anything is stored or stopped. It takes the new
-                and changed user messages, and may be asynchronous. To refuse the request, it returns the response.
-            on_finish: A function that takes the stored message, the response ID and the status when the response has
-                ended. It may be asynchronous. It is not called if this process crashes or the chat is deleted first.
+            before_send: A function that takes a ``SendContext`` before anything is stored or stopped. To refuse the
+                request, it returns the response for the page.
+            on_finish: A function that takes an ``AiSdkFinishContext`` when a response has ended. It is not called
+                if this process crashes or the chat is deleted first.
+            read_url: The base URL at which pages read answers directly, such as ``https://example.com/v1/stream`` or
+                the mount point of a ``ReadProxy``.
+            sdk_version: The lowest major version of ``ai`` among the pages. Only with 7 can a replay restore a tool
+                call's ``approval.approved`` and ``approval.reason``.
 
         Returns:
-            The UI message stream, or with ``read_url`` its URL in the ``Location`` header. The status is 409 if the
-            request conflicts with a change from another tab or the backend, and 413 if it or the chat is too large.
+            The response. Invalid input gets status 400, a conflict 409, an exhausted quota or an oversized message 413,
+            a user's excess requests 429, and an unavailable cluster 503.
 
         Raises:
-            DurableStreamError: The chat could not be read or written.
+            TypeError: The route has no parameter ``path``, or ``tenant`` is given but empty.
+            DurableStreamError: The cluster has refused the backend, for example because its token lacks a scope.
         """
-        validate_client_tools(client_tools)
-        async with self._limits.admit(tenant, WRITE_COST_S) as meter:
-            meter.reserve_answer()
-            await meter.charge_upload(body)
-            request = await meter.to_thread(parse_request, body)
-
-            log = await self._read_log(self._store.open(tenant, chat_id, meter))
-            await meter.finish_loading()
-
-            async def change(response_id: str) -> list[Message]:
-                return await meter.to_thread(apply_request, log.transcript, request, response_id, client_tools)
-
-            if before_send is not None:
-                new_messages = await meter.to_thread(find_new_messages, log.transcript, await change(uuid4().hex))
-                refusal = to_refusal(await resolve(before_send(new_messages)))
-                if refusal is not None:
-                    return refusal
-            message, _ = await self._start_response(log, change, generate, on_finish)
-            if read_url is not None:
-                return location_response(read_url, log.chat.child(message["metadata"]["responseId"]))
-            return EventStreamResponse(meter, follow_response(self._writer, self._compactor, log.chat, message))
+        hooks = Hooks(generate, client_tools, before_send, on_finish)
+        routes: Routes = {
+            "POST /": partial(self._send, hooks, read_url),
+            "GET /:id": self._load_history,
+            "GET /:id/stream": partial(self._resume, read_url, sdk_version),
+            "POST /:id/stop": self._stop,
+            "GET /:id/changes": self._serve_changes,
+        }
+        return await self._dispatch(request, routes, user, tenant)
 
     async def send(
         self, chat_id: str, text: str, generate: Generate, *, tenant: str, message_id: str | None = None
@@ -166,7 +171,7 @@ class UIMessageStreams(ChatBackend):
         Args:
             chat_id: The chat ID.
             text: The text of the message.
-            generate: As for ``send_response``.
+            generate: As for ``dispatch_request``.
             tenant: The owner of the chat.
             message_id: The ID of the message. A retry with the same ID regenerates the answer. Defaults to a random ID.
 
@@ -190,7 +195,8 @@ class UIMessageStreams(ChatBackend):
             }
             return await asyncio.to_thread(apply_request, log.transcript, request, response_id, ())
 
-        message, writing = await self._start_response(log, change, generate)
+        origin = Origin(chat_id=chat_id, tenant=tenant, user=tenant, body={}, request=None)
+        message, writing = await self._start_response(log, change, Hooks(generate), origin)
         builder = await read_to_end(log.chat, message)
         terminal = builder.terminal or ABORT_CHUNK
         if terminal["type"] == "error":
@@ -198,27 +204,6 @@ class UIMessageStreams(ChatBackend):
         if terminal["type"] == "abort" and await asyncio.shield(writing):  # The writer itself has ended the response.
             raise ModelError("the response was interrupted by a shutdown or by its source")
         return repair_surrogates(builder.message)
-
-    @route
-    async def history_response(self, chat_id: str, after: str = "", *, tenant: str) -> Response:
-        """Return the messages of a page, which must then resume.
-
-        Args:
-            chat_id: The chat ID.
-            after: The request's query parameter ``after``. With it, ``createChat`` downloads only what has changed.
-            tenant: The owner of the chat.
-
-        Returns:
-            A JSON object with ``messages``, and further fields for ``createChat``. A chat that does not exist has no
-            messages.
-
-        Raises:
-            DurableStreamError: The chat could not be read.
-        """
-        async with self._limits.admit(tenant, READ_COST_S) as meter:
-            log = await self._read_log(self._store.open(tenant, chat_id, meter))
-            history = await meter.to_thread(_encode_history, log, after)
-            return MeteredResponse(meter, history, 200, NO_STORE, "application/json")
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat.
@@ -281,97 +266,72 @@ class UIMessageStreams(ChatBackend):
 
         await log.update(change)
 
-    @route
-    async def resume_response(
-        self, chat_id: str, *, tenant: str, read_url: str | None = None, sdk_version: Literal[6, 7] = 6
-    ) -> Response:
-        """Replay the newest assistant message, and follow its response if that is in flight.
+    async def _send(self, hooks: Hooks[AiSdkFinishContext], read_url: str | None, context: RouteContext) -> Response:
+        meter = context.meter
+        self._require_open()
+        meter.reserve_answer()
+        body = await read_json_object(context.request, meter)
+        chat = self._store.open(context.tenant, body.get("id"), meter)
+        parsed = await meter.to_thread(parse_request, body)
+        log = await self._read_log(chat)
+        await meter.finish_loading()
 
-        The request does not say what the page has, so a finished message is replayed too. It replaces the page's copy,
-        and does not execute tools that have a result.
+        async def change(response_id: str) -> list[Message]:
+            return await meter.to_thread(apply_request, log.transcript, parsed, response_id, hooks.client_tools)
 
-        Args:
-            chat_id: The chat ID.
-            tenant: The owner of the chat.
-            read_url: As for ``send_response``.
-            sdk_version: The lowest major version of ``ai`` among the pages. Only with 7 can the replay restore a tool
-                call's ``approval.approved`` and ``approval.reason``.
+        origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)
+        if hooks.before_send is not None:
+            new_messages = await meter.to_thread(find_new_messages, log.transcript, await change(uuid4().hex))
+            refusal = to_refusal(await resolve(hooks.before_send(SendContext(new_messages=new_messages, **origin))))
+            if refusal is not None:
+                return refusal
+        message, _ = await self._start_response(log, change, hooks, origin)
+        if read_url is not None:
+            return location_response(read_url, chat.child(message["metadata"]["responseId"]))
+        return EventStreamResponse(meter, follow_response(self._writer, self._compactor, chat, message))
 
-        Returns:
-            A response like that of ``send_response``, or status 204 unless the last message is an assistant's.
+    async def _load_history(self, context: RouteContext) -> Response:
+        log = await self._read_log(self._open_chat(context))
+        history = await context.meter.to_thread(_encode_history, log, context.query("after"))
+        return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
-        Raises:
-            DurableStreamError: The chat could not be read.
-        """
-        async with self._limits.admit(tenant, READ_COST_S) as meter:
-            chat = self._store.open(tenant, chat_id, meter)
-            log = await self._read_log(chat)
-            messages = log.transcript.messages
-            if not messages or messages[-1]["role"] != "assistant":
-                return Response(None, 204, NO_STORE)
-            message = log.transcript.extended_message
-            if message is None or not log.is_streaming:
-                return await self._replay_last_message(log, meter, read_url, sdk_version)
-            replay = list(replay_chunks(message, sdk_version))
-            follow = partial(follow_response, self._writer, self._compactor, chat, message, replay)
-            if read_url is None:
-                return EventStreamResponse(meter, follow())
-            if not message["parts"]:
-                return location_response(read_url, chat.child(log.transcript.newest_id))
-            # The official transport reads only one stream, and that of a continuation lacks the earlier parts.
-            meter.reserve_answer()
-            encoded = await meter.to_thread(encode_chunk, messages[-1])
-            await meter.begin_write(len(encoded))
-            return location_response(read_url, await start_copy(self._writer, chat, message, follow))
+    async def _resume(self, read_url: str | None, sdk_version: int, context: RouteContext) -> Response:
+        """Replay the newest assistant message, even if it has finished. The request does not say what the page has."""
+        meter = context.meter
+        chat = self._open_chat(context)
+        log = await self._read_log(chat)
+        messages = log.transcript.messages
+        if not messages or messages[-1]["role"] != "assistant":
+            return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
+        message = log.transcript.extended_message
+        if message is None or not log.is_streaming:
+            return await self._replay_last_message(log, meter, read_url, sdk_version)
+        replay = list(replay_chunks(message, sdk_version))
+        follow = partial(follow_response, self._writer, self._compactor, chat, message, replay)
+        if read_url is None:
+            return EventStreamResponse(meter, follow())
+        if not message["parts"]:
+            return location_response(read_url, chat.child(log.transcript.newest_id))
+        # The official transport reads only one stream, and that of a continuation lacks the earlier parts.
+        meter.reserve_answer()
+        encoded = await meter.to_thread(encode_chunk, messages[-1])
+        await meter.begin_write(len(encoded))
+        return location_response(read_url, await start_copy(self._writer, chat, message, follow))
 
-    @route
-    async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
-        """Stop one response for all readers, regardless of which process writes it.
+    async def _stop(self, context: RouteContext) -> Response:
+        chat = self._open_chat(context)
+        response_id = context.query("response_id")
+        if not _RESPONSE_ID.fullmatch(response_id):
+            raise RequestError("response_id must be the metadata.responseId of an assistant message")
+        await stop_response(self._writer, chat, response_id)
+        return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
-        Args:
-            chat_id: The chat ID.
-            response_id: The ``metadata.responseId`` of the assistant message. A page has it before the first token.
-            tenant: The owner of the chat.
-
-        Returns:
-            An empty response with status 204, even if the response has already ended.
-
-        Raises:
-            DurableStreamError: The response's stream could not be closed.
-        """
-        async with self._limits.admit(tenant, WRITE_COST_S) as meter:
-            chat = self._store.open(tenant, chat_id, meter)
-            if not (isinstance(response_id, str) and _RESPONSE_ID.fullmatch(response_id)):
-                raise RequestError("the response ID must be the metadata.responseId of an assistant message")
-            await stop_response(self._writer, chat, response_id)
-        return Response(None, 204, NO_STORE)
-
-    @route
-    async def changes_response(self, chat_id: str, after: str, *, tenant: str, timeout_s: float = 15.0) -> Response:
-        """Wait for a chat's next change. The JavaScript function ``createChat`` polls this route.
-
-        All polls share one watch of the cluster, for which the client's token needs the scope ``list:tenants/``.
-
-        Args:
-            chat_id: The chat ID.
-            after: The ID of the newest response or update that the page has, or an empty string.
-            tenant: The owner of the chat.
-            timeout_s: The longest wait, in seconds. A web server's graceful shutdown waits for open polls, so choose
-                less than its timeout. ``createChat`` gives up after 60 seconds.
-
-        Returns:
-            The JSON object ``{"responseId": ID}`` with the ID of the newest response or update, or an empty string.
-
-        Raises:
-            DurableStreamError: The chat could not be read, or the cluster has refused the watch.
-        """
-        newest = after
-        async with self._limits.admit(tenant, READ_COST_S) as meter:
-            chat = self._store.open(tenant, chat_id, meter)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    newest = await self._poller.wait_for_change(chat, after, meter)
-        return JSONResponse({"responseId": newest}, headers=NO_STORE)
+    async def _serve_changes(self, context: RouteContext) -> Response:
+        """Respond with the ID of the newest response or update once it differs from ``after``."""
+        newest_id = context.query("after")
+        async with self._long_poll():
+            newest_id = await self._poller.wait_for_change(self._open_chat(context), newest_id, context.meter)
+        return JSONResponse({"responseId": newest_id}, headers=NO_STORE)
 
     async def _read_log(self, chat: Chat) -> ChatLog:
         log = ChatLog(chat, self._writer, self._compactor)
@@ -379,7 +339,7 @@ class UIMessageStreams(ChatBackend):
         return log
 
     async def _start_response(
-        self, log: ChatLog, change: Change, generate: Generate, on_finish: OnFinish | None = None
+        self, log: ChatLog, change: Change, hooks: Hooks[AiSdkFinishContext], origin: Origin
     ) -> tuple[Message, "asyncio.Task[Offset]"]:
         """Store a request. Return the message that its response extends, and the task that writes the response."""
         chat = log.chat
@@ -389,10 +349,11 @@ class UIMessageStreams(ChatBackend):
         path = chat.child(response_id).path
 
         async def call_model() -> AsyncIterable[Any]:
-            return generate(await chat.meter.to_thread(model_messages, messages))
+            prompt = await chat.meter.to_thread(model_messages, messages)
+            return await resolve(hooks.generate(GenerateContext(messages=prompt, **origin)))
 
         sink = UIMessageSink(producer, partial(self._writer.report_failure, path))
-        finalize = partial(self._finalize, chat, message, sink.meter, on_finish)
+        finalize = partial(self._finalize, chat, message, sink.meter, hooks.on_finish, origin)
         writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
         chat.meter.hold_until_done(writing)
         if ttl_s:
@@ -401,7 +362,12 @@ class UIMessageStreams(ChatBackend):
         return message, writing
 
     async def _finalize(
-        self, chat: Chat, message: Message, progress: ResponseMeter, on_finish: OnFinish | None
+        self,
+        chat: Chat,
+        message: Message,
+        progress: ResponseMeter,
+        on_finish: Callable[[AiSdkFinishContext], object] | None,
+        origin: Origin,
     ) -> None:
         """Compact a response, and pass it to the application. Only the store knows which chunks preceded a stop."""
         if on_finish is None and not progress.has_progress:
@@ -414,7 +380,15 @@ class UIMessageStreams(ChatBackend):
         if on_finish is None:
             return
         stored = repair_surrogates(builder.message)
-        await resolve(on_finish(stored, stored["metadata"]["responseId"], stored["metadata"]["responseStatus"]))
+        context = AiSdkFinishContext(
+            message=stored,
+            response_id=stored["metadata"]["responseId"],
+            status=stored["metadata"]["responseStatus"],
+            chat_id=chat.id,
+            tenant=origin["tenant"],
+            user=origin["user"],
+        )
+        await resolve(on_finish(context))
 
     async def _replay_last_message(
         self, log: ChatLog, meter: RequestMeter, read_url: str | None, sdk_version: int

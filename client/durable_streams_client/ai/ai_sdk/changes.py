@@ -9,7 +9,6 @@ from durable_streams_client.ai.chats.format_version import require_supported_for
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
-from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL
 from durable_streams_client.streams.stream import Stream
@@ -32,8 +31,8 @@ class ChangePoller:
     A record can take megabytes, so its IDs are cached. The poll of an unchanged chat without a TTL costs one ``head``.
     """
 
-    def __init__(self, client: Client) -> None:
-        self._watcher = ChatWatcher(client)
+    def __init__(self, watcher: ChatWatcher) -> None:
+        self._watcher = watcher
         self._tails: OrderedDict[str, _Tail] = OrderedDict()
         """An LRU cache by path. A stream that is created again never repeats an offset."""
 
@@ -48,10 +47,6 @@ class ChangePoller:
                     async with asyncio.timeout(renewal_interval_s):
                         await waiter.wait()
                 await meter.charge_read()
-
-    async def close(self) -> None:
-        """End the watch."""
-        await self._watcher.close()
 
     async def _check(self, chat: Chat, meter: RequestMeter) -> tuple[str, float | None]:
         """Renew a chat's TTL. Return the ID of its newest record, and the seconds until the next renewal, if any."""

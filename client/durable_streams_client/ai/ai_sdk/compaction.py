@@ -3,12 +3,10 @@
 import asyncio
 import contextlib
 
-from durable_streams_client.ai.ai_sdk.messages import (
-    UIMessageBuilder,
-)
+from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder
 from durable_streams_client.ai.ai_sdk.transcript import encode_compaction
 from durable_streams_client.ai.chats.format_version import has_supported_format
-from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat
+from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.errors import (
     DurableStreamError,
 )
@@ -34,7 +32,7 @@ class Compactor:
             return
         response_id = builder.initial["metadata"]["responseId"]
         with contextlib.suppress(DurableStreamError):
-            page = await chat.stream.read(tail=1, timeout_s=WRITE_TIMEOUT_S)
+            page = await chat.stream.read(tail=1, timeout_s=OPTIONAL_TIMEOUT_S)
             records = await chat.meter.to_thread(page.json)
             last = records[-1] if records else {}
             if not has_supported_format(last):
@@ -44,7 +42,7 @@ class Compactor:
             record = await chat.meter.to_thread(
                 encode_compaction, last, builder.initial, builder.message, builder.terminal
             )
-            await chat.stream.append(record, if_match=page.next_offset, timeout_s=WRITE_TIMEOUT_S)
+            await chat.stream.append(record, if_match=page.next_offset, timeout_s=OPTIONAL_TIMEOUT_S)
             deletion = asyncio.create_task(self._delete_later(chat.child(response_id)))
             self._deletions.add(deletion)
             deletion.add_done_callback(self._deletions.discard)
@@ -58,4 +56,4 @@ class Compactor:
     async def _delete_later(self, response: Stream) -> None:
         await asyncio.sleep(READ_GRACE_MS / 1000)
         with contextlib.suppress(DurableStreamError):
-            await response.delete(timeout_s=WRITE_TIMEOUT_S)
+            await response.delete(timeout_s=OPTIONAL_TIMEOUT_S)

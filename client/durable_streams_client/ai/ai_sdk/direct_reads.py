@@ -13,9 +13,10 @@ from starlette.responses import JSONResponse, Response
 
 from durable_streams_client.ai.ai_sdk.interruptions import Message
 from durable_streams_client.ai.ai_sdk.responses import UIMessageSink, create_response
-from durable_streams_client.ai.chats.answer_writer import NO_STORE, OpenSource, ResponseWriter
+from durable_streams_client.ai.chats.answer_writer import OpenSource, ResponseWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunks
-from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat, retry_write
+from durable_streams_client.ai.chats.errors import NO_STORE
+from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.errors import (
     DurableStreamError,
     StreamNotFoundError,
@@ -35,7 +36,7 @@ async def store_replay(chat: Chat, replay_id: str, replay: Sequence[Chunk]) -> S
     """Store a complete replay that fits into one append, unless its stream exists."""
     stream = chat.child(replay_id)
     body = encode_chunks(replay)
-    await retry_write(lambda: stream.create(ttl_s=REPLAY_TTL_S, body=body, closed=True, timeout_s=WRITE_TIMEOUT_S))
+    await chat.retry_write(lambda: stream.create(ttl_s=REPLAY_TTL_S, body=body, closed=True))
     await _confirm_replay(chat, stream)
     return stream
 
@@ -43,8 +44,7 @@ async def store_replay(chat: Chat, replay_id: str, replay: Sequence[Chunk]) -> S
 async def start_copy(writer: ResponseWriter, chat: Chat, message: Message, open_source: OpenSource) -> Stream:
     """Write a replay to a temporary stream in the background, and return that stream."""
     copy_id = uuid4().hex
-    copy = chat.child(copy_id)
-    await create_response(writer, copy, message, REPLAY_TTL_S)
+    copy = await create_response(writer, chat, copy_id, message, REPLAY_TTL_S)
     with ExitStack() as cleanup:
         config = writer.producer_config(chat.meter.ticks_per_append)
         producer = copy.producer(config=config)  # It renews the lease during the confirmation.
@@ -63,5 +63,5 @@ async def _confirm_replay(chat: Chat, replay: Stream) -> None:
         await chat.stream.head()
     except StreamNotFoundError:
         with suppress(DurableStreamError):
-            await replay.delete(timeout_s=WRITE_TIMEOUT_S)
+            await replay.delete(timeout_s=OPTIONAL_TIMEOUT_S)
         raise

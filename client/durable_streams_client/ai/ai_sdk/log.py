@@ -27,7 +27,7 @@ from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.format_version import require_supported_format
 from durable_streams_client.ai.chats.json import MAX_CHAT_BYTES, is_same
-from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat, retry_write
+from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.errors import (
     DurableStreamError,
     OffsetMismatchError,
@@ -39,10 +39,6 @@ from durable_streams_client.types import START, Page
 MAX_COPIED_BYTES = 256 * 1024
 """The size of the largest result that is copied to the log. A larger one might not fit into an append."""
 MAX_COMMIT_ATTEMPTS = 20
-RESPONSE_TTL_MARGIN_S = 60
-"""The time by which a response outlives its chat's log. The two are not renewed at the same moment."""
-MAX_TTL_S = 10 * 365 * 24 * 3600
-"""The longest TTL that the cluster accepts."""
 
 Change = Callable[[str], Awaitable[list[Message]]]
 """A function that takes the ID of a record and returns the conversation. It is called again if the chat changes."""
@@ -110,10 +106,8 @@ class ChatLog:
             await self.chat.meter.begin_write(len(record))
             if await self._prepare_commit():
                 ttl_s = (await self.chat.stream.head()).ttl_s  # The setting may have changed since the chat's creation.
-                response_ttl_s = min(ttl_s + RESPONSE_TTL_MARGIN_S, MAX_TTL_S) if ttl_s else None
-                response = self.chat.child(response_id)
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
-                await create_response(self._writer, response, messages[-1], response_ttl_s)
+                response = await create_response(self._writer, self.chat, response_id, messages[-1], child_ttl_s(ttl_s))
                 with contextlib.ExitStack() as cleanup:
                     config = self._writer.producer_config(self.chat.meter.ticks_per_append)
                     producer = response.producer(config=config)  # It renews the lease during the commit.
@@ -190,10 +184,10 @@ class ChatLog:
 
         async def append() -> None:
             with contextlib.suppress(OffsetMismatchError):  # An earlier attempt may have been committed.
-                await self.chat.stream.append(record, if_match=self._tail, timeout_s=WRITE_TIMEOUT_S)
+                await self.chat.stream.append(record, if_match=self._tail)
 
         try:
-            await retry_write(append)
+            await self.chat.retry_write(append)
         except DurableStreamError as error:
             if not error.maybe_applied:
                 await self._discard_response(response_id)
@@ -206,7 +200,7 @@ class ChatLog:
 
     async def _discard_response(self, response_id: str) -> None:
         with contextlib.suppress(DurableStreamError):
-            await self.chat.child(response_id).delete(timeout_s=WRITE_TIMEOUT_S)
+            await self.chat.child(response_id).delete(timeout_s=OPTIONAL_TIMEOUT_S)
 
     async def _read_records(self) -> bool:
         """Apply the new records, and return whether there were any."""

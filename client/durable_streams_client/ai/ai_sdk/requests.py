@@ -27,13 +27,11 @@ from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_text
 from durable_streams_client.ai.chats.input import (
-    count_values,
     pick_allowed,
     pick_metadata,
     require_capacity,
     validate_chat_value_count,
     validate_file_url,
-    validate_value_count,
 )
 from durable_streams_client.ai.chats.json import is_same, validate_messages
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
@@ -46,21 +44,19 @@ UNSHOWN_TEXT = (
 REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again."
 
 
-def parse_request(body: Any) -> Chunk:
+def parse_request(body: Chunk) -> Chunk:
     """Return a request of the AI SDK, with a lone ``message`` as its ``messages``.
 
     Raises:
         RequestError: The request is invalid.
     """
-    validate_value_count(count_values(body))
-    if isinstance(body, dict) and "message" in body:
+    if "message" in body:
         body = {"messages": [body["message"]], **body}
     validate_change(body, _is_message)
     for name in ("messageId", "answerId", "lastResponseId"):
         if not isinstance(body.get(name), str | None):
             raise RequestError(f'"{name}" must be a string')
-    request: Chunk = body
-    return request
+    return body
 
 
 def _is_message(value: Any) -> bool:

@@ -26,7 +26,7 @@ from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.download import send_in_parts
 from durable_streams_client.ai.chats.json import MAX_DEPTH, exceeds_depth
-from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat, retry_write
+from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -58,11 +58,15 @@ RESERVED_METADATA = ("responseId", "responseStatus")
 DONE_EVENT = b"data: [DONE]\n\n"
 
 
-async def create_response(writer: ResponseWriter, stream: Stream, message: Message, ttl_s: int | None) -> None:
+async def create_response(
+    writer: ResponseWriter, chat: Chat, response_id: str, message: Message, ttl_s: int | None
+) -> Stream:
     """Create the stream of a response that extends ``message``. The expiry of its lease ends it with an error."""
     lease = WriterLease(writer.lease_duration_s, encode_chunks(end_chunks(error_chunk(writer.format_expiry()))))
     body = encode_chunks([start_chunk(message)])
-    await retry_write(lambda: stream.create(ttl_s=ttl_s, body=body, lease=lease, timeout_s=WRITE_TIMEOUT_S))
+    stream = chat.child(response_id)
+    await chat.retry_write(lambda: stream.create(ttl_s=ttl_s, body=body, lease=lease))
+    return stream
 
 
 async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) -> None:
@@ -72,12 +76,12 @@ async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) ->
     async def close() -> None:
         with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
             try:
-                await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=WRITE_TIMEOUT_S)
+                await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=OPTIONAL_TIMEOUT_S)
             except (OverloadedError, QuotaExceededError, StreamFullError):
                 # A stop must work even if nothing more can be stored.
-                await response.close(timeout_s=WRITE_TIMEOUT_S)
+                await response.close()
 
-    await retry_write(close)
+    await chat.retry_write(close)
     writer.notify_stopped(response.path, response_id)
 
 

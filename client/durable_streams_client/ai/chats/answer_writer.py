@@ -9,8 +9,8 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import aclosing, suppress
 from typing import Any, Protocol, TypeVar, cast
 
 from durable_streams_client.ai.chats.chunks import Chunk, ResponseSource, iter_chunks
@@ -43,7 +43,6 @@ A source with a backlog never suspends, so it would otherwise block the appends 
 """
 DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
-NO_STORE = {"Cache-Control": "no-store"}
 
 T = TypeVar("T")
 OpenSource = Callable[[], ResponseSource]
@@ -104,21 +103,30 @@ class ResponseWriter:
         self._drain_timeout_s = drain_timeout_s
         self.lease_duration_s = lease_duration_s
         self.format_error = format_error
-        self._is_shutting_down = False
-        self._tasks: set[asyncio.Task[Offset]] = set()
+        self.is_shutting_down = False
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._stop_events: dict[tuple[str, str], asyncio.Event] = {}
         """An event for each response in flight, by path and ID. It is set when this process stops the response."""
 
     async def close(self) -> None:
         """Wait for the responses in flight, and stop those that outlast the drain timeout."""
-        self._is_shutting_down = True
+        self.is_shutting_down = True
         # The first cancellation stops a response. The second abandons it to its lease, if the cluster is unreachable.
         for timeout_s in (self._drain_timeout_s, self.lease_duration_s):
-            if self._tasks:
-                await asyncio.wait(self._tasks, timeout=timeout_s)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    while self._tasks:  # A request that is in progress can start another response.
+                        await asyncio.wait(self._tasks)
             for task in self._tasks:
                 task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def run_in_background(self, work: Coroutine[Any, Any, T], name: str) -> "asyncio.Task[T]":
+        """Start a task for which a shutdown waits."""
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def producer_config(self, ticks_per_append: int) -> ProducerConfig:
         """Return the configuration of a response's producer."""
@@ -162,15 +170,13 @@ class ResponseWriter:
                 log.exception("failed to finalize model response", extra={"fields": {"stream": path}})
 
         def on_done(task: "asyncio.Task[Offset]") -> None:
-            self._tasks.discard(task)
             del self._stop_events[path, response_id]
             sink.producer.abort()  # If the lease is still held, it now expires and ends the response.
             if not task.cancelled() and (error := task.exception()) is not None:
                 log.error("failed to store model response", exc_info=error, extra={"fields": {"stream": path}})
 
         stopped = self._stop_events[path, response_id] = asyncio.Event()
-        task = asyncio.create_task(run(), name=f"response {path}")
-        self._tasks.add(task)
+        task = self.run_in_background(run(), f"response {path}")
         task.add_done_callback(on_done)
         return task
 
@@ -191,7 +197,7 @@ class ResponseWriter:
         offset = await self._write(path, open_source, sink, stopped)
         if not offset:
             await asyncio.gather(*(call.abort() for call in calls))
-        elif self._is_shutting_down:
+        elif self.is_shutting_down:
             await asyncio.gather(*(call.abort() for call in calls if not call.is_resumable))
         return offset
 

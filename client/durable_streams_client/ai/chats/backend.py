@@ -1,65 +1,46 @@
-"""The interface and the common code of the chat backends for all frontends."""
+"""The part of a chat backend that does not depend on the frontend: dispatch, long polls, the list and shutdown."""
 
-import functools
-import math
-from abc import ABC, abstractmethod
-from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Coroutine
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from enum import Enum
+from http import HTTPStatus
 from types import TracebackType
-from typing import Any, ParamSpec, Self
+from typing import Any, Self
 
-from starlette.responses import PlainTextResponse, Response
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
 
 from durable_streams_client.ai.chats.answer_writer import (
     DRAIN_TIMEOUT_S,
     FLUSH_INTERVAL_S,
     LEASE_DURATION_S,
-    NO_STORE,
     ResponseWriter,
     format_default_error,
 )
-from durable_streams_client.ai.chats.errors import RequestError, UserLimitError
-from durable_streams_client.ai.chats.store import ChatStore, ChatSummary
-from durable_streams_client.ai.chats.user_limits import WRITE_COST_S, ChatLimits
+from durable_streams_client.ai.chats.chunks import encode_chunks, repair_surrogates
+from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, UserLimitError, to_error_response
+from durable_streams_client.ai.chats.routes import RouteContext, Routes, find_route
+from durable_streams_client.ai.chats.store import Chat, ChatStore, ChatSummary
+from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits
+from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
-    OverloadedError,
-    QuotaExceededError,
-    ResultTooLargeError,
-    StreamFullError,
-    StreamNotFoundError,
-    TooLargeError,
+    DurableStreamError,
 )
 
-P = ParamSpec("P")
-Generate = Callable[[list[dict[str, Any]]], AsyncIterable[Any]]
-"""A function that takes a chat's messages and returns the chunks of the response."""
+POLL_TIMEOUT_S = 15.0
+"""The longest wait of a long poll. The next poll authenticates the user again."""
 
 
-def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[Any, Any, Response]]:
-    """Decorate a handler, so that the errors that a user can cause become 4xx responses."""
+class OwnTenant(Enum):
+    """The default of ``tenant``. It is not None, so that a login without a tenant is an error."""
 
-    @functools.wraps(handler)
-    async def handle(*args: P.args, **kwargs: P.kwargs) -> Response:
-        try:
-            return await handler(*args, **kwargs)
-        except RequestError as error:
-            return PlainTextResponse(str(error), error.status, NO_STORE)
-        except UserLimitError as error:
-            return PlainTextResponse(str(error), 429, {**NO_STORE, "Retry-After": "1"})
-        except StreamNotFoundError:
-            return PlainTextResponse("The chat was deleted.", 409, NO_STORE)
-        except (TooLargeError, ResultTooLargeError, StreamFullError):
-            return PlainTextResponse("The message or the chat is too large.", 413, NO_STORE)
-        except QuotaExceededError:
-            return PlainTextResponse("The storage quota is exhausted.", 413, NO_STORE)
-        except OverloadedError as error:
-            headers = {**NO_STORE, "Retry-After": str(math.ceil(error.retry_after_s))}
-            return PlainTextResponse("The server is overloaded, or a rate limit is exceeded.", 429, headers)
-
-    return handle
+    USER = "user"
 
 
-class ChatBackend(ABC):
+class ChatBackend:
     """The stored chats of all tenants, for one frontend. Any process of the application can serve any request."""
 
     _default_prefix: str
@@ -79,8 +60,8 @@ class ChatBackend(ABC):
 
         Args:
             client: The client for the cluster.
-            prefix: A chat's stream is ``tenants/TENANT/PREFIX/CHAT_ID``. Defaults to ``chats`` for
-                ``UIMessageStreams``, and to ``sessions`` for ``ChatSessions``.
+            prefix: A chat's stream is ``tenants/TENANT/PREFIX/CHAT_ID``. Defaults to ``chats`` for ``AiSdkChats``,
+                and to ``sessions`` for ``TanStackChats``, as in TypeScript.
             ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
             flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
                 token and all chunks other than deltas are sent at once. With 0, every delta is.
@@ -92,10 +73,11 @@ class ChatBackend(ABC):
                 source yields an error event, the function receives its text as a ``ModelError``.
         """
         self._writer = ResponseWriter(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
-        self._client = client
         self._store = ChatStore(client, prefix or self._default_prefix, ttl_s)
         self._ttl_s = ttl_s
         self._limits = ChatLimits()
+        self._watcher = ChatWatcher(client)
+        self._polls: set[asyncio.Timeout] = set()
 
     async def __aenter__(self) -> Self:
         return self
@@ -103,56 +85,11 @@ class ChatBackend(ABC):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        for poll in self._polls:
+            if not poll.expired():
+                poll.reschedule(0)
         await self._writer.close()
-
-    @abstractmethod
-    async def send_response(
-        self, chat_id: str, body: Any, generate: Generate, *, tenant: str, client_tools: Collection[str] = ()
-    ) -> Response:
-        """Store the conversation that the page shows, and write the model's response in the background.
-
-        The page may supply results only for the tools that ``client_tools`` names.
-        """
-
-    @abstractmethod
-    async def history_response(self, chat_id: str, *, tenant: str) -> Response:
-        """Return the initial state of a page."""
-
-    @abstractmethod
-    async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
-        """Return a chat's messages in the frontend's format."""
-
-    @abstractmethod
-    async def removed_messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
-        """Return the stored messages and versions that are no longer in the conversation."""
-
-    @abstractmethod
-    async def update_messages(
-        self, chat_id: str, update: Callable[[list[dict[str, Any]]], list[dict[str, Any]]], *, tenant: str
-    ) -> None:
-        """Replace a chat's messages atomically with the result of ``update``, and retry after a conflict."""
-
-    @abstractmethod
-    async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
-        """Stop one response, regardless of which process writes it."""
-
-    @route
-    async def delete_response(self, chat_id: str, *, tenant: str) -> Response:
-        """Serve a page's request to delete a chat, with ``delete_chat``.
-
-        Args:
-            chat_id: The chat ID.
-            tenant: The owner of the chat.
-
-        Returns:
-            An empty response with status 204, even if the chat does not exist.
-
-        Raises:
-            DurableStreamError: A stream could not be deleted. Repeat the call to delete the rest.
-        """
-        async with self._limits.admit(tenant, WRITE_COST_S):
-            await self.delete_chat(chat_id, tenant=tenant)
-        return Response(None, 204, NO_STORE)
+        await self._watcher.close()
 
     async def delete_chat(self, chat_id: str, *, tenant: str) -> None:
         """Delete a chat with all of its streams, which also cancels its response in flight.
@@ -195,3 +132,82 @@ class ChatBackend(ABC):
             ValueError: The tenant is empty, or the chat ID is not a string of 1 to 256 bytes.
         """
         return self._store.open(tenant, chat_id).stream.path
+
+    async def _dispatch(self, request: Request, routes: Routes, user: str | None, tenant: str | OwnTenant) -> Response:
+        """Serve a request with a frontend's routes, or with those for the list and the deletion."""
+        serving = self._serve(request, {"GET /": self._serve_list, "DELETE /:id": self._delete, **routes}, user, tenant)
+        if request.method == "GET":
+            return await serving
+        # A web server that shuts down cancels its requests. One that is about to start a response must continue.
+        return await asyncio.shield(self._writer.run_in_background(serving, "chat request"))
+
+    async def _serve(self, request: Request, routes: Routes, user: str | None, tenant: str | OwnTenant) -> Response:
+        try:
+            route, params = find_route(routes, request)
+            tenant, user = _validate_login(tenant, user)
+            cost_s = READ_COST_S if request.method == "GET" else WRITE_COST_S
+            async with self._limits.admit(tenant, user, cost_s) as meter:
+                return await route(RouteContext(request, params, tenant, user, meter))
+        except (RequestError, UserLimitError, DurableStreamError) as error:
+            return to_error_response(error)
+
+    def _open_chat(self, context: RouteContext) -> Chat:
+        return self._store.open(context.tenant, context.params["id"], context.meter)
+
+    def _require_open(self) -> None:
+        if self._writer.is_shutting_down:
+            raise RequestError("The server is shutting down. Try again.", HTTPStatus.SERVICE_UNAVAILABLE)
+
+    @asynccontextmanager
+    async def _long_poll(self) -> AsyncIterator[None]:
+        """Leave the block at the timeout of a long poll, or when a shutdown begins."""
+        self._require_open()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLL_TIMEOUT_S) as poll:
+                self._polls.add(poll)
+                try:
+                    yield
+                finally:
+                    self._polls.remove(poll)
+
+    async def _delete(self, context: RouteContext) -> Response:
+        await self._open_chat(context).delete()
+        return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
+
+    async def _serve_list(self, context: RouteContext) -> Response:
+        """Respond with a tenant's chats. With ``after``, first wait until the list has another version."""
+        if not context.query("after"):
+            return JSONResponse(await self._read_list(context.tenant), headers=NO_STORE)
+        async with self._long_poll():
+            with self._watcher.register(self._store.prefix_of(context.tenant)) as waiter:
+                while True:
+                    chat_list = await self._read_list(context.tenant)
+                    if chat_list["version"] != context.query("after"):
+                        return JSONResponse(chat_list, headers=NO_STORE)
+                    with context.meter.idle():
+                        await waiter.wait()
+                    await context.meter.charge_read()
+        return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
+
+    async def _read_list(self, tenant: str) -> dict[str, Any]:
+        chats = [
+            {
+                "id": chat["id"],
+                "title": repair_surrogates(chat["title"]),
+                "isGenerating": chat["is_generating"],
+                "updatedAtMs": chat["updated_at_ms"],
+            }
+            for chat in await self._store.list_chats(tenant)
+        ]
+        return {"chats": chats, "version": hashlib.sha256(encode_chunks(chats)).hexdigest()}
+
+
+def _validate_login(tenant: str | OwnTenant, user: str | None) -> tuple[str, str]:
+    """Return the tenant and the user of a request."""
+    if not user:
+        raise RequestError("You are not signed in.", HTTPStatus.UNAUTHORIZED)
+    if tenant is OwnTenant.USER:
+        tenant = user
+    if not (isinstance(user, str) and isinstance(tenant, str) and tenant):
+        raise TypeError(f"the user and the tenant must be non-empty strings, got {user!r} and {tenant!r}")
+    return tenant, user

@@ -9,7 +9,6 @@ from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.errors import RequestError
 
 _MAX_MESSAGES = 10_000
-_MAX_REQUEST_VALUES = 1_000_000
 _MAX_QUESTION_VALUES = 250_000
 """The maximum number of JSON values in all versions of a chat's user messages."""
 _MAX_CHAT_VALUES = 1_000_000
@@ -17,13 +16,6 @@ _ALLOWED_FILE_URL = re.compile("data:|https?://", re.IGNORECASE | re.ASCII)
 """A provider reads other schemes, such as ``s3:`` and ``gs:``, with the application's credentials."""
 _RESERVED_METADATA_KEYS = ("tanstack", "pydantic_ai")
 """The keys of a message's metadata that frameworks interpret. All others belong to the application."""
-
-
-def validate_value_count(count: int) -> None:
-    """Raise ``RequestError`` if a request or a tool result has too many JSON values."""
-    if count > _MAX_REQUEST_VALUES:
-        text = f"The request exceeds {_MAX_REQUEST_VALUES} JSON values."
-        raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 
 def validate_message_count(messages: Sized) -> None:
@@ -68,14 +60,13 @@ def validate_file_url(url: str) -> None:
 
 def count_values(root: object) -> int:
     """Count the values in a JSON value. Stop as soon as the count exceeds every limit."""
-    max_count = max(_MAX_REQUEST_VALUES, _MAX_CHAT_VALUES)
     count = 1
     pending = [root]
     while pending:
         value = pending.pop()
         if isinstance(value, (dict, list)):
             count += len(value)
-            if count > max_count:
+            if count > _MAX_CHAT_VALUES:
                 break
             pending.extend(value.values() if isinstance(value, dict) else value)
     return count

@@ -1,15 +1,77 @@
-"""The JSON of requests: its limits, its validation and its comparison."""
+"""The JSON of requests: bounded reading, validation and comparison."""
 
+import json
+import re
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Any
 
-from durable_streams_client.ai.chats.chunks import encode_chunk
+from starlette.requests import ClientDisconnect, Request
+
+from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunk
 from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.user_limits import RequestMeter
 
 MAX_CHAT_BYTES = 64 * 1024 * 1024
 """The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory."""
 MAX_DEPTH = 100
 """The maximum nesting of a request. A much deeper message would exceed the recursion limit whenever it is read."""
+_MAX_REQUEST_VALUES = 1_000_000
+_DEPTH_TEXT = f"the request must not be nested more than {MAX_DEPTH} levels deep"
+
+
+async def read_json_object(request: Request, meter: RequestMeter) -> dict[str, Any]:
+    """Read the body of a request.
+
+    Raises:
+        RequestError: The body is not a JSON object, or is too large or too deeply nested.
+    """
+    # A page on another site can send the user's cookies, but not this header.
+    if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON_TYPE:
+        text = "the request must have the header Content-Type: application/json"
+        raise RequestError(text, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+    data = bytearray()
+    try:
+        async for piece in request.stream():
+            if len(data) + len(piece) > MAX_CHAT_BYTES:
+                text = f"The request exceeds {MAX_CHAT_BYTES // 2**20} MiB."
+                raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+            meter.add_upload(piece)
+            data += piece
+    except ClientDisconnect:
+        raise RequestError("the connection was closed during the upload") from None
+    await meter.finish_upload()
+    return await meter.to_thread(_parse_object, data)
+
+
+def _parse_object(data: bytearray) -> dict[str, Any]:
+    text = data.decode(errors="replace")
+    validate_value_count(count_text_values(text))
+    try:
+        body = json.loads(text)
+    except RecursionError:
+        raise RequestError(_DEPTH_TEXT) from None
+    except ValueError as error:
+        raise RequestError(f"the request is not valid JSON: {error}") from error
+    if not isinstance(body, dict):
+        raise RequestError("the request must be a JSON object")
+    if exceeds_depth(body, MAX_DEPTH):
+        raise RequestError(_DEPTH_TEXT)
+    return body
+
+
+def validate_value_count(count: int) -> None:
+    """Raise ``RequestError`` if a request or a tool result has too many JSON values."""
+    if count > _MAX_REQUEST_VALUES:
+        text = f"The request exceeds {_MAX_REQUEST_VALUES} JSON values."
+        raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+
+
+def count_text_values(text: str) -> int:
+    """Count the values in JSON text, without parsing it. An empty array or object counts twice."""
+    without_escapes = text.replace("\\\\", "").replace('\\"', "")
+    without_strings = re.sub('"[^"]*"', "", without_escapes)
+    return 1 + sum(map(without_strings.count, ",[{"))
 
 
 def validate_messages(messages: Any, is_message: Callable[[Any], bool]) -> None:
@@ -31,7 +93,7 @@ def require_distinct_ids(messages: list[Any]) -> None:
 def validate_json(request: dict[str, Any]) -> None:
     """Raise ``RequestError`` if a request is too deeply nested, or has a value that JSON cannot represent."""
     if exceeds_depth(request, MAX_DEPTH):
-        raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
+        raise RequestError(_DEPTH_TEXT)
     try:
         encode_chunk(request)
     except ValueError as error:

@@ -13,10 +13,8 @@ from durable_streams_client.ai.chats.input import validate_message_count
 from durable_streams_client.ai.chats.json import require_distinct_ids, validate_json, validate_messages
 
 
-def validate_change(request: Any, is_message: Callable[[Any], bool]) -> None:
+def validate_change(request: Chunk, is_message: Callable[[Any], bool]) -> None:
     """Raise ``RequestError`` unless the messages, the references and the removals of a request are well-formed."""
-    if not isinstance(request, dict):
-        raise RequestError("the request must be a JSON object")
     previous_id = request.get("previousMessageId", "")
     if not isinstance(previous_id, str):
         raise RequestError('"previousMessageId" must be a string')

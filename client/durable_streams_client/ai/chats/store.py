@@ -1,7 +1,8 @@
 """What all chats have in common: their paths, titles and expiry, and the list of a tenant's chats.
 
 A chat is the stream ``tenants/TENANT/PREFIX/ID``, whose metadata holds the title. Its other streams are under
-``ID/-/``, which keeps them on the same shard.
+``ID/-/``, which keeps them on the same shard. A chat is generating while one of those is open. Each open one has a
+lease, so the cluster closes it after a crash of the backend.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ from durable_streams_client.ai.chats.user_limits import Meter
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     DurableStreamError,
+    MetadataVersionMismatchError,
     StreamExistsError,
     StreamNotFoundError,
 )
@@ -26,8 +28,12 @@ from durable_streams_client.types import ListedStream
 
 MAX_CHAT_ID_BYTES = 256
 MAX_TITLE_CHARACTERS = 100
-WRITE_TIMEOUT_S = 5.0
-"""The timeout of a write. It outlasts an election, and bounds the wait of a user who is rate-limited."""
+OPTIONAL_TIMEOUT_S = 5.0
+"""The timeout of a request to the cluster that a page can do without. All others have the timeout of the client."""
+CHILD_TTL_MARGIN_S = 60
+"""The time by which a stream under a chat outlives the chat's own. The two are not renewed at the same moment."""
+MAX_TTL_S = 10 * 365 * 24 * 3600
+"""The longest TTL that the cluster accepts."""
 
 
 class ChatSummary(TypedDict):
@@ -36,7 +42,9 @@ class ChatSummary(TypedDict):
     id: str
     """The chat ID."""
     title: str
-    """The first 100 characters of the chat's first user message."""
+    """The first 100 characters of the chat's first user message, unless a TypeScript backend has set another title."""
+    is_generating: bool
+    """Whether a response is in flight. It also becomes false after a crash of the backend."""
     updated_at_ms: int
     """The time of the last change, in Unix milliseconds."""
 
@@ -54,6 +62,7 @@ class Chat:
         id: The chat ID.
         stream: The chat's own stream.
         meter: The page's request or the backend's own call, to which the operation is charged.
+        timeout_s: The time for which the client retries a request.
     """
 
     def __init__(self, client: Client, chat_id: str, path: str, ttl_s: int | None, meter: Meter) -> None:
@@ -63,6 +72,7 @@ class Chat:
         self.id = chat_id
         self.stream = client.stream(path, content_type=JSON_TYPE)
         self.meter = meter
+        self.timeout_s = client.session.timeout(None)
 
     def child(self, name: str) -> Stream:
         """Return a stream under the chat."""
@@ -70,22 +80,33 @@ class Chat:
 
     async def list_children(self) -> dict[str, ListedStream]:
         """Return the streams under the chat by their names."""
-        listing = self._client.list(self._child_prefix, timeout_s=WRITE_TIMEOUT_S)
+        listing = self._client.list(self._child_prefix, timeout_s=OPTIONAL_TIMEOUT_S)
         return {listed.path.removeprefix(self._child_prefix): listed async for listed in listing}
+
+    async def retry_write(self, write: Callable[[], Awaitable[object]]) -> None:
+        """Repeat an idempotent write until its outcome is known, for example after a leader change."""
+        await retry_request(write, RequestKind.DEDUPLICATED_WRITE, loop_time() + self.timeout_s)
 
     async def create(self) -> None:
         """Create the chat's own stream unless it exists."""
         with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
-            await retry_write(lambda: self.stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S))
+            await self.retry_write(lambda: self.stream.create(ttl_s=self._ttl_s))
 
     async def set_title(self, text: str) -> None:
-        """Store the text of the chat's first user message for the list of chats.
+        """Store the text of the chat's first user message, and keep the other metadata, such as a share or a title.
 
         Call this after each commit, even if the title is unchanged: new metadata wakes the idle polls of all processes.
         """
         title = repair_surrogates(text[:MAX_TITLE_CHARACTERS])
         with contextlib.suppress(DurableStreamError):  # The message is stored, so its request must not fail.
-            await self.stream.replace_metadata({"title": title}, timeout_s=WRITE_TIMEOUT_S)
+            while True:
+                head = await self.stream.head(timeout_s=OPTIONAL_TIMEOUT_S)
+                metadata = {**head.metadata, "title": title}
+                with contextlib.suppress(MetadataVersionMismatchError):
+                    await self.stream.replace_metadata(
+                        metadata, if_match=head.metadata_version, timeout_s=OPTIONAL_TIMEOUT_S
+                    )
+                    return
 
     async def delete(self) -> None:
         """Delete all streams of the chat, which also ends its response in flight."""
@@ -121,18 +142,25 @@ class ChatStore:
     async def list_chats(self, tenant: str) -> list[ChatSummary]:
         """Return the chats of a tenant that have messages, starting with the one that changed last."""
         prefix = self.prefix_of(tenant)
+        streams = {listed.path.removeprefix(prefix): listed async for listed in self._client.list(prefix)}
+        started_at_ms = {
+            name.partition("/-/")[0]: listed.created_at_ms
+            for name, listed in streams.items()
+            if "/-/" in name and not listed.closed
+        }
         chats = [
             ChatSummary(
-                id=unescape_segment(segment),
-                title=listed.metadata.get("title", ""),
-                updated_at_ms=listed.last_append_at_ms,
+                id=unescape_segment(name),
+                title=listed.metadata.get("customTitle") or listed.metadata.get("title", ""),
+                is_generating=name in started_at_ms,
+                updated_at_ms=max(listed.last_append_at_ms, started_at_ms.get(name, 0)),
             )
-            async for listed in self._client.list(prefix)
-            if listed.last_append_at_ms is not None and "/" not in (segment := listed.path.removeprefix(prefix))
+            for name, listed in streams.items()
+            if listed.last_append_at_ms is not None and "/" not in name
         ]
         return sorted(chats, key=lambda chat: chat["updated_at_ms"], reverse=True)
 
 
-async def retry_write(write: Callable[[], Awaitable[object]]) -> None:
-    """Repeat an idempotent write until its outcome is known, for example after a leader change."""
-    await retry_request(write, RequestKind.DEDUPLICATED_WRITE, loop_time() + WRITE_TIMEOUT_S)
+def child_ttl_s(chat_ttl_s: int | None) -> int | None:
+    """Return the TTL of a stream that must not expire before its chat."""
+    return min(chat_ttl_s + CHILD_TTL_MARGIN_S, MAX_TTL_S) if chat_ttl_s else None

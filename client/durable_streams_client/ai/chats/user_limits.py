@@ -50,22 +50,6 @@ def estimate_json_bytes(data: bytes) -> int:
     return len(data) + VALUE_BYTES * sum(map(data.count, b",[{"))
 
 
-def estimate_value_bytes(root: object) -> int:
-    """Estimate the memory of a parsed JSON value. Serializing it instead would hold the GIL for too long."""
-    size_bytes = 0
-    pending = [root]
-    while pending:
-        value = pending.pop()
-        if isinstance(value, str):
-            size_bytes += len(value)
-        elif isinstance(value, dict | list):
-            size_bytes += VALUE_BYTES * max(1, len(value))
-            pending.extend(value)
-            if isinstance(value, dict):
-                pending.extend(value.values())
-    return size_bytes
-
-
 class RateLimiter:
     """A rate limit that delays excess requests, with the generic cell rate algorithm (ITU-T I.371)."""
 
@@ -167,9 +151,17 @@ class RequestMeter(Meter):
         """Wait until the user's rate allows one more read."""
         await self._usage.rate.throttle(READ_COST_S)
 
-    async def charge_upload(self, body: object) -> None:
-        """Charge the memory of the request's parsed body. Raises UserLimitError."""
-        await self._grow(await self.to_thread(estimate_value_bytes, body))
+    def add_upload(self, data: bytes) -> None:
+        """Charge a piece of the request's body. An upload holds no permit, because it can stall."""
+        size_bytes = estimate_json_bytes(data)
+        if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES:
+            self._require_memory()
+        self._size_bytes += size_bytes
+        self._usage.size_bytes += size_bytes
+
+    async def finish_upload(self) -> None:
+        """Wait until the request may parse its body. Raises UserLimitError."""
+        await self._grow(0)
 
     async def read(
         self, stream: Stream, offset: Offset = START, *, tail: int | None = None, limit: int | None = None
@@ -250,14 +242,17 @@ class RequestMeter(Meter):
         if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES and self._needs_permits:
             await self._permits.enter_async_context(self._usage.permit)
             await self._usage.load_rate.throttle(0)
-            if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
-                raise UserLimitError("Your open chats are too large together. Close one, or try again later.")
+            self._require_memory()
             self._needs_process_permit = True
             self._work_started_at_s = loop_time()
             self._permits.callback(self._charge_work)
             self._needs_permits = False
         self._size_bytes += size_bytes
         self._usage.size_bytes += size_bytes
+
+    def _require_memory(self) -> None:
+        if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
+            raise UserLimitError("Your open chats are too large together. Close one, or try again later.")
 
     @contextmanager
     def _exclude_from_work(self) -> Iterator[None]:
@@ -296,13 +291,13 @@ class ChatLimits:
     """The usage of each active user of a backend."""
 
     def __init__(self) -> None:
-        self._usages: WeakValueDictionary[str, ChatUsage] = WeakValueDictionary()
+        self._usages: WeakValueDictionary[tuple[str, str], ChatUsage] = WeakValueDictionary()
         self._permits = asyncio.Semaphore(MAX_LARGE_LOADS)
 
     @asynccontextmanager
-    async def admit(self, user: str, cost_s: float) -> AsyncIterator[RequestMeter]:
+    async def admit(self, tenant: str, user: str, cost_s: float) -> AsyncIterator[RequestMeter]:
         """Run the block as the handler of a page's request, once the user's rate allows it. Raises UserLimitError."""
-        usage = self._usages.setdefault(user, ChatUsage())
+        usage = self._usages.setdefault((tenant, user), ChatUsage())
         if usage.request_count >= MAX_OPEN_REQUESTS:
             raise UserLimitError(f"You have {MAX_OPEN_REQUESTS} open requests. Try again later.")
         meter = RequestMeter(usage, self._permits)

@@ -1,7 +1,7 @@
 """One watch of all tenants' streams, which wakes the polls of a backend's idle pages.
 
-The watch reports creations, deletions and new metadata, but no appends, so each commit also replaces its chat's
-metadata. An event is only a hint to read the chat. If one is lost, the page's next poll finds the change.
+The watch reports creations, closures, deletions and new metadata, but no appends, so each commit also replaces its
+chat's metadata. An event is only a hint to read the chat. If one is lost, the page's next poll finds the change.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ class ChatWatcher:
 
     @contextmanager
     def register(self, path: str) -> Iterator[Waiter]:
-        """Collect the events of a stream during the block. Register first, and then read the stream."""
+        """Collect the events of a chat, or of the prefix of a tenant's chats. Register first, and then read."""
         if self._watching is None or self._watching.done():
             self._watching = asyncio.create_task(self._watch(), name="chat watch")
         waiter = Waiter()
@@ -103,7 +103,8 @@ class ChatWatcher:
 
     def _on_change(self, path: str | None) -> None:
         if path is not None:
-            for waiter in self._waiters.get(path, ()):
+            tenant_prefix = path.partition("/-/")[0].rpartition("/")[0] + "/"
+            for waiter in (*self._waiters.get(path, ()), *self._waiters.get(tenant_prefix, ())):
                 waiter.wake()
             return
         self._was_accepted = True

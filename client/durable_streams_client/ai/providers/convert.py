@@ -25,7 +25,7 @@ _SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
 
 
 def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
-    """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``UIMessageStreams``.
+    """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``AiSdkChats``.
 
     Args:
         source: One streaming response in the Chat Completions, Responses or Anthropic Messages format: the events of
@@ -43,7 +43,7 @@ def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
 
 
 def ag_ui_events(source: ResponseSource, thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
-    """Convert provider events to the AG-UI events that TanStack AI uses, for ``ChatSessions``.
+    """Convert provider events to the AG-UI events that TanStack AI uses, for ``TanStackChats``.
 
     Args:
         source: One streaming response, as for ``ui_message_chunks``.

@@ -55,7 +55,7 @@ class DurableTransport(_Transport):
     If a request has a ``Durable-Request`` header, a later request with the same value (after a restart, for example)
     receives the recorded response, and the model is not called again.
 
-    If a request is sent while ``UIMessageStreams`` or ``ChatSessions`` generates a response, stopping that response
+    If a request is sent while ``AiSdkChats`` or ``TanStackChats`` generates a response, stopping that response
     aborts the request. A shutdown aborts it only if it has no name.
 
     The OpenAI and Anthropic packages have moved from httpx to httpx2, and neither library accepts the other's objects.

@@ -79,7 +79,7 @@ def validate_event(event: Chunk) -> None:
     """Raise ``ValueError`` if an application's event would disturb the readers of the chat."""
     name = event.get("name")
     if event.get("type") == "CUSTOM" and name in (RESPONSE_STARTED, RESPONSE_ENDED, MESSAGES_REPLACED, COMPACTED):
-        raise ValueError(f"the event name {name!r} is reserved for ChatSessions; choose another name")
+        raise ValueError(f"the event name {name!r} is reserved for TanStackChats; choose another name")
     if exceeds_depth(event, MAX_EVENT_DEPTH):
         raise ValueError(f"an event must not be nested more than {MAX_EVENT_DEPTH} levels deep")
 

@@ -1,21 +1,14 @@
 """The allow lists for the questions and tool results of a TanStack AI page."""
 
 import json
-import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
-from durable_streams_client.ai.chats.input import (
-    count_values,
-    pick_allowed,
-    pick_metadata,
-    validate_file_url,
-    validate_value_count,
-)
-from durable_streams_client.ai.chats.json import is_same
+from durable_streams_client.ai.chats.input import count_values, pick_allowed, pick_metadata, validate_file_url
+from durable_streams_client.ai.chats.json import count_text_values, is_same, validate_value_count
 from durable_streams_client.ai.tanstack.events import is_replacement
 from durable_streams_client.ai.tanstack.messages import Message, Part, is_content_part, is_content_parts
 
@@ -79,15 +72,10 @@ def count_event_values(event: Chunk) -> int:
 
 
 def count_output_values(output: object) -> int:
-    """Count the JSON values of a tool's output. Each load parses an output that is JSON text.
-
-    This function does not parse such text, in which an empty array or object therefore counts twice.
-    """
-    if not isinstance(output, str) or not output.lstrip().startswith(("[", "{")):
-        return count_values(output)
-    without_escapes = output.replace("\\\\", "").replace('\\"', "")
-    without_strings = re.sub('"[^"]*"', "", without_escapes)
-    return 1 + sum(map(without_strings.count, ",[{"))
+    """Count the JSON values of a tool's output. Each load parses an output that is JSON text."""
+    if isinstance(output, str) and output.lstrip().startswith(("[", "{")):
+        return count_text_values(output)
+    return count_values(output)
 
 
 def _require_allowed_types(parts: Iterable[Part]) -> None:

@@ -14,10 +14,8 @@ from http import HTTPStatus
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter, was_ended_by_other_client
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat
-from durable_streams_client.ai.tanstack.events import (
-    is_compaction,
-)
+from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
+from durable_streams_client.ai.tanstack.events import is_compaction
 from durable_streams_client.ai.tanstack.transcript import Transcript
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -96,7 +94,7 @@ class ChatLog:
                 await self.stop(transcript.open_items.response_id)
             else:
                 with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
-                    result = await self.chat.stream.append(data, if_match=transcript.tail, timeout_s=WRITE_TIMEOUT_S)
+                    result = await self.chat.stream.append(data, if_match=transcript.tail)
                     await meter.to_thread(transcript.extend, events, result.next_offset)
                     return previous_id
             await self._catch_up()
@@ -111,7 +109,7 @@ class ChatLog:
         if not response_id or response_id != open_items.response_id:
             return
         lease = WriterLease(self._writer.lease_duration_s, encode_chunks(open_items.stop_events()))
-        config = ProducerConfig(delivery_timeout_s=WRITE_TIMEOUT_S)
+        config = ProducerConfig(delivery_timeout_s=self.chat.timeout_s)
         try:
             # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
             async with stream.producer(response_id, epoch=STOP_EPOCH, config=config, lease=lease) as producer:
@@ -131,11 +129,11 @@ class ChatLog:
         if data is None:
             return
         with contextlib.suppress(OffsetMismatchError, StreamNotFoundError):
-            await self.chat.stream.append(data, if_match=self.transcript.tail, timeout_s=WRITE_TIMEOUT_S)
+            await self.chat.stream.append(data, if_match=self.transcript.tail)
             try:
                 await asyncio.sleep(TRIM_DELAY_S)
             finally:  # A shutdown cancels only the delay.
-                await self.chat.stream.trim(before=self.transcript.tail, timeout_s=WRITE_TIMEOUT_S)
+                await self.chat.stream.trim(before=self.transcript.tail, timeout_s=OPTIONAL_TIMEOUT_S)
 
     async def encode_history(self, after: str, **fields: str) -> bytes:
         """Return the JSON of a page's initial state, without the messages that it has from the history ``after``."""

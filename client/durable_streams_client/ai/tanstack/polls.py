@@ -6,7 +6,6 @@ from contextlib import suppress
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.ai.tanstack.live_tails import LiveTails
-from durable_streams_client.client import Client
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset, Page
@@ -15,8 +14,8 @@ from durable_streams_client.types import Offset, Page
 class EventPoller:
     """The polls of one backend. Each returns one page of the stream, and does not parse it."""
 
-    def __init__(self, client: Client, ttl_s: int | None) -> None:
-        self._watcher = ChatWatcher(client)
+    def __init__(self, watcher: ChatWatcher, ttl_s: int | None) -> None:
+        self._watcher = watcher
         self._ttl_s = ttl_s
         self._tails = LiveTails()
 
@@ -49,9 +48,8 @@ class EventPoller:
             await meter.charge_read()
 
     async def close(self) -> None:
-        """End the watch and the live reads."""
+        """End the live reads."""
         await self._tails.close()
-        await self._watcher.close()
 
 
 def _ends_poll(page: Page) -> bool:

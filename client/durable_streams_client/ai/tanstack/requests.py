@@ -9,18 +9,10 @@ from typing import Any
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
-from durable_streams_client.ai.chats.input import (
-    count_values,
-    require_capacity,
-    validate_chat_value_count,
-    validate_value_count,
-)
+from durable_streams_client.ai.chats.input import require_capacity, validate_chat_value_count
 from durable_streams_client.ai.chats.json import validate_messages
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
-from durable_streams_client.ai.tanstack.events import (
-    MESSAGES_REPLACED,
-    is_replacement,
-)
+from durable_streams_client.ai.tanstack.events import MESSAGES_REPLACED, is_replacement
 from durable_streams_client.ai.tanstack.input import (
     count_event_values,
     count_output_values,
@@ -47,22 +39,20 @@ _UNPROVEN_TEXT = (
 _MAX_REQUEST_ID_LENGTH = 128
 
 
-def parse_request(body: Any) -> Chunk:
+def parse_request(body: Chunk) -> Chunk:
     """Return a page's request without its copies of stored content, which therefore cannot make it invalid.
 
     Raises:
         RequestError: The request is invalid.
     """
-    validate_value_count(count_values(body))
-    if isinstance(body, dict) and isinstance(body.get("messages"), list):
+    if isinstance(body.get("messages"), list):
         body = {**body, "messages": list(map(_drop_stored_content, body["messages"]))}
     validate_change(body, _is_valid_message)
-    request: Chunk = body
-    _validate_resume(request.get("resume", []))
-    request_id = request.get("runId", "")
+    _validate_resume(body.get("resume", []))
+    request_id = body.get("runId", "")
     if not isinstance(request_id, str) or len(request_id) > _MAX_REQUEST_ID_LENGTH:
         raise RequestError(f'"runId" must be a string of at most {_MAX_REQUEST_ID_LENGTH} characters')
-    return request
+    return body
 
 
 def find_new_messages(transcript: Transcript, events: Sequence[Chunk]) -> list[Message]:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from uuid import uuid4
@@ -9,7 +10,7 @@ from uuid import uuid4
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.chats.store import WRITE_TIMEOUT_S, Chat
+from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.ai.tanstack.compaction import is_discardable
 from durable_streams_client.ai.tanstack.events import (
     RESPONSE_ENDED,
@@ -22,15 +23,29 @@ from durable_streams_client.ai.tanstack.events import (
     start_marker,
     validate_event,
 )
-from durable_streams_client.ai.tanstack.input import (
-    count_event_values,
-)
+from durable_streams_client.ai.tanstack.input import count_event_values
 from durable_streams_client.ai.tanstack.transcript import LoadSize, Transcript
 from durable_streams_client.errors import (
+    DurableStreamError,
     ModelError,
-    OverloadedError,
+    UnavailableError,
 )
 from durable_streams_client.types import Offset, WriterLease
+
+
+async def mark_generating(writer: ResponseWriter, chat: Chat, response_id: str, ended: asyncio.Event) -> None:
+    """Keep an empty stream open under the chat, because a listing does not show the leases of producers."""
+    marker_stream = chat.child(response_id)
+    lease = WriterLease(writer.lease_duration_s)
+    with suppress(DurableStreamError):  # Only the list of chats depends on the stream.
+        ttl_s = child_ttl_s((await chat.stream.head()).ttl_s)
+        await chat.retry_write(lambda: marker_stream.create(ttl_s=ttl_s, lease=lease))
+        producer = marker_stream.producer()  # It renews the lease.
+        try:
+            await ended.wait()
+        finally:
+            producer.abort()
+        await marker_stream.delete(timeout_s=OPTIONAL_TIMEOUT_S)
 
 
 class AgUiSink:
@@ -46,6 +61,7 @@ class AgUiSink:
         self._load_size = LoadSize()
         self._expiry_text = writer.format_expiry()
         self._report_failure = partial(writer.report_failure, chat.stream.path)
+        self._timeout_s = chat.timeout_s
         self._terminal: Chunk | None = None
         """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
         # Until the response has started, the final message must not disturb another response.
@@ -56,11 +72,11 @@ class AgUiSink:
         self._writer = ChunkWriter(self.producer)
 
     async def acquire_lease(self) -> None:
-        """Wait briefly for the lease. Under backpressure, the producer itself would retry for an hour."""
+        """Wait for the lease as long as for any write. The producer itself would retry for an hour."""
         try:
-            await asyncio.wait_for(self.producer.acquire_lease(), WRITE_TIMEOUT_S)
+            await asyncio.wait_for(self.producer.acquire_lease(), self._timeout_s)
         except TimeoutError:
-            raise OverloadedError("the cluster did not grant the response's lease", WRITE_TIMEOUT_S) from None
+            raise UnavailableError("the cluster did not grant the response's lease") from None
 
     def set_context(self, transcript: Transcript, *, follows_question: bool) -> None:
         """Set the state of the chat before the response, and whether the response starts an answer or continues one."""

@@ -7,17 +7,17 @@ from uuid import uuid4
 
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chats.hooks import GenerateContext
 from durable_streams_client.ai.chats.input import pick_allowed
 from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
 from durable_streams_client.ai.tanstack.events import AGENT_THREAD_ID
 
 
 def ag_ui_run_input(
-    chat_id: str,
-    body: Mapping[str, Any],
-    messages: Sequence[Mapping[str, Any]],
+    context: GenerateContext,
     *,
     tools: Iterable[Mapping[str, Any]] = (),
+    forwarded_props: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Return the fields of a ``RunAgentInput``, for an agent framework such as pydantic-ai.
 
@@ -25,11 +25,12 @@ def ag_ui_run_input(
     does, would otherwise add removed messages to the prompt, or those of another tenant's chat with the same ID.
 
     Args:
-        chat_id: The chat ID, with which the thread ID starts.
-        body: The page's request. It supplies the approvals and the forwarded properties.
-        messages: The messages that ``ChatSessions`` passes to ``generate``.
+        context: What ``TanStackChats`` passes to ``generate``. It supplies the messages and the approvals. To trim the
+            prompt, pass ``dataclasses.replace(context, messages=...)``.
         tools: The definitions of the client tools, each with ``name``, ``description`` and ``parameters``. The page's
             definitions are ignored, because a model treats them as the application's instructions.
+        forwarded_props: The agent's ``forwardedProps``. Those of the page are in ``context.body["data"]``. Pass only
+            fields that you have checked, because an agent can treat them as commands.
 
     Returns:
         A JSON object with AG-UI's field names.
@@ -37,15 +38,18 @@ def ag_ui_run_input(
     Raises:
         UnsupportedPartError: An assistant's message has a file, which AG-UI cannot carry.
     """
-    resume = [pick_allowed(entry, ("interruptId", "status"), ("payload",)) for entry in get_objects(body, "resume")]
+    messages = context.messages
+    resume = [
+        pick_allowed(entry, ("interruptId", "status"), ("payload",)) for entry in get_objects(context.body, "resume")
+    ]
     interrupted_thread_id = _find_interrupted_thread(messages) if resume else ""
     return {
-        "threadId": interrupted_thread_id or f"{chat_id}-{uuid4().hex}",
+        "threadId": interrupted_thread_id or f"{context.chat_id}-{uuid4().hex}",
         "runId": uuid4().hex,
         "messages": [converted for message in messages for converted in _group_calls(_convert_message(message))],
         "tools": [dict(tool) for tool in tools],
         "resume": resume,
-        "forwardedProps": get_object(body, "data"),
+        "forwardedProps": dict(forwarded_props or {}),
         "context": [],
         "state": None,
     }

@@ -3,12 +3,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
+from durable_streams_client.ai.chats.hooks import Status
 from durable_streams_client.ai.chats.json import MAX_CHAT_BYTES
 from durable_streams_client.ai.chats.versions import select_removed
 from durable_streams_client.ai.tanstack.compaction import select_retained
@@ -23,14 +24,11 @@ from durable_streams_client.ai.tanstack.events import (
     is_replacement,
     require_supported_events,
 )
-from durable_streams_client.ai.tanstack.input import (
-    count_event_values,
-)
+from durable_streams_client.ai.tanstack.input import count_event_values
 from durable_streams_client.ai.tanstack.messages import Message, MessageBuilder, needs_library
 from durable_streams_client.ai.tanstack.prompt import is_hosted_call
 from durable_streams_client.types import START, Offset
 
-Status = Literal["finished", "stopped", "failed"]
 _MIN_DISCARDED_BYTES = 64 * 1024
 """A compaction copies the retained events, so it must free more than their size, and more than this."""
 _MAX_SNAPSHOT_VALUES = 2_000_000

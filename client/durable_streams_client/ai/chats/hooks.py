@@ -1,0 +1,84 @@
+"""The functions of an application that a chat backend calls, and what they receive."""
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypedDict, TypeVar
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from durable_streams_client.ai.chats.chunks import ResponseSource
+
+Status = Literal["finished", "stopped", "failed"]
+FinishContext = TypeVar("FinishContext")
+
+
+@dataclass(frozen=True, kw_only=True)
+class GenerateContext:
+    """What ``generate`` receives.
+
+    Attributes:
+        messages: The stored conversation, in the frontend's ``UIMessage`` format.
+        chat_id: The chat ID.
+        tenant: The owner of the chat.
+        user: The user who has sent the request. After ``AiSdkChats.send``, it is the tenant.
+        body: The request's JSON, with any fields that the page has added. Do not trust it.
+        request: The request, whose body has been read. After ``AiSdkChats.send``, it is None.
+    """
+
+    messages: list[dict[str, Any]]
+    chat_id: str
+    tenant: str
+    user: str
+    body: dict[str, Any]
+    request: Request | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class SendContext:
+    """What ``before_send`` receives.
+
+    Attributes:
+        new_messages: The user messages that are new or changed. A regeneration or a continuation has none.
+        chat_id: The chat ID.
+        tenant: The owner of the chat.
+        user: The user who has sent the request.
+        body: The request's JSON. Do not trust it.
+        request: The request, whose body has been read.
+    """
+
+    new_messages: list[dict[str, Any]]
+    chat_id: str
+    tenant: str
+    user: str
+    body: dict[str, Any]
+    request: Request
+
+
+class Origin(TypedDict):
+    """The fields that ``GenerateContext`` and ``SendContext`` share."""
+
+    chat_id: str
+    tenant: str
+    user: str
+    body: dict[str, Any]
+    request: Any
+
+
+Generate = Callable[[GenerateContext], ResponseSource]
+BeforeSend = Callable[[SendContext], Awaitable[Response | None] | Response | None]
+
+
+@dataclass(frozen=True)
+class Hooks(Generic[FinishContext]):
+    """The arguments of ``dispatch_request`` that concern a new response."""
+
+    generate: Generate
+    client_tools: Collection[str] = ()
+    before_send: BeforeSend | None = None
+    on_finish: Callable[[FinishContext], object] | None = None
+
+    def __post_init__(self) -> None:
+        # In a string, every substring would count as the name of a tool.
+        if isinstance(tools := self.client_tools, str):
+            raise TypeError(f"client_tools must be a collection of names, such as [{tools!r}], not a string")
