@@ -23,6 +23,7 @@ import { encodePath } from "./paths.js";
 /** @import { LeaseKeeper } from "./lease-keeper.js" */
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 
@@ -32,7 +33,8 @@ import { encodePath } from "./paths.js";
  * @property {UIMessage[]} messages The stored conversation, for `convertToModelMessages`.
  * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
  *   disconnect of the page does not abort it.
- * @property {string} user The result of `authenticate`.
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
  * @property {Request} request The request, whose body has been read.
@@ -42,7 +44,8 @@ import { encodePath } from "./paths.js";
  * What `beforeSend` receives.
  * @typedef {object} BeforeSendContext
  * @property {UIMessage[]} newMessages The user messages that are new or changed. A regeneration has none.
- * @property {string} user The result of `authenticate`.
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {Record<string, unknown>} body The request's JSON. Do not trust it.
  * @property {Request} request The request, whose body has been read.
@@ -54,7 +57,8 @@ import { encodePath } from "./paths.js";
  * @property {UIMessage} message The stored assistant message. After a continuation, it includes the earlier parts.
  * @property {string} responseId
  * @property {"finished" | "stopped" | "failed"} status
- * @property {string} user
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  */
 
@@ -75,11 +79,11 @@ import { encodePath } from "./paths.js";
 /**
  * The methods with which the backend's own code reads and changes a chat.
  * @typedef {object} MessageMethods
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} messages Returns the conversation,
  *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
  *   and versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) =>
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {tenant: string}) =>
  *   Promise<void>} updateMessages Replaces the conversation atomically with the result of `update`, which is called
  *   again if the chat changes meanwhile. A change stops the answer in flight.
  */
@@ -100,18 +104,18 @@ export function createChatHandler(options) {
   const changeChecker = new ChangeChecker(store);
 
   /** @param {UserContext} context */
-  async function send({ request, user, meter }) {
+  async function send({ request, tenant, user, meter }) {
     backend.requireOpen();
     meter.reserveAnswer();
     const body = await readJsonObject(request, meter);
-    const chat = { ...store.open(user, body.id), meter };
+    const chat = { ...store.open(tenant, body.id), meter };
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);
     meter.finishLoading();
     if (beforeSend) {
       const conversation = applyRequest(log.transcript, parsed, createId(), clientTools);
       const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
-      const refusal = toRefusal(await beforeSend({ newMessages, user, chatId: chat.id, body, request }));
+      const refusal = toRefusal(await beforeSend({ newMessages, tenant, user, chatId: chat.id, body, request }));
       if (refusal) return refusal;
     }
     const { messages: stored, lease } = await log.commit(
@@ -120,12 +124,12 @@ export function createChatHandler(options) {
     );
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
-    const context = { messages: toUIMessages(toPrompt(stored)), user, chatId: chat.id, body, request };
+    const context = { messages: toUIMessages(toPrompt(stored)), tenant, user, chatId: chat.id, body, request };
     const responseMeter = new ResponseMeter();
     const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter };
     const writing = writeResponse(cluster, path, resources, (signal) => generate({ ...context, signal }));
     meter.startAnswer(writing);
-    const finishing = writing.catch(backend.onError).then(() => finish(chat, answer, responseMeter));
+    const finishing = writing.catch(backend.onError).then(() => finish(chat, user, answer, responseMeter));
     backend.runInBackground(finishing, () => stopResponse(cluster, path));
     backend.runInBackground(log.tidy());
     // Until the response ends, neither its writer nor a page uses the log.
@@ -137,10 +141,11 @@ export function createChatHandler(options) {
   /**
    * Compact a response, and pass it to the application. Only the store knows which chunks have preceded a stop.
    * @param {Chat} chat
+   * @param {string} user
    * @param {Message} answer The message that the response extends.
    * @param {ResponseMeter} meter
    */
-  async function finish(chat, answer, meter) {
+  async function finish(chat, user, answer, meter) {
     if (!onFinish && !meter.hasProgress) return;
     const builder = await readToEnd(store, chat, answer).catch(ignoreMissing);
     if (!builder) return;
@@ -148,7 +153,7 @@ export function createChatHandler(options) {
     const stored = await builder.build();
     const { responseId, responseStatus: status } = stored.metadata;
     const [message] = toUIMessages([stored]);
-    await onFinish?.({ message, responseId, status, user: chat.user, chatId: chat.id });
+    await onFinish?.({ message, responseId, status, tenant: chat.tenant, user, chatId: chat.id });
   }
 
   /**
@@ -224,16 +229,16 @@ export function createChatHandler(options) {
 
   /** @type {MessageMethods} */
   const methods = {
-    async messages(chatId, { user }) {
-      const { transcript } = await ChatLog.read(store, store.open(user, chatId));
+    async messages(chatId, { tenant }) {
+      const { transcript } = await ChatLog.read(store, store.open(tenant, chatId));
       return toUIMessages(transcript.messages);
     },
-    async removedMessages(chatId, { user }) {
-      const { transcript } = await ChatLog.read(store, store.open(user, chatId));
+    async removedMessages(chatId, { tenant }) {
+      const { transcript } = await ChatLog.read(store, store.open(tenant, chatId));
       return toUIMessages(transcript.removedMessages);
     },
-    async updateMessages(chatId, update, { user }) {
-      const log = await ChatLog.read(store, store.open(user, chatId));
+    async updateMessages(chatId, update, { tenant }) {
+      const log = await ChatLog.read(store, store.open(tenant, chatId));
       const { transcript } = log;
       await log.commit((id) => applyUpdate(transcript, update(toUIMessages(copyJson(transcript.messages))), id));
       // The change is stored, so the call must not fail.

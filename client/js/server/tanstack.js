@@ -27,6 +27,7 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 /** @import { Message } from "./tanstack/transcript.js" */
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 
@@ -45,7 +46,8 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
  * What `generate` receives.
  * @typedef {object} GenerateContext
  * @property {ChatParams} params Pass all of them to `chat()`.
- * @property {string} user The result of `authenticate`.
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {Record<string, any>} body The request's JSON. `data` has the page's `forwardedProps`, and `tools` its tool
  *   definitions. Do not trust it.
@@ -56,7 +58,8 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
  * What `beforeSend` receives.
  * @typedef {object} SendContext
  * @property {UIMessage[]} newMessages The new or changed user messages. A regeneration or a continuation has none.
- * @property {string} user
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {GenerateContext["body"]} body The request's JSON. Do not trust it.
  * @property {Request} request The request, whose body has been read.
@@ -68,7 +71,8 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
  * @property {UIMessage[]} messages The stored messages that the response has added or changed.
  * @property {string} responseId
  * @property {"finished" | "stopped" | "failed"} status
- * @property {string} user
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  */
 
@@ -86,11 +90,11 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 /**
  * The methods with which the backend's own code reads and changes a chat.
  * @typedef {object} MessageMethods
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} messages Returns the conversation,
  *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
  *   versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {tenant: string}) => Promise<void>}
  *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
  *   changes meanwhile. A change stops the answer in flight.
  */
@@ -130,31 +134,39 @@ export function createChatHandler(options) {
 
   /**
    * @param {ChatContext["chat"]} chat
+   * @param {string} user
    * @param {string} responseId
    * @param {AbortSignal} shutdownSignal
    */
-  async function finalize(chat, responseId, shutdownSignal) {
+  async function finalize(chat, user, responseId, shutdownSignal) {
     const log = await readAfterEnd(backend, chat, responseId).catch(ignoreMissing);
     const answer = log?.transcript.findAnswer(responseId);
     if (!log || !answer) return;
     const compacting = compactChat(backend, chat, log, shutdownSignal).catch(ignoreMissing).catch(backend.onError);
     const messages = toUIMessages(copyJson(answer.messages));
     try {
-      await options.onFinish?.({ messages, responseId, status: answer.status, user: chat.user, chatId: chat.id });
+      await options.onFinish?.({
+        messages,
+        responseId,
+        status: answer.status,
+        tenant: chat.tenant,
+        user,
+        chatId: chat.id,
+      });
     } finally {
       await compacting;
     }
   }
 
   /** @param {ChatContext} context */
-  async function send({ request, user, chat, meter }) {
+  async function send({ request, tenant, user, chat, meter }) {
     backend.requireOpen();
     meter.reserveAnswer();
     const body = await readJsonObject(request, meter);
     const parsed = parseRequest(body);
     const log = await ChatLog.read(backend, chat);
     meter.finishLoading();
-    const check = createCheck({ user, chatId: chat.id, body, request });
+    const check = createCheck({ tenant, user, chatId: chat.id, body, request });
     /** @type {RunAgentResumeItem[]} */
     let resume = [];
     async function plan() {
@@ -184,13 +196,13 @@ export function createChatHandler(options) {
       const messages = toUIMessages(toPrompt(start.messages));
       const continuation = resume.length > 0 ? { resume, parentRunId: previousResponseId } : {};
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
-      return options.generate({ params, user, chatId: chat.id, body, request });
+      return options.generate({ params, tenant, user, chatId: chat.id, body, request });
     });
     meter.startAnswer(writing);
     const shutdown = new AbortController();
     const finalizing = writing.catch(backend.onError).then(async () => {
       if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) {
-        await finalize(chat, runId, shutdown.signal);
+        await finalize(chat, user, runId, shutdown.signal);
       }
     });
     backend.runInBackground(finalizing, () => {
@@ -235,16 +247,16 @@ export function createChatHandler(options) {
 
   /** @type {MessageMethods} */
   const methods = {
-    async messages(chatId, { user }) {
-      const { transcript } = await ChatLog.read(backend, store.open(user, chatId));
+    async messages(chatId, { tenant }) {
+      const { transcript } = await ChatLog.read(backend, store.open(tenant, chatId));
       return toUIMessages(transcript.messages);
     },
-    async removedMessages(chatId, { user }) {
-      const { transcript } = await ChatLog.read(backend, store.open(user, chatId));
+    async removedMessages(chatId, { tenant }) {
+      const { transcript } = await ChatLog.read(backend, store.open(tenant, chatId));
       return toUIMessages(transcript.removedMessages);
     },
-    async updateMessages(chatId, update, { user }) {
-      const log = await ChatLog.open(backend, store.open(user, chatId));
+    async updateMessages(chatId, update, { tenant }) {
+      const log = await ChatLog.open(backend, store.open(tenant, chatId));
       const { transcript } = log;
       await log.update(createId(), () => planUpdate(transcript, update(toUIMessages(copyJson(transcript.messages)))));
       // The change is stored, so the call must not fail. `waitUntil` can throw outside a request.

@@ -30,11 +30,17 @@ const DRAIN_TIMEOUT_MS = 20_000;
 const STOP_TIMEOUT_MS = 5000;
 
 /**
+ * The ID of the signed-in user, who is then their own tenant, or the IDs of both a tenant and a user. A tenant owns
+ * chats, which all of its users share, and the limits apply to each user. Both kinds of ID share one namespace. Without
+ * a user, the request gets status 401. An empty tenant is an error.
+ * @typedef {string | {tenant: string, user: string | null | undefined} | null | undefined} Login
+ */
+
+/**
  * The options of every chat handler.
  * @typedef {object} ChatOptions
  * @property {Cluster} cluster
- * @property {(request: Request) => string | null | undefined | Promise<string | null | undefined>} authenticate Returns
- *   the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
+ * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request.
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
@@ -43,7 +49,7 @@ const STOP_TIMEOUT_MS = 5000;
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
- * @property {string} [prefix] A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
+ * @property {string} [prefix] A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
  * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
  * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster.
  *   The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
@@ -52,11 +58,11 @@ const STOP_TIMEOUT_MS = 5000;
 /**
  * The methods of every chat handler.
  * @typedef {object} ChatMethods
- * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the
+ * @property {(options: {tenant: string}) => Promise<ChatSummary[]>} listChats Returns a tenant's chats, starting with the
  *   one that changed last.
- * @property {(chatId: string, options: {user: string}) => Promise<void>} deleteChat Deletes a chat, if it exists. That
+ * @property {(chatId: string, options: {tenant: string}) => Promise<void>} deleteChat Deletes a chat, if it exists. That
  *   ends its answer in flight, and revokes its share ID. After an error, repeat the call.
- * @property {(chatId: string, title: string, options: {user: string}) => Promise<void>} setTitle Sets the title in the
+ * @property {(chatId: string, title: string, options: {tenant: string}) => Promise<void>} setTitle Sets the title in the
  *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
  *   default, which is the first user message. It throws if the chat does not exist.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
@@ -66,8 +72,8 @@ const STOP_TIMEOUT_MS = 5000;
 
 /**
  * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
- * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string,
- *   meter: RequestMeter}} UserContext
+ * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, tenant: string,
+ *   user: string, meter: RequestMeter}} UserContext
  * @typedef {UserContext & {chat: MeteredChat}} ChatContext
  */
 
@@ -150,9 +156,9 @@ export class ChatBackend {
     };
     /** @type {ChatMethods} */
     const methods = {
-      listChats: ({ user }) => this.#listChats(user),
-      deleteChat: async (chatId, { user }) => store.delete(store.open(user, chatId)),
-      setTitle: async (chatId, title, { user }) => store.setCustomTitle(store.open(user, chatId), title),
+      listChats: ({ tenant }) => this.#listChats(tenant),
+      deleteChat: async (chatId, { tenant }) => store.delete(store.open(tenant, chatId)),
+      setTitle: async (chatId, title, { tenant }) => store.setCustomTitle(store.open(tenant, chatId), title),
       close: ({ timeoutMs = DRAIN_TIMEOUT_MS } = {}) => this.#close(timeoutMs),
     };
     return Object.assign(handler, methods);
@@ -220,7 +226,7 @@ export class ChatBackend {
   /**
    * Serve a long poll that holds no request to the cluster while it waits.
    * @param {UserContext} context
-   * @param {string} key The path of a chat, or the prefix of a user's chats.
+   * @param {string} key The path of a chat, or the prefix of a tenant's chats.
    * @param {(signal: AbortSignal) => Promise<Response | undefined>} check Returns the response if there is news. It is
    *   called at once, and after each commit or deletion.
    * @param {unknown} [unchanged] As for `poll`.
@@ -280,20 +286,20 @@ export class ChatBackend {
     const shares = this.#shares;
     if (shares && "shareId" in params) {
       const share = await shares.verify(params.shareId);
-      const { user } = share.chat;
+      const { tenant } = share.chat;
       // The visitors of all of an owner's links count as one user, so that more links give no more resources.
-      return this.#serveMetered(`visitors ${user}`, request, (meter) => {
+      return this.#serveMetered(JSON.stringify([tenant]), request, (meter) => {
         const chat = { ...share.chat, isShared: true, meter };
-        const read = () => route({ request, query, params, user, meter, chat }).finally(() => meter.finishLoading());
+        const read = () =>
+          route({ request, query, params, tenant, user: "", meter, chat }).finally(() => meter.finishLoading());
         return shares.serve(params.shareId, { ...share, chat }, read);
       });
     }
-    const user = await this.#options.authenticate(request);
-    if (!user) throw new RequestError("You are not signed in.", 401);
-    return this.#serveMetered(`user ${user}`, request, (meter) => {
-      const context = { request, query, params, user, meter };
+    const { tenant, user } = parseLogin(await this.#options.authenticate(request));
+    return this.#serveMetered(JSON.stringify([tenant, user]), request, (meter) => {
+      const context = { request, query, params, tenant, user, meter };
       if (!("id" in params)) return route(/** @type {ChatContext} */ (context));
-      return route({ ...context, chat: { ...this.store.open(user, params.id), meter } });
+      return route({ ...context, chat: { ...this.store.open(tenant, params.id), meter } });
     });
   }
 
@@ -320,13 +326,13 @@ export class ChatBackend {
   }
 
   /**
-   * @param {string} user
+   * @param {string} tenant
    * @param {RequestMeter} [meter]
    * @returns {Promise<ChatSummary[]>}
    */
-  async #listChats(user, meter) {
+  async #listChats(tenant, meter) {
     const summaries = [];
-    for (const { share, ...summary } of await this.store.list(user, meter)) {
+    for (const { share, ...summary } of await this.store.list(tenant, meter)) {
       if (share && this.#shares) summary.shareId = await this.#shares.encode(share);
       summaries.push(summary);
     }
@@ -334,17 +340,17 @@ export class ChatBackend {
   }
 
   /**
-   * Respond with a user's chats. With the parameter `after`, first wait until the list has another version.
+   * Respond with a tenant's chats. With the parameter `after`, first wait until the list has another version.
    * @param {UserContext} context
    */
   async #serveList(context) {
-    const { query, user, meter } = context;
+    const { query, tenant, meter } = context;
     const readList = async () => {
-      const chats = await this.#listChats(user, meter);
+      const chats = await this.#listChats(tenant, meter);
       return { chats, version: await digest(JSON.stringify(chats)) };
     };
     if (!query.get("after")) return respond(await readList());
-    return this.pollIdle(context, this.store.prefixOf(user), async () => {
+    return this.pollIdle(context, this.store.prefixOf(tenant), async () => {
       const list = await readList();
       return list.version === query.get("after") ? undefined : respond(list);
     });
@@ -372,6 +378,19 @@ export class ChatBackend {
     await Promise.race([drain(), sleep(Math.min(timeoutMs, 2 ** 31 - 1), timer.signal)]);
     timer.abort();
   }
+}
+
+/**
+ * @param {Login} login
+ * @throws {RequestError | TypeError} Nobody is signed in, or the login has no tenant.
+ */
+function parseLogin(login) {
+  const { tenant, user } = login && typeof login === "object" ? login : { tenant: login, user: login };
+  if (!user) throw new RequestError("You are not signed in.", 401);
+  if (typeof user !== "string" || typeof tenant !== "string" || tenant === "") {
+    throw new TypeError(`the user and the tenant must be non-empty strings, got ${JSON.stringify({ user, tenant })}`);
+  }
+  return { tenant, user };
 }
 
 /** @param {string} pattern */

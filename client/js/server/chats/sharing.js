@@ -45,7 +45,7 @@ export class ShareAuthority {
    * @param {Share} share
    */
   async encode({ chat, nonce, version }) {
-    const payload = encodeBase64Url(encodeUtf8(JSON.stringify([chat.user, chat.id, nonce, version])));
+    const payload = encodeBase64Url(encodeUtf8(JSON.stringify([chat.tenant, chat.id, nonce, version])));
     return (await this.#sign(payload)) + payload;
   }
 
@@ -83,8 +83,8 @@ export class ShareAuthority {
     if ((await digest(signature)) !== (await digest(expected))) throw new RequestError(NOT_SHARED_TEXT, 404);
     this.#evictExpiredIds();
     if (this.#revokedIds.has(shareId)) throw new RequestError(NOT_SHARED_TEXT, 404);
-    const [user, chatId, nonce, version] = JSON.parse(new TextDecoder().decode(decodeBase64Url(payload)));
-    return { chat: this.#store.open(user, chatId), nonce, version };
+    const [tenant, chatId, nonce, version] = JSON.parse(new TextDecoder().decode(decodeBase64Url(payload)));
+    return { chat: this.#store.open(tenant, chatId), nonce, version };
   }
 
   /** @param {string} payload */

@@ -1,6 +1,6 @@
-// What all chats have in common: their paths, titles, shares and expiry, and the list of a user's chats.
+// What all chats have in common: their paths, titles, shares and expiry, and the list of a tenant's chats.
 //
-// A chat is the stream `tenants/USER/PREFIX/ID`, whose metadata holds the title. Its other streams are under `ID/-/`,
+// A chat is the stream `tenants/TENANT/PREFIX/ID`, whose metadata holds the title. Its other streams are under `ID/-/`,
 // which keeps them on the same shard. A chat is generating while one of those is open. Each open one has a lease, so
 // the cluster closes it after a crash of the backend.
 //
@@ -27,7 +27,7 @@ const MARKER_PREFIX = "share/";
 
 /**
  * @typedef {object} Chat
- * @property {string} user The owner.
+ * @property {string} tenant The owner.
  * @property {string} id
  * @property {string} path The path of the chat's own stream.
  * @property {boolean} isShared Whether the request is from a visitor with a share ID.
@@ -54,7 +54,7 @@ export function createId() {
   return encodeHex(crypto.getRandomValues(new Uint8Array(16)));
 }
 
-/** The chats of all users, for one frontend. */
+/** The chats of all tenants, for one frontend. */
 export class ChatStore {
   #prefix;
   #ttlSeconds;
@@ -88,25 +88,25 @@ export class ChatStore {
   }
 
   /**
-   * Return a user's chat, which need not exist. This sends no request.
-   * @param {string} user
+   * Return a tenant's chat, which need not exist. This sends no request.
+   * @param {string} tenant
    * @param {unknown} id
    * @returns {Chat}
    * @throws {RequestError} The ID is invalid.
    */
-  open(user, id) {
+  open(tenant, id) {
     if (typeof id !== "string" || id === "" || encodeUtf8(id).length > MAX_CHAT_ID_BYTES) {
       throw new RequestError(`the chat ID must be a string of 1 to ${MAX_CHAT_ID_BYTES} bytes`);
     }
-    return { user, id, path: this.prefixOf(user) + escapeSegment(id), isShared: false };
+    return { tenant, id, path: this.prefixOf(tenant) + escapeSegment(id), isShared: false };
   }
 
   /**
-   * Return the prefix of all streams of a user's chats.
-   * @param {string} user
+   * Return the prefix of all streams of a tenant's chats.
+   * @param {string} tenant
    */
-  prefixOf(user) {
-    return `${tenantPrefix(user)}${this.#prefix}/`;
+  prefixOf(tenant) {
+    return `${tenantPrefix(tenant)}${this.#prefix}/`;
   }
 
   /**
@@ -294,13 +294,13 @@ export class ChatStore {
   }
 
   /**
-   * Return the chats of a user that have messages, starting with the one that changed last.
-   * @param {string} user
+   * Return the chats of a tenant that have messages, starting with the one that changed last.
+   * @param {string} tenant
    * @param {RequestMeter} [meter]
    * @returns {Promise<(ChatSummary & {share?: Share})[]>}
    */
-  async list(user, meter) {
-    const prefix = this.prefixOf(user);
+  async list(tenant, meter) {
+    const prefix = this.prefixOf(tenant);
     const streams = await this.listStreams(prefix, meter);
     const streamsByPath = new Map(streams.map((stream) => [stream.path, stream]));
     await this.#deleteOrphanedMarkers(streamsByPath);
@@ -314,7 +314,7 @@ export class ChatStore {
       const segment = path.slice(prefix.length);
       if (!lastAppendAt || segment.includes("/")) continue;
       const id = unescapeSegment(segment);
-      const chat = { user, id, path, isShared: false };
+      const chat = { tenant, id, path, isShared: false };
       const nonce = String(metadata.shareNonce ?? "");
       const marker = streamsByPath.get(markerPath(chat, nonce));
       chats.push({

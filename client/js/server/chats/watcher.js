@@ -29,7 +29,7 @@ export class ChatWatcher {
 
   /**
    * Report the changes from now on, and return a function that ends the subscription.
-   * @param {string} key The path of a chat, or the prefix of a user's chats.
+   * @param {string} key The path of a chat, or the prefix of a tenant's chats.
    * @param {Notification} notification
    */
   subscribe(key, notification) {
@@ -69,8 +69,8 @@ export class ChatWatcher {
   /** @param {string} path */
   #reportChange(path) {
     const [chatPath] = path.split("/-/");
-    const userPrefix = chatPath.slice(0, chatPath.lastIndexOf("/") + 1);
-    for (const key of [chatPath, userPrefix]) {
+    const listPrefix = chatPath.slice(0, chatPath.lastIndexOf("/") + 1);
+    for (const key of [chatPath, listPrefix]) {
       for (const notification of this.#subscribers.get(key) ?? []) notification.notify();
     }
   }

@@ -1,5 +1,6 @@
 import type { UIMessage, UIMessageChunk } from "ai";
 export type ChatOptions = import("./chats/backend.js").ChatOptions;
+export type Login = import("./chats/backend.js").Login;
 export type ChatMethods = import("./chats/backend.js").ChatMethods;
 export type ChatSummary = import("../chat-list.js").ChatSummary;
 export type GenerateContext = {
@@ -13,7 +14,11 @@ export type GenerateContext = {
      */
     signal: AbortSignal;
     /**
-     * The result of `authenticate`.
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user who has sent the request.
      */
     user: string;
     chatId: string;
@@ -32,7 +37,11 @@ export type BeforeSendContext = {
      */
     newMessages: UIMessage[];
     /**
-     * The result of `authenticate`.
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user who has sent the request.
      */
     user: string;
     chatId: string;
@@ -52,6 +61,13 @@ export type FinishContext = {
     message: UIMessage;
     responseId: string;
     status: "finished" | "stopped" | "failed";
+    /**
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user who has sent the request.
+     */
     user: string;
     chatId: string;
 };
@@ -83,21 +99,21 @@ export type MessageMethods = {
      * including the stored part of an answer in flight.
      */
     messages: (chatId: string, options: {
-        user: string;
+        tenant: string;
     }) => Promise<UIMessage[]>;
     /**
      * Returns the messages
      * and versions that a page or the backend has removed or replaced.
      */
     removedMessages: (chatId: string, options: {
-        user: string;
+        tenant: string;
     }) => Promise<UIMessage[]>;
     /**
      * Replaces the conversation atomically with the result of `update`, which is called
      * again if the chat changes meanwhile. A change stops the answer in flight.
      */
     updateMessages: (chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {
-        user: string;
+        tenant: string;
     }) => Promise<void>;
 };
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
@@ -107,6 +123,7 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
 /** @import { Chat } from "./chats/store.js" */
 /** @import { LeaseKeeper } from "./lease-keeper.js" */
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 /**
@@ -115,7 +132,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @property {UIMessage[]} messages The stored conversation, for `convertToModelMessages`.
  * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
  *   disconnect of the page does not abort it.
- * @property {string} user The result of `authenticate`.
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
  * @property {Request} request The request, whose body has been read.
@@ -124,7 +142,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * What `beforeSend` receives.
  * @typedef {object} BeforeSendContext
  * @property {UIMessage[]} newMessages The user messages that are new or changed. A regeneration has none.
- * @property {string} user The result of `authenticate`.
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {Record<string, unknown>} body The request's JSON. Do not trust it.
  * @property {Request} request The request, whose body has been read.
@@ -135,7 +154,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @property {UIMessage} message The stored assistant message. After a continuation, it includes the earlier parts.
  * @property {string} responseId
  * @property {"finished" | "stopped" | "failed"} status
- * @property {string} user
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  */
 /** @typedef {AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>} UIMessageChunks */
@@ -153,11 +173,11 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
 /**
  * The methods with which the backend's own code reads and changes a chat.
  * @typedef {object} MessageMethods
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} messages Returns the conversation,
  *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
  *   and versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) =>
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {tenant: string}) =>
  *   Promise<void>} updateMessages Replaces the conversation atomically with the result of `update`, which is called
  *   again if the chat changes meanwhile. A change stops the answer in flight.
  */

@@ -1,5 +1,6 @@
 import type { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai";
 export type ChatOptions = import("./chats/backend.js").ChatOptions;
+export type Login = import("./chats/backend.js").Login;
 export type ChatMethods = import("./chats/backend.js").ChatMethods;
 export type ChatSummary = import("../chat-list.js").ChatSummary;
 export type ChatParams = {
@@ -34,7 +35,11 @@ export type GenerateContext = {
      */
     params: ChatParams;
     /**
-     * The result of `authenticate`.
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user who has sent the request.
      */
     user: string;
     chatId: string;
@@ -53,6 +58,13 @@ export type SendContext = {
      * The new or changed user messages. A regeneration or a continuation has none.
      */
     newMessages: UIMessage[];
+    /**
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user who has sent the request.
+     */
     user: string;
     chatId: string;
     /**
@@ -71,6 +83,13 @@ export type FinishContext = {
     messages: UIMessage[];
     responseId: string;
     status: "finished" | "stopped" | "failed";
+    /**
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user who has sent the request.
+     */
     user: string;
     chatId: string;
 };
@@ -96,21 +115,21 @@ export type MessageMethods = {
      * including the stored part of an answer in flight.
      */
     messages: (chatId: string, options: {
-        user: string;
+        tenant: string;
     }) => Promise<UIMessage[]>;
     /**
      * Returns the messages and
      * versions that a page or the backend has removed or replaced.
      */
     removedMessages: (chatId: string, options: {
-        user: string;
+        tenant: string;
     }) => Promise<UIMessage[]>;
     /**
      * Replaces the conversation atomically with the result of `update`, which is called again if the chat
      * changes meanwhile. A change stops the answer in flight.
      */
     updateMessages: (chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {
-        user: string;
+        tenant: string;
     }) => Promise<void>;
 };
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
@@ -120,6 +139,7 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
 /** @import { EventPage } from "./tanstack/live-tails.js" */
 /** @import { Message } from "./tanstack/transcript.js" */
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
 /**
@@ -136,7 +156,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * What `generate` receives.
  * @typedef {object} GenerateContext
  * @property {ChatParams} params Pass all of them to `chat()`.
- * @property {string} user The result of `authenticate`.
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {Record<string, any>} body The request's JSON. `data` has the page's `forwardedProps`, and `tools` its tool
  *   definitions. Do not trust it.
@@ -146,7 +167,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * What `beforeSend` receives.
  * @typedef {object} SendContext
  * @property {UIMessage[]} newMessages The new or changed user messages. A regeneration or a continuation has none.
- * @property {string} user
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  * @property {GenerateContext["body"]} body The request's JSON. Do not trust it.
  * @property {Request} request The request, whose body has been read.
@@ -157,7 +179,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @property {UIMessage[]} messages The stored messages that the response has added or changed.
  * @property {string} responseId
  * @property {"finished" | "stopped" | "failed"} status
- * @property {string} user
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user who has sent the request.
  * @property {string} chatId
  */
 /**
@@ -173,11 +196,11 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
 /**
  * The methods with which the backend's own code reads and changes a chat.
  * @typedef {object} MessageMethods
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} messages Returns the conversation,
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} messages Returns the conversation,
  *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {user: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
+ * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} removedMessages Returns the messages and
  *   versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {user: string}) => Promise<void>}
+ * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {tenant: string}) => Promise<void>}
  *   updateMessages Replaces the conversation atomically with the result of `update`, which is called again if the chat
  *   changes meanwhile. A change stops the answer in flight.
  */

@@ -3,13 +3,16 @@ import type { ChatSummary } from "../../chat-list.js";
 import type { Cluster } from "../cluster.js";
 import type { MeteredChat } from "./store.js";
 import type { RequestMeter } from "./user-limits.js";
+export type Login = string | {
+    tenant: string;
+    user: string | null | undefined;
+} | null | undefined;
 export type ChatOptions = {
     cluster: Cluster;
     /**
-     * Returns
-     * the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
+     * Returns who has sent a request.
      */
-    authenticate: (request: Request) => string | null | undefined | Promise<string | null | undefined>;
+    authenticate: (request: Request) => Login | Promise<Login>;
     /**
      * Receives the work that continues after a response, such
      * as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
@@ -34,7 +37,7 @@ export type ChatOptions = {
      */
     api?: string;
     /**
-     * A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
+     * A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
      */
     prefix?: string;
     /**
@@ -49,18 +52,18 @@ export type ChatOptions = {
 };
 export type ChatMethods = {
     /**
-     * Returns a user's chats, starting with the
+     * Returns a tenant's chats, starting with the
      * one that changed last.
      */
     listChats: (options: {
-        user: string;
+        tenant: string;
     }) => Promise<ChatSummary[]>;
     /**
      * Deletes a chat, if it exists. That
      * ends its answer in flight, and revokes its share ID. After an error, repeat the call.
      */
     deleteChat: (chatId: string, options: {
-        user: string;
+        tenant: string;
     }) => Promise<void>;
     /**
      * Sets the title in the
@@ -68,7 +71,7 @@ export type ChatMethods = {
      * default, which is the first user message. It throws if the chat does not exist.
      */
     setTitle: (chatId: string, title: string, options: {
-        user: string;
+        tenant: string;
     }) => Promise<void>;
     /**
      * Waits for the answers that this process writes,
@@ -83,6 +86,7 @@ export type UserContext = {
     request: Request;
     query: URLSearchParams;
     params: Record<string, string>;
+    tenant: string;
     user: string;
     meter: RequestMeter;
 };
@@ -96,11 +100,16 @@ export type RouteTable = {
     route: Routes[string];
 }[];
 /**
+ * The ID of the signed-in user, who is then their own tenant, or the IDs of both a tenant and a user. A tenant owns
+ * chats, which all of its users share, and the limits apply to each user. Both kinds of ID share one namespace. Without
+ * a user, the request gets status 401. An empty tenant is an error.
+ * @typedef {string | {tenant: string, user: string | null | undefined} | null | undefined} Login
+ */
+/**
  * The options of every chat handler.
  * @typedef {object} ChatOptions
  * @property {Cluster} cluster
- * @property {(request: Request) => string | null | undefined | Promise<string | null | undefined>} authenticate Returns
- *   the ID of the signed-in user. Without one, the request gets status 401. Each user has separate chats.
+ * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request.
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
@@ -109,7 +118,7 @@ export type RouteTable = {
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
- * @property {string} [prefix] A chat's stream is `tenants/USER/PREFIX/CHAT_ID`. Each handler needs its own prefix.
+ * @property {string} [prefix] A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
  * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
  * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster.
  *   The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
@@ -117,11 +126,11 @@ export type RouteTable = {
 /**
  * The methods of every chat handler.
  * @typedef {object} ChatMethods
- * @property {(options: {user: string}) => Promise<ChatSummary[]>} listChats Returns a user's chats, starting with the
+ * @property {(options: {tenant: string}) => Promise<ChatSummary[]>} listChats Returns a tenant's chats, starting with the
  *   one that changed last.
- * @property {(chatId: string, options: {user: string}) => Promise<void>} deleteChat Deletes a chat, if it exists. That
+ * @property {(chatId: string, options: {tenant: string}) => Promise<void>} deleteChat Deletes a chat, if it exists. That
  *   ends its answer in flight, and revokes its share ID. After an error, repeat the call.
- * @property {(chatId: string, title: string, options: {user: string}) => Promise<void>} setTitle Sets the title in the
+ * @property {(chatId: string, title: string, options: {tenant: string}) => Promise<void>} setTitle Sets the title in the
  *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
  *   default, which is the first user message. It throws if the chat does not exist.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
@@ -130,8 +139,8 @@ export type RouteTable = {
  */
 /**
  * What a route receives. `params` has the decoded segments of the path, by their names in the route's pattern.
- * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, user: string,
- *   meter: RequestMeter}} UserContext
+ * @typedef {{request: Request, query: URLSearchParams, params: Record<string, string>, tenant: string,
+ *   user: string, meter: RequestMeter}} UserContext
  * @typedef {UserContext & {chat: MeteredChat}} ChatContext
  */
 /**
@@ -179,7 +188,7 @@ export declare class ChatBackend {
     /**
      * Serve a long poll that holds no request to the cluster while it waits.
      * @param {UserContext} context
-     * @param {string} key The path of a chat, or the prefix of a user's chats.
+     * @param {string} key The path of a chat, or the prefix of a tenant's chats.
      * @param {(signal: AbortSignal) => Promise<Response | undefined>} check Returns the response if there is news. It is
      *   called at once, and after each commit or deletion.
      * @param {unknown} [unchanged] As for `poll`.

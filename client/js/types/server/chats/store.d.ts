@@ -6,7 +6,7 @@ export type Chat = {
     /**
      * The owner.
      */
-    user: string;
+    tenant: string;
     id: string;
     /**
      * The path of the chat's own stream.
@@ -44,7 +44,7 @@ export type Page = {
 };
 /**
  * @typedef {object} Chat
- * @property {string} user The owner.
+ * @property {string} tenant The owner.
  * @property {string} id
  * @property {string} path The path of the chat's own stream.
  * @property {boolean} isShared Whether the request is from a visitor with a share ID.
@@ -64,7 +64,7 @@ export type Page = {
  */
 /** Return 32 random hexadecimal digits. */
 export declare function createId(): string;
-/** The chats of all users, for one frontend. */
+/** The chats of all tenants, for one frontend. */
 export declare class ChatStore {
     #private;
     cluster: Cluster;
@@ -84,18 +84,18 @@ export declare class ChatStore {
         ttlSeconds: number | undefined;
     }>;
     /**
-     * Return a user's chat, which need not exist. This sends no request.
-     * @param {string} user
+     * Return a tenant's chat, which need not exist. This sends no request.
+     * @param {string} tenant
      * @param {unknown} id
      * @returns {Chat}
      * @throws {RequestError} The ID is invalid.
      */
-    open(user: string, id: unknown): Chat;
+    open(tenant: string, id: unknown): Chat;
     /**
-     * Return the prefix of all streams of a user's chats.
-     * @param {string} user
+     * Return the prefix of all streams of a tenant's chats.
+     * @param {string} tenant
      */
-    prefixOf(user: string): string;
+    prefixOf(tenant: string): string;
     /**
      * Create a chat's own stream unless it exists.
      * @param {Chat} chat
@@ -175,12 +175,12 @@ export declare class ChatStore {
      */
     delete(chat: Chat): Promise<void>;
     /**
-     * Return the chats of a user that have messages, starting with the one that changed last.
-     * @param {string} user
+     * Return the chats of a tenant that have messages, starting with the one that changed last.
+     * @param {string} tenant
      * @param {RequestMeter} [meter]
      * @returns {Promise<(ChatSummary & {share?: Share})[]>}
      */
-    list(user: string, meter?: RequestMeter): Promise<(ChatSummary & {
+    list(tenant: string, meter?: RequestMeter): Promise<(ChatSummary & {
         share?: Share;
     })[]>;
     /**

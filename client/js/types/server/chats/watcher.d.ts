@@ -7,7 +7,7 @@ export declare class ChatWatcher {
     constructor(cluster: Cluster);
     /**
      * Report the changes from now on, and return a function that ends the subscription.
-     * @param {string} key The path of a chat, or the prefix of a user's chats.
+     * @param {string} key The path of a chat, or the prefix of a tenant's chats.
      * @param {Notification} notification
      */
     subscribe(key: string, notification: Notification): () => void;
