@@ -1,4 +1,4 @@
-// A connection adapter for TanStack AI 1.x, whose backend is `createChatHandler` or Python's `ChatSessions`.
+// A connection adapter for TanStack AI 1.x, whose backend is `createChatHandler` or Python's `TanStackChats`.
 // The requests are specified in docs/reference/tanstack-ai.md. SPDX-License-Identifier: Apache-2.0
 import { Backend, SharedBackend } from "./tanstack/backend.js";
 import { Session } from "./tanstack/session.js";
