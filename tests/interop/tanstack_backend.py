@@ -20,7 +20,7 @@ from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, Functi
 from pydantic_ai.ui.ag_ui import AGUIAdapter
 
 from durable_streams_client import Client, tenant_prefix, tokens
-from durable_streams_client.ai import ChatSessions, ReadProxy, ag_ui_events, ag_ui_run_input
+from durable_streams_client.ai import GenerateContext, ReadProxy, TanStackChats, ag_ui_events, ag_ui_run_input
 
 CLIENT_TOOLS = ("client_tool", "client_approval")
 TOOL_DEFINITIONS = [{"name": name, "description": "", "parameters": {"type": "object"}} for name in CLIENT_TOOLS]
@@ -81,58 +81,45 @@ async def visit(city: str) -> str:
     return f"Visited {city}"
 
 
-def make_app(sessions: ChatSessions, key: str) -> FastAPI:
+def make_app(chats: TanStackChats, key: str) -> FastAPI:
     app = FastAPI()
     prompts: dict[str, list[Any]] = {}
     """The messages that the model has received, by the ID of the request."""
     tools = [Tool(visit, name="server_tool"), Tool(visit, name="server_approval", requires_approval=True)]
     agent = Agent(FunctionModel(stream_function=call_agent_model), tools=tools, output_type=[str, DeferredToolRequests])
 
-    @app.get("/chats/{chat_id}")
-    async def history(chat_id: str, request: Request, after: str = "") -> Response:
-        return await sessions.history_response(chat_id, tenant=request.cookies["user"], after=after)
-
-    @app.get("/chats/{chat_id}/events")
-    async def events(chat_id: str, request: Request, offset: str, idle: bool = False) -> Response:
-        return await sessions.events_response(chat_id, offset, tenant=request.cookies["user"], idle=idle)
-
-    @app.post("/chats/{chat_id}")
-    async def send(chat_id: str, body: dict[str, Any], request: Request) -> Response:
-        def generate(messages: list[Any]) -> Any:
-            prompts[request.headers["request-id"]] = messages
-            if chat_id.startswith("agent"):
-                run_input = ag_ui_run_input(chat_id, body, messages, tools=TOOL_DEFINITIONS)
-                return AGUIAdapter(agent, RunAgentInput(**run_input)).run_stream()
-            return ag_ui_events(call_model(messages), chat_id)
-
-        user = request.cookies["user"]
-        return await sessions.send_response(chat_id, body, generate, tenant=user, client_tools=CLIENT_TOOLS)
-
     @app.get("/prompts/{request_id}")
     async def prompt(request_id: str) -> list[Any] | None:
         return prompts.pop(request_id, None)
 
-    @app.post("/chats/{chat_id}/stop/{response_id}")
-    async def stop(chat_id: str, response_id: str, request: Request) -> Response:
-        return await sessions.stop_response(chat_id, response_id, tenant=request.cookies["user"])
-
     @app.get("/chats/{chat_id}/messages")
     async def stored_messages(chat_id: str, request: Request) -> list[Any]:
-        return await sessions.messages(chat_id, tenant=request.cookies["user"])
+        return await chats.messages(chat_id, tenant=request.cookies["user"])
 
     @app.put("/chats/{chat_id}/messages")
     async def replace_messages(chat_id: str, request: Request) -> None:
         messages = await request.json()
-        await sessions.update_messages(chat_id, lambda _: messages, tenant=request.cookies["user"])
+        await chats.update_messages(chat_id, lambda _: messages, tenant=request.cookies["user"])
 
     @app.get("/chats/{chat_id}/removed")
     async def removed_messages(chat_id: str, request: Request) -> list[Any]:
-        return await sessions.removed_messages(chat_id, tenant=request.cookies["user"])
+        return await chats.removed_messages(chat_id, tenant=request.cookies["user"])
 
     @app.post("/chats/{chat_id}/notices/{message_id}")
     async def add_notice(chat_id: str, message_id: str, request: Request) -> None:
         notice = {"id": message_id, "role": "assistant", "parts": [{"type": "text", "content": "A notice"}]}
-        await sessions.update_messages(chat_id, lambda messages: [notice, *messages], tenant=request.cookies["user"])
+        await chats.update_messages(chat_id, lambda messages: [notice, *messages], tenant=request.cookies["user"])
+
+    @app.api_route("/chats{path:path}", methods=["GET", "POST", "DELETE"])
+    async def chat(request: Request) -> Response:
+        def generate(context: GenerateContext) -> Any:
+            prompts[request.headers["request-id"]] = context.messages
+            if context.chat_id.startswith("agent"):
+                run_input = ag_ui_run_input(context, tools=TOOL_DEFINITIONS)
+                return AGUIAdapter(agent, RunAgentInput(**run_input)).run_stream()
+            return ag_ui_events(call_model(context.messages), context.chat_id)
+
+        return await chats.dispatch_request(request, generate, user=request.cookies["user"], client_tools=CLIENT_TOOLS)
 
     @app.get("/token")
     async def token(request: Request) -> str:
@@ -149,10 +136,10 @@ async def main(address: str, listener_fd: str, url: str, key: str) -> None:
     token = tokens.mint(key, allow=["all:tenants/"])
     async with (
         Client(address, token=token) as client,
-        ChatSessions(client, flush_interval_s=0.005, lease_duration_s=30) as sessions,
+        TanStackChats(client, flush_interval_s=0.005, lease_duration_s=30) as chats,
         contextlib.aclosing(ReadProxy(url, is_own_stream, token=token)) as proxy,
     ):
-        app = make_app(sessions, key)
+        app = make_app(chats, key)
         app.mount("/streams", proxy)
         config = uvicorn.Config(app, log_config=None, ws="none", timeout_keep_alive=600)
         await uvicorn.Server(config).serve([socket.socket(fileno=int(listener_fd))])

@@ -1,4 +1,4 @@
-"""``ChatSessions`` against the real TanStack AI client: a reloaded page shows the same messages as a live one."""
+"""``TanStackChats`` against the real TanStack AI client: a reloaded page shows the same messages as a live one."""
 
 import asyncio
 import contextlib
@@ -11,20 +11,20 @@ from typing import Any
 
 import pytest
 import uvicorn
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from starlette.responses import Response
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, ag_ui_events
+from durable_streams_client.ai import GenerateContext, TanStackChats, ag_ui_events
 from tests.client.ai.corpus import STREAMS
 from tests.support import npm
+from tests.support.chats import TENANT, post_stop
 from tests.support.server_process import LOOPBACK, Server, running_server
 
 pytestmark = pytest.mark.integration
 
 NIGHTLY = pytest.mark.nightly(part="ai-frontends")
 PROJECT = Path(__file__).parent / "ai_frontends"
-TENANT = "ann"
 
 
 def completion(finish_reason: str | None = None, **delta: Any) -> dict[str, Any]:
@@ -175,8 +175,8 @@ class Chat:
             yield item
 
 
-def make_backend(helper: ChatSessions) -> FastAPI:
-    """Return the routes of docs/guides/ai.md, and routes with which pages.mjs controls the model."""
+def make_backend(helper: TanStackChats) -> FastAPI:
+    """Return the route of docs/guides/ai.md, and routes with which pages.mjs controls the model."""
     app = FastAPI()
     chats = defaultdict[str, Chat](Chat)
     producers: dict[str, Any] = {}
@@ -188,17 +188,15 @@ def make_backend(helper: ChatSessions) -> FastAPI:
 
     helper._writer.start_writing = record_producer
 
-    @app.post("/chats/{chat_id}")
-    async def send(chat_id: str, body: dict[str, Any]) -> Response:
-        chat = chats[chat_id]
-        name = chat_id.partition(":")[0]
+    def generate(context: GenerateContext) -> Any:
+        chat = chats[context.chat_id]
+        name = context.chat_id.partition(":")[0]
         events = chat.play(PROVIDER_EVENTS.get(name) or AGENT_EVENTS[name])
-        source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, chat_id)
-        return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT, client_tools=["weather"])
+        return events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, context.chat_id)
 
-    @app.get("/chats/{chat_id}")
-    async def history(chat_id: str, after: str = "") -> Response:
-        return await helper.history_response(chat_id, tenant=TENANT, after=after)
+    @app.api_route("/chats{path:path}", methods=["GET", "POST"])
+    async def serve_chat(request: Request) -> Response:
+        return await helper.dispatch_request(request, generate, user=TENANT, client_tools=["weather"])
 
     @app.get("/messages/{chat_id}")
     async def stored_messages(chat_id: str) -> list[Any]:
@@ -206,7 +204,7 @@ def make_backend(helper: ChatSessions) -> FastAPI:
 
     @app.post("/stop/{chat_id}")
     async def stop(chat_id: str) -> Response:
-        return await helper.stop_response(chat_id, producer_of(chat_id).id, tenant=TENANT)
+        return await post_stop(helper, chat_id, producer_of(chat_id).id)
 
     def producer_of(chat_id: str) -> Any:
         return producers[helper.stream_path(chat_id, tenant=TENANT)]
@@ -245,7 +243,7 @@ async def test_reloaded_page_equals_live_page(server: Server, package: str, tran
     read_url = f"{server.url}/v1/stream"
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(Client(f"{LOOPBACK}:{server.ports['grpc']}"))
-        helper = await stack.enter_async_context(ChatSessions(client, drain_timeout_s=0, lease_duration_s=3))
+        helper = await stack.enter_async_context(TanStackChats(client, drain_timeout_s=0, lease_duration_s=3))
         listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
         backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
         serving = asyncio.create_task(backend.serve([listener]))

@@ -19,7 +19,7 @@ from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 from starlette.responses import Response
 
 from durable_streams_client import Client, tenant_prefix, tokens
-from durable_streams_client.ai import ReadProxy, UIMessageStreams, ui_message_chunks
+from durable_streams_client.ai import AiSdkChats, GenerateContext, ReadProxy, ui_message_chunks
 from tests.client.ai.corpus import STREAMS
 from tests.support.asgi_server import serving
 
@@ -100,60 +100,39 @@ def generate_with_pydantic_ai(messages: list[Any]) -> AsyncIterator[Any]:
     return adapter.run_stream(model=FunctionModel(stream_function=lambda _messages, _info: play(items, ending)))
 
 
+async def dispatch(chats: AiSdkChats, request: Request, read_url: str) -> Response:
+    """Serve a page with the model, the transport and the version that its headers select."""
+    path = request.path_params["path"]
+    chat_id = path.split("/")[1] if path else (await request.json())["id"]
+    read_urls = {"default": None, "direct": read_url, "proxied": f"{request.base_url}streams"}
+    model = generate_with_pydantic_ai if request.headers.get("x-model") == "pydantic-ai" else generate_scripted
+    prompts = asyncio.Queue[Any]()
+
+    def generate(context: GenerateContext) -> AsyncIterator[Any]:
+        prompts.put_nowait([{"id": message["id"], "text": text_of(message)} for message in context.messages])
+        return model(context.messages)
+
+    response = await chats.dispatch_request(
+        request,
+        generate,
+        user=chat_id,
+        client_tools=["client_tool"],
+        read_url=read_urls[request.headers.get("x-transport", "default")],
+        sdk_version=6 if request.headers.get("x-version") == "6" else 7,
+    )
+    if response.status_code == 200 and "x-report-prompt" in request.headers:
+        response.headers["x-prompt"] = json.dumps(await prompts.get())
+    return response
+
+
 async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
     app = FastAPI()
     token = tokens.mint(key, create=TENANTS, append=TENANTS, read=TENANTS, delete=TENANTS, list=TENANTS)
-
-    def options(request: Request, chat_id: str) -> dict[str, Any]:
-        read_urls = {"default": None, "direct": read_url, "proxied": f"{request.base_url}streams"}
-        return {"tenant": chat_id, "read_url": read_urls[request.headers["x-transport"]]}
 
     async def allow(_request: Request, path: str) -> bool:
         return path.startswith(TENANTS)
 
     app.mount("/streams", ReadProxy(read_url.removesuffix("/v1/stream/"), allow, token=token))
-
-    @app.post("/api/chat")
-    async def send(request: Request) -> Response:
-        body = await request.json()
-        if "x-dies" not in request.headers:
-            return await send_and_report_prompt(chats, request, body)
-        async with Client(target, token=token) as dying_client:  # Once closed, it is as silent as a dead process.
-            dying = UIMessageStreams(dying_client, lease_duration_s=1, format_error=lambda _: "scripted death")
-            return await send_and_report_prompt(dying, request, body)
-
-    async def send_and_report_prompt(helper: UIMessageStreams, request: Request, body: Any) -> Response:
-        model = generate_with_pydantic_ai if request.headers["x-model"] == "pydantic-ai" else generate_scripted
-        prompts = asyncio.Queue[Any]()
-
-        def generate(messages: list[Any]) -> AsyncIterator[Any]:
-            prompts.put_nowait([{"id": message["id"], "text": text_of(message)} for message in messages])
-            return model(messages)
-
-        response = await helper.send_response(
-            body["id"], body, generate, client_tools=["client_tool"], **options(request, body["id"])
-        )
-        if response.status_code == 200 and "x-report-prompt" in request.headers:
-            response.headers["x-prompt"] = json.dumps(await prompts.get())
-        return response
-
-    @app.get("/api/chat/{chat_id}")
-    async def history(chat_id: str, after: str = "") -> Response:
-        return await chats.history_response(chat_id, after, tenant=chat_id)
-
-    @app.get("/api/chat/{chat_id}/stream")
-    async def resume(chat_id: str, request: Request) -> Response:
-        return await chats.resume_response(
-            chat_id, sdk_version=int(request.headers["x-version"]), **options(request, chat_id)
-        )
-
-    @app.post("/api/chat/{chat_id}/stop")
-    async def stop(chat_id: str, response_id: str) -> Response:
-        return await chats.stop_response(chat_id, response_id, tenant=chat_id)
-
-    @app.get("/api/chat/{chat_id}/changes")
-    async def changes(chat_id: str, after: str) -> Response:
-        return await chats.changes_response(chat_id, after, tenant=chat_id)
 
     @app.get("/api/chat/{chat_id}/messages")
     async def messages(chat_id: str) -> Response:
@@ -168,13 +147,21 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
         messages = await request.json()
         await chats.update_messages(chat_id, lambda _: messages, tenant=chat_id)
 
+    @app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"])
+    async def chat(request: Request) -> Response:
+        if "x-dies" not in request.headers:
+            return await dispatch(chats, request, read_url)
+        async with Client(target, token=token) as dying_client:  # Once closed, it is as silent as a dead process.
+            dying = AiSdkChats(dying_client, lease_duration_s=1, format_error=lambda _: "scripted death")
+            return await dispatch(dying, request, read_url)
+
     @app.get("/token")
     async def mint_token(chat_id: str, ttl_s: int) -> Response:
         return Response(tokens.mint(key, read=tenant_prefix(chat_id), ttl_s=ttl_s))
 
     async with (
         Client(target, token=token) as client,
-        UIMessageStreams(client, lease_duration_s=int(lease_s), format_error=repr) as chats,
+        AiSdkChats(client, lease_duration_s=int(lease_s), format_error=repr) as chats,
         serving(app) as (server, url),
     ):
         server.config.timeout_keep_alive = 3600  # Closing an idle connection could race with its next request.
