@@ -1,0 +1,99 @@
+// The scripted backend in TypeScript. harness.py describes it, and backend.py is its counterpart.
+import { appendFileSync, existsSync } from "node:fs";
+import { createServer } from "node:http";
+import { Readable } from "node:stream";
+import { pipeline } from "node:stream/promises";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Cluster } from "durable-streams-cluster/server";
+import * as aiSdk from "durable-streams-cluster/server/ai-sdk";
+import * as tanStack from "durable-streams-cluster/server/tanstack";
+
+const MODULES = { "ai-sdk": aiSdk, tanstack: tanStack };
+const handlers = new Map();
+
+function record(name, { request, signal, params, ...fields }) {
+  const { abortController, ...chatParams } = params ?? {};
+  const call = { name, ...fields, ...chatParams, header: request?.headers.get("x-custom") };
+  appendFileSync("calls.jsonl", `${JSON.stringify(call)}\n`);
+}
+
+async function* generate(context) {
+  record("generate", context);
+  const signal = context.signal ?? context.params.abortController.signal;
+  for (const step of context.body.script ?? []) {
+    if ("wait" in step) {
+      while (!existsSync(step.wait)) await sleep(10, undefined, { signal });
+    } else if ("throw" in step) {
+      throw new Error(step.throw);
+    } else {
+      yield step;
+    }
+  }
+}
+
+function beforeSend(context) {
+  record("beforeSend", context);
+  const { refuse } = context.body;
+  return refuse ? new Response("Refused.", { status: refuse }) : refuse;
+}
+
+function onFinish(context) {
+  record("onFinish", context);
+  if (context.chatId === "failing-hook") throw new Error("the hook failed");
+}
+
+function getHandler(frontend, request) {
+  const key = `${frontend} ${request.headers.get("x-cluster")}`;
+  if (!handlers.has(key)) {
+    const { url, timeoutSeconds } = JSON.parse(request.headers.get("x-cluster"));
+    class ClusterWithTimeout extends Cluster {
+      send(method, target, options) {
+        return super.send(method, target, { timeoutMs: 1000 * timeoutSeconds, ...options });
+      }
+    }
+    const handler = MODULES[frontend].createChatHandler({
+      cluster: new ClusterWithTimeout({ url, token: process.env.TOKEN }),
+      api: `/${frontend}/chat`,
+      authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
+      clientTools: ["locate"],
+      generate,
+      beforeSend,
+      onFinish,
+      onError: (error) => record("onError", { text: error.message }),
+    });
+    handlers.set(key, handler);
+  }
+  return handlers.get(key);
+}
+
+async function callMethod(handler, call) {
+  let args = call.arguments;
+  if (call.method === "updateMessages") args = [args[0], () => call.arguments[1]];
+  return Response.json((await handler[call.method](...args, { tenant: call.tenant })) ?? null);
+}
+
+async function serve(request) {
+  const [, first, second] = new URL(request.url).pathname.split("/");
+  if (first === "methods") return callMethod(getHandler(second, request), await request.json());
+  return getHandler(first, request)(request);
+}
+
+const server = createServer(async (incoming, outgoing) => {
+  const { method, headers, url } = incoming;
+  const disconnect = new AbortController();
+  outgoing.on("close", () => disconnect.abort());
+  const body = method === "POST" ? Readable.toWeb(incoming) : undefined;
+  const request = new Request(`http://app${url}`, { method, headers, body, duplex: "half", signal: disconnect.signal });
+  const response = await serve(request).catch((error) => new Response(error.message, { status: 500 }));
+  outgoing.writeHead(response.status, Object.fromEntries(response.headers));
+  // The page may disconnect.
+  await pipeline(response.body ? Readable.fromWeb(response.body) : [], outgoing).catch(() => {});
+});
+server.keepAliveTimeout = 0;
+server.listen(Number(process.argv[2]), "127.0.0.1");
+
+process.on("SIGTERM", async () => {
+  server.close();
+  await Promise.all([...handlers.values()].map((handler) => handler.close()));
+  process.exit(0);
+});

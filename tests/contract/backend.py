@@ -1,0 +1,112 @@
+"""The scripted backend in Python. harness.py describes it, and backend.mjs is its counterpart."""
+
+import asyncio
+import json
+import logging
+import os
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from pydantic.alias_generators import to_camel, to_snake
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+
+from durable_streams_client import Client
+from durable_streams_client.ai import AiSdkChats, GenerateContext, SendContext, TanStackChats
+
+CLASSES = {"ai-sdk": AiSdkChats, "tanstack": TanStackChats}
+handlers: dict[tuple[str, str], Any] = {}
+resources = AsyncExitStack()
+
+
+def record(name: str, fields: dict[str, Any]) -> None:
+    call = {to_camel(key): value for key, value in fields.items() if key != "request"}
+    if "request" in fields:
+        call["header"] = fields["request"].headers.get("x-custom")
+    with Path("calls.jsonl").open("a") as file:
+        file.write(json.dumps({"name": name, **call}) + "\n")
+
+
+class ErrorRecorder(logging.Handler):
+    def emit(self, entry: logging.LogRecord) -> None:
+        record("onError", {"text": str(entry.exc_info[1]) if entry.exc_info else entry.getMessage()})
+
+
+async def generate(context: GenerateContext) -> AsyncIterator[Any]:
+    record("generate", vars(context))
+    for step in context.body.get("script", []):
+        if "wait" in step:
+            while not Path(step["wait"]).exists():  # noqa: ASYNC110 (another process creates the file)
+                await asyncio.sleep(0.01)
+        elif "throw" in step:
+            raise RuntimeError(step["throw"])
+        else:
+            yield step
+
+
+def before_send(context: SendContext) -> Any:
+    record("beforeSend", vars(context))
+    refusal = context.body.get("refuse")
+    return PlainTextResponse("Refused.", refusal) if refusal else refusal
+
+
+def on_finish(context: Any) -> None:
+    record("onFinish", vars(context))
+    if context.chat_id == "failing-hook":
+        raise RuntimeError("the hook failed")
+
+
+async def get_handler(request: Request) -> Any:
+    key = (request.path_params["frontend"], request.headers["x-cluster"])
+    if key not in handlers:
+        cluster = json.loads(key[1])
+        client = Client(cluster["grpc"], token=os.environ["TOKEN"], timeout_s=cluster["timeoutSeconds"])
+        handlers[key] = CLASSES[key[0]](client)
+        await resources.enter_async_context(client)
+        await resources.enter_async_context(handlers[key])
+    return handlers[key]
+
+
+async def serve_chat(request: Request) -> Any:
+    login = json.loads(request.headers["x-login"])
+    identity = (
+        {"user": login.get("user"), "tenant": login.get("tenant")} if isinstance(login, dict) else {"user": login}
+    )
+    chats = await get_handler(request)
+    return await chats.dispatch_request(
+        request, generate, **identity, client_tools=["locate"], before_send=before_send, on_finish=on_finish
+    )
+
+
+async def call_method(request: Request) -> Response:
+    call = await request.json()
+    arguments = call["arguments"]
+    if call["method"] == "updateMessages":
+        arguments = [arguments[0], lambda _: call["arguments"][1]]
+    method = getattr(await get_handler(request), to_snake(call["method"]))
+    return JSONResponse(await method(*arguments, tenant=call["tenant"]))
+
+
+async def report_exception(request: Request, error: Exception) -> Response:
+    return PlainTextResponse(str(error), 500, {"Connection": "close"})
+
+
+@asynccontextmanager
+async def lifespan(app: Starlette) -> AsyncIterator[None]:
+    logging.getLogger("durable_streams_client").addHandler(ErrorRecorder(logging.ERROR))
+    async with resources:
+        yield
+
+
+app = Starlette(
+    routes=[
+        Route("/methods/{frontend}", call_method, methods=["POST"]),
+        Route("/{frontend}/chat{path:path}", serve_chat, methods=["GET", "POST", "DELETE"]),
+    ],
+    exception_handlers={Exception: report_exception},
+    lifespan=lifespan,
+)
