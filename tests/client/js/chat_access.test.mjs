@@ -36,6 +36,12 @@ function escapeCodeUnit(unit) {
   return `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
 }
 
+/** Return the login from a header of the form `TENANT:USER`. */
+function authenticateMember(request) {
+  const [tenant, user] = request.headers.get("x-user").split(":");
+  return { tenant, user };
+}
+
 /** A handler, and the requests of one new user. */
 class Application {
   errors = [];
@@ -85,11 +91,11 @@ class Application {
   }
 
   replaceMessages(id, text) {
-    return this.handler.updateMessages(id, () => [this.question(text)], { user: this.user });
+    return this.handler.updateMessages(id, () => [this.question(text)], { tenant: this.user });
   }
 
   list() {
-    return this.handler.listChats({ user: this.user });
+    return this.handler.listChats({ tenant: this.user });
   }
 
   async share(id) {
@@ -403,6 +409,55 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       assert.match(await app.readAll(shareId), /Private/);
     });
 
+    it("lets every user of a tenant manage a share, and no user of another tenant", async () => {
+      const app = new Application(frontend, { authenticate: authenticateMember });
+      const tenant = crypto.randomUUID();
+      app.user = `${tenant}:ann`;
+      await app.create("c", "Published");
+      const shareId = await app.share("c");
+      assert.equal((await app.handler.listChats({ tenant }))[0].shareId, shareId);
+
+      app.user = `other-${tenant}:ann`;
+      assert.equal((await app.call("POST", "/c/share")).status, 404);
+      await app.call("DELETE", "/c/share");
+      assert.match(await app.readAll(shareId), /Published/);
+
+      app.user = `${tenant}:bob`;
+      assert.equal((await (await app.call("GET", "")).json()).chats[0].shareId, shareId);
+      assert.equal((await app.call("DELETE", "/c/share")).status, 204);
+      await app.assertRefused(shareId);
+    });
+
+    it("charges each pair of a tenant and a user separately at the cluster", async () => {
+      const app = new Application(frontend, { authenticate: authenticateMember });
+      const chargedUsers = new Set();
+      app.fetch = (target, init) => {
+        chargedUsers.add(init.headers.get("stream-user"));
+        return fetch(target, init);
+      };
+      // The last two pairs are equal if their IDs are concatenated.
+      const logins = ["acme:ann", "acme:bob", "other:ann", "a:bc", "ab:c"];
+      for (const user of [...logins, ...logins]) assert.ok((await app.call("GET", "", { user })).ok);
+      assert.equal(chargedUsers.size, logins.length);
+      assert.ok(!chargedUsers.has(null));
+    });
+
+    it("limits each pair of a tenant and a user separately", async () => {
+      const app = new Application(frontend, { authenticate: authenticateMember });
+      const list = (user) => app.call("GET", "", { user });
+      let resume;
+      const resumed = new Promise((resolve) => (resume = resolve));
+      app.fetch = (target, init) => resumed.then(() => fetch(target, init));
+      const requests = Array.from({ length: 101 }, () => list("acme:ann"));
+      assert.equal((await Promise.race(requests)).status, 429);
+
+      app.fetch = fetch;
+      for (const user of ["acme:bob", "other:ann"]) assert.equal((await list(user)).status, 200);
+      assert.equal((await list("acme:ann")).status, 429);
+      resume();
+      await Promise.all(requests);
+    });
+
     it("keeps the chats of handlers with different prefixes apart", async () => {
       const { app, shareId } = await createSharedChat();
       const other = new Application(frontend, { user: app.user, prefix: "other" });
@@ -461,7 +516,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       assert.equal(new Set(chargedUsers).size, users.length);
       const otherProcess = new Application(frontend);
       for (const [index, user] of users.entries()) {
-        await otherProcess.handler.updateMessages("c", () => [app.question("New")], { user });
+        await otherProcess.handler.updateMessages("c", () => [app.question("New")], { tenant: user });
         const response = await polls[index];
         assert.equal(response.status, 200);
         assert.notEqual(`/c${frontend.idleRoute(await response.json())}`, routes[index]);
@@ -497,7 +552,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
         const load = async () => (await app.call("GET", "/chat")).json();
         const history = await load();
         assert.deepEqual(history.messages, fixture.messages);
-        const removed = await app.handler.removedMessages("chat", { user: app.user });
+        const removed = await app.handler.removedMessages("chat", { tenant: app.user });
         assert.deepEqual(JSON.parse(JSON.stringify(removed)), fixture.removedMessages);
 
         const messages = [...history.messages, app.question("By train?")];

@@ -64,7 +64,7 @@ class Application {
   }
 
   messages(id) {
-    return this.handler.messages(id, { user: this.user });
+    return this.handler.messages(id, { tenant: this.user });
   }
 
   async listPaths() {
@@ -103,7 +103,7 @@ function faultyCluster(intercept) {
 describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
   it("keeps the application's title after later messages, and deletes a chat with all its streams", async (context) => {
     const app = new Application();
-    const owner = { user: app.user };
+    const owner = { tenant: app.user };
     const shows = app.followList(context);
     await assert.rejects(app.handler.setTitle("c", "Early", owner), /does not exist/);
     await app.send("c", "😀".repeat(101));
@@ -111,7 +111,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     await app.handler.setTitle("c", "🙂".repeat(101), owner);
     await app.handler.updateMessages("c", () => [question("Other")], owner);
     await shows(["🙂".repeat(100), false]);
-    await app.handler.deleteChat("c", { user: "someone else" });
+    await app.handler.deleteChat("c", { tenant: "someone else" });
     await app.handler.setTitle("c", "", owner);
     await shows(["Other", false]);
     await app.handler.deleteChat("c", owner);
@@ -155,9 +155,9 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     await shows(["Grüße 😀", false]);
     await app.send("second", "😀".repeat(101));
     await shows(["😀".repeat(100), false], ["Grüße 😀", false]);
-    await app.handler.updateMessages("a/b", (messages) => messages.slice(0, 1), { user: app.user });
+    await app.handler.updateMessages("a/b", (messages) => messages.slice(0, 1), { tenant: app.user });
     await shows(["Grüße 😀", false], ["😀".repeat(100), false]);
-    const chats = await app.handler.listChats({ user: app.user });
+    const chats = await app.handler.listChats({ tenant: app.user });
     assert.deepEqual([chats[0].id, chats[1].id], ["a/b", "second"]);
     await app.call("DELETE", "/a%2Fb");
     await shows(["😀".repeat(100), false]);
@@ -187,7 +187,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     await app.start("c");
     const { shareId } = await (await app.call("POST", "/c/share")).json();
     assert.deepEqual(await (await app.call("POST", "/c/share")).json(), { shareId });
-    assert.equal((await app.handler.listChats({ user: app.user }))[0].shareId, shareId);
+    assert.equal((await app.handler.listChats({ tenant: app.user }))[0].shareId, shareId);
     const visit = (path) => app.call("GET", path, { user: "" });
     const live = await visit(`/shared/${shareId}/stream`);
     gate.open();
@@ -305,7 +305,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     for (const text of ["1", "2"]) await app.send("c", text);
     await app.handler.close();
     assert.deepEqual((await app.messages("c")).map(textOf), ["1", "Hello", "2", "Hello"]);
-    assert.deepEqual([await app.handler.removedMessages("c", { user: app.user }), app.errors], [[], []]);
+    assert.deepEqual([await app.handler.removedMessages("c", { tenant: app.user }), app.errors], [[], []]);
   });
 
   it("refuses a request whose chat is deleted and created again before its commit", async () => {
@@ -415,7 +415,7 @@ describe("createChatHandler with large or invalid input", { timeout: 240_000 }, 
     assert.equal((await app.call("POST", "/c/stop?response_id=..")).status, 400);
     assert.equal((await app.call("GET", "/%ff")).status, 400);
     assert.equal((await app.call("GET", "/c/unknown")).status, 404);
-    assert.deepEqual(await app.handler.listChats({ user: app.user }), []);
+    assert.deepEqual(await app.handler.listChats({ tenant: app.user }), []);
   });
 });
 
@@ -464,7 +464,7 @@ describe("the hooks of createChatHandler", { timeout: 240_000 }, () => {
       assert.equal(app.errors.at(-1).message, "the database is down");
       const [, message] = await app.messages("c");
       const { responseId } = message.metadata;
-      assert.deepEqual(calls, [{ message, responseId, status, user: app.user, chatId: "c" }]);
+      assert.deepEqual(calls, [{ message, responseId, status, tenant: app.user, user: app.user, chatId: "c" }]);
     });
   }
 });

@@ -11,7 +11,7 @@ import { generate } from "./model.mjs";
 
 const cluster = new Cluster({ url });
 const DRAFT = "x".repeat(20_000);
-const pathOf = (app) => `${tenantPrefix(app.user)}sessions/chat`;
+const pathOf = (app) => `${tenantPrefix(app.tenant)}sessions/chat`;
 const readStream = async (app, query) => (await cluster.request("GET", pathOf(app), { query })).text();
 
 /** Return another process of the same application, whose answers start with drafts. */
@@ -23,7 +23,7 @@ function createDrafter(t, app, draftCount, onFinish) {
       yield* generate(context);
     },
   });
-  drafter.user = app.user;
+  drafter.tenant = app.tenant;
   return drafter;
 }
 
@@ -141,7 +141,7 @@ for (const [behavior, status] of Object.entries({
     if (status === "stopped") await app.request("POST", `/chat/stop/${responseId}`);
     await app.chats.close();
     const messages = JSON.parse(JSON.stringify(await app.messages())).slice(3);
-    assert.deepEqual(calls, [{ messages, responseId, status, user: app.user, chatId: "chat" }]);
+    assert.deepEqual(calls, [{ messages, responseId, status, tenant: app.tenant, user: app.user, chatId: "chat" }]);
     assert.equal(app.errors.at(-1), error);
   });
 }

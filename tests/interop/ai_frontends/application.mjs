@@ -28,7 +28,8 @@ export async function eventually(check) {
 
 /** A handler with one user and one chat. */
 export class Application {
-  user = randomUUID();
+  tenant = randomUUID();
+  user = "ann";
   errors = [];
   /** The names of the client tools that pages have executed. */
   executed = [];
@@ -37,7 +38,7 @@ export class Application {
     this.t = t;
     this.chats = createChatHandler({
       cluster: new Cluster({ url }),
-      authenticate: (request) => (request.headers.has("anonymous") ? undefined : this.user),
+      authenticate: (request) => (request.headers.has("anonymous") ? undefined : { tenant: this.tenant, user: this.user }),
       generate,
       clientTools: CLIENT_TOOLS,
       shareSecret: "s".repeat(32),

@@ -33,13 +33,13 @@ async function serve(request) {
   if (route === "token") return Response.json(await mint(signingKey, { read: tenantPrefix(user), ttlSeconds: 1 }));
   if (action === "messages" && request.method === "PUT") {
     const messages = await request.json();
-    await chats.updateMessages(id, () => messages, { user });
+    await chats.updateMessages(id, () => messages, { tenant: user });
   }
-  if (action === "messages") return Response.json(await chats.messages(id, { user }));
-  if (action === "removed") return Response.json(await chats.removedMessages(id, { user }));
+  if (action === "messages") return Response.json(await chats.messages(id, { tenant: user }));
+  if (action === "removed") return Response.json(await chats.removedMessages(id, { tenant: user }));
   if (action !== "notices") return chats(request);
   const notice = { id: messageId, role: "assistant", parts: [{ type: "text", content: "A notice" }] };
-  await chats.updateMessages(id, (messages) => [notice, ...messages], { user });
+  await chats.updateMessages(id, (messages) => [notice, ...messages], { tenant: user });
   return new Response();
 }
 

@@ -392,7 +392,7 @@ test("deleting a chat cancels its answer and leaves no stream", async (t) => {
   assert.equal((await cluster.request("HEAD", path)).headers.get("stream-ttl"), "60");
   await app.request("DELETE", "/chat");
   await app.chats.close();
-  const listing = await cluster.request("GET", "", { query: { prefix: `tenants/${app.user}/` } });
+  const listing = await cluster.request("GET", "", { query: { prefix: `tenants/${app.tenant}/` } });
   assert.deepEqual([...(await listing.json()).streams, ...app.errors], []);
 });
 

@@ -121,10 +121,10 @@ export async function serve(request) {
     return new Response(await mint(signingKey, { read: tenantPrefix(searchParams.get("chat_id")), ttlSeconds }));
   }
   if (request.method === "POST" && !id) return send(transport, request);
-  if (action === "removed") return Response.json(await chats.removedMessages(id, { user: id }));
+  if (action === "removed") return Response.json(await chats.removedMessages(id, { tenant: id }));
   if (action !== "messages") return handlers[transport](request);
-  if (request.method === "GET") return Response.json(await chats.messages(id, { user: id }));
+  if (request.method === "GET") return Response.json(await chats.messages(id, { tenant: id }));
   const messages = await request.json();
-  await chats.updateMessages(id, () => messages, { user: id });
+  await chats.updateMessages(id, () => messages, { tenant: id });
   return new Response();
 }

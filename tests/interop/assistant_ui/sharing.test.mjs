@@ -76,7 +76,7 @@ class Page {
 
 /** A shared chat whose owner sends requests without a page. Each answer waits before it ends. */
 class SharedChat {
-  user = crypto.randomUUID();
+  tenant = crypto.randomUUID();
   visitors = [];
   #answer;
 
@@ -84,7 +84,7 @@ class SharedChat {
     this.t = t;
     this.handler = createChatHandler({
       cluster: new Cluster({ url }),
-      authenticate: () => this.user,
+      authenticate: () => this.tenant,
       shareSecret: "s".repeat(32),
       clientTools: ["invite"],
       generate: () => this.#answer,
