@@ -12,10 +12,10 @@ import uvloop
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import BaseRoute, Route
+from starlette.routing import Route
 
 from durable_streams_client import Client, Tls, tokens
-from durable_streams_client.ai import ChatSessions, UIMessageStreams
+from durable_streams_client.ai import AiSdkChats, TanStackChats
 from tests.support.server_process import LOOPBACK
 
 LONG_ANSWER_TOKENS = 1000
@@ -53,56 +53,15 @@ async def generate_events(chat_id: str) -> AsyncIterator[dict[str, str]]:
     yield {"type": "RUN_FINISHED", **run}
 
 
-def create_ai_sdk_routes(chats: UIMessageStreams) -> list[BaseRoute]:
-    async def send(request: Request) -> Response:
-        body = await request.json()
-        chat_id = body["id"]
+async def serve(chats: AiSdkChats | TanStackChats, port: int) -> None:
+    generate = generate_chunks if isinstance(chats, AiSdkChats) else generate_events
+
+    async def dispatch(request: Request) -> Response:
         user = request.headers["user"]
-        return await chats.send_response(chat_id, body, lambda _: generate_chunks(chat_id), tenant=user)
+        return await chats.dispatch_request(request, lambda context: generate(context.chat_id), user=user)
 
-    async def load(request: Request) -> Response:
-        return await chats.history_response(request.path_params["id"], tenant=request.headers["user"])
-
-    async def resume(request: Request) -> Response:
-        return await chats.resume_response(request.path_params["id"], tenant=request.headers["user"])
-
-    async def poll(request: Request) -> Response:
-        after = request.query_params["after"]
-        return await chats.changes_response(request.path_params["id"], after, tenant=request.headers["user"])
-
-    return [
-        Route("/api/chat", send, methods=["POST"]),
-        Route("/api/chat/{id}", load),
-        Route("/api/chat/{id}/stream", resume),
-        Route("/api/chat/{id}/changes", poll),
-    ]
-
-
-def create_tanstack_routes(sessions: ChatSessions) -> list[BaseRoute]:
-    async def send(request: Request) -> Response:
-        body = await request.json()
-        chat_id = request.path_params["id"]
-        user = request.headers["user"]
-        return await sessions.send_response(chat_id, body, lambda _: generate_events(chat_id), tenant=user)
-
-    async def load(request: Request) -> Response:
-        return await sessions.history_response(request.path_params["id"], tenant=request.headers["user"])
-
-    async def poll(request: Request) -> Response:
-        offset = request.query_params["offset"]
-        is_idle = request.query_params.get("idle") == "true"
-        user = request.headers["user"]
-        return await sessions.events_response(request.path_params["id"], offset, tenant=user, idle=is_idle)
-
-    return [
-        Route("/api/chat/{id}", send, methods=["POST"]),
-        Route("/api/chat/{id}", load),
-        Route("/api/chat/{id}/events", poll),
-    ]
-
-
-async def serve(routes: list[BaseRoute], port: int) -> None:
-    config = uvicorn.Config(Starlette(routes=routes), log_level="warning", timeout_keep_alive=KEEP_ALIVE_S)
+    app = Starlette(routes=[Route("/api/chat{path:path}", dispatch, methods=["GET", "POST"])])
+    config = uvicorn.Config(app, log_level="warning", timeout_keep_alive=KEEP_ALIVE_S)
     with socket.create_server((LOOPBACK, port)) as listener:
         print("ready to serve", flush=True)
         await uvicorn.Server(config).serve([listener])
@@ -118,12 +77,9 @@ async def main() -> None:
     token = tokens.mint(os.environ["SIGNING_KEY"], all="*", subject="backend", ttl_s=TOKEN_TTL_S)
     tls = Tls(options.ca_file)
     async with Client(options.grpc_target, token=token, tls=tls) as client:
-        if options.frontend == "ai-sdk":
-            async with UIMessageStreams(client) as chats:
-                await serve(create_ai_sdk_routes(chats), options.port)
-        else:
-            async with ChatSessions(client) as sessions:
-                await serve(create_tanstack_routes(sessions), options.port)
+        chats = AiSdkChats(client) if options.frontend == "ai-sdk" else TanStackChats(client)
+        async with chats:
+            await serve(chats, options.port)
 
 
 if __name__ == "__main__":

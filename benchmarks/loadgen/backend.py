@@ -17,8 +17,9 @@ from typing import Any
 import uvloop
 
 from durable_streams_client import Client
-from durable_streams_client.ai.ai_sdk.backend import UIMessageStreams
+from durable_streams_client.ai import AiSdkChats
 from durable_streams_client.ai.chats.answer_writer import FLUSH_INTERVAL_S
+from tests.support.chats import post_messages
 
 Deltas = AsyncIterator[dict[str, Any]]
 StartResponse = Callable[[str, Deltas], Awaitable[str]]
@@ -27,11 +28,11 @@ StartResponse = Callable[[str, Deltas], Awaitable[str]]
 
 @contextlib.asynccontextmanager
 async def open_helper(targets: list[str]) -> AsyncIterator[StartResponse]:
-    async with Client(targets) as client, UIMessageStreams(client) as chats:
+    async with Client(targets) as client, AiSdkChats(client) as chats:
 
         async def start(chat_id: str, deltas: Deltas) -> str:
             body = {"messages": [{"id": "question", "role": "user", "parts": [{"type": "text", "text": "Hello"}]}]}
-            response = await chats.send_response(chat_id, body, lambda _: deltas, tenant=chat_id, read_url="")
+            response = await post_messages(chats, chat_id, body, lambda _: deltas, user=chat_id, read_url="")
             return response.headers["location"].removeprefix("/")
 
         yield start

@@ -7,16 +7,15 @@ import secrets
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
-from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Response
+from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Request, Response
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
 from durable_streams_client import Client, Stream, StreamNotFoundError, Tls, WorkItem, tenant_prefix, tokens
-from durable_streams_client.ai import UIMessageStreams, chat_completions_prompt, ui_message_chunks
+from durable_streams_client.ai import AiSdkChats, GenerateContext, chat_completions_prompt, ui_message_chunks
 
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your identity provider.
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5-mini")
@@ -29,15 +28,16 @@ client = Client(
     token=lambda: tokens.mint(SIGNING_KEY, all=PREFIXES, allow=["revoke"], subject="app"),
     tls=Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None,
 )
-chats = UIMessageStreams(client, drain_timeout_s=2)
+chats = AiSdkChats(client, drain_timeout_s=2)
 model = AsyncOpenAI()
 
 
-async def generate(user: str, messages: list[dict[str, Any]]) -> AsyncIterator[Any]:
-    if (await client.measure_prefix(f"deleted/{tenant_prefix(user)}")).streams:
-        await delete_account(user)  # A request or a task was in flight during the deletion, and has stored a new chat.
+async def generate(context: GenerateContext) -> AsyncIterator[Any]:
+    if (await client.measure_prefix(f"deleted/{tenant_prefix(context.user)}")).streams:
+        # A request or a task was in flight during the deletion, and has stored a new chat.
+        await delete_account(context.user)
         return
-    call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(messages), stream=True)
+    call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(context.messages), stream=True)
     async for chunk in ui_message_chunks(call):
         yield chunk
 
@@ -45,7 +45,7 @@ async def generate(user: str, messages: list[dict[str, Any]]) -> AsyncIterator[A
 async def run_task(work: WorkItem) -> None:
     """Answer a queued task in a chat of its own. After a failure or a crash, the subscription delivers it again."""
     for task_id, user, text in work.json():
-        await chats.send(task_id, text, partial(generate, user), tenant=user, message_id=task_id)
+        await chats.send(task_id, text, generate, tenant=user, message_id=task_id)
 
 
 async def run_agent() -> None:
@@ -115,34 +115,9 @@ async def get_session(user: User, response: Response) -> dict[str, str]:
     return {"user": user, "model": MODEL, "url": os.environ["DURABLE_STREAMS_URL"], "prefix": prefix, "token": token}
 
 
-@app.get("/api/chat")
-async def list_chats(user: User) -> list[Any]:
-    return await chats.list_chats(tenant=user)
-
-
-@app.post("/api/chat")
-async def send(body: dict[str, Any], user: User) -> Response:
-    return await chats.send_response(body.get("id", ""), body, partial(generate, user), tenant=user)
-
-
-@app.get("/api/chat/{chat_id}")
-async def get_history(chat_id: str, user: User, after: str = "") -> Response:
-    return await chats.history_response(chat_id, after, tenant=user)
-
-
-@app.get("/api/chat/{chat_id}/stream")
-async def resume(chat_id: str, user: User) -> Response:
-    return await chats.resume_response(chat_id, tenant=user, sdk_version=7)
-
-
-@app.get("/api/chat/{chat_id}/changes")
-async def wait_for_change(chat_id: str, after: str, user: User) -> Response:
-    return await chats.changes_response(chat_id, after, tenant=user, timeout_s=4)  # A shutdown waits for 5 seconds.
-
-
-@app.post("/api/chat/{chat_id}/stop")
-async def stop(chat_id: str, response_id: str, user: User) -> Response:
-    return await chats.stop_response(chat_id, response_id, tenant=user)
+@app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"])
+async def chat(request: Request, user: User) -> Response:
+    return await chats.dispatch_request(request, generate, user=user, sdk_version=7)
 
 
 @app.post("/api/tasks")

@@ -341,7 +341,7 @@ async def test_user_cannot_read_stop_or_change_chat_of_other_user(example: Examp
         api = f"/api/chat/{chat_id}"
         response_id = (await fetch_json(alice, api))["messages"][-1]["metadata"]["responseId"]
 
-        assert await fetch_json(bob, "/api/chat") == []
+        assert (await fetch_json(bob, "/api/chat"))["chats"] == []
         assert (await fetch_json(bob, api))["messages"] == []
         assert await fetch_status(bob, f"{api}/stream") == 204
         for target in (response_id, f"../../../../alice/chats/{chat_id}/-/{response_id}"):

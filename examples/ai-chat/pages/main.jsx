@@ -22,10 +22,10 @@ function Sidebar({ session, chats, currentId }) {
         New chat
       </button>
       <nav>
-        {chats.map(({ id, title, updated_at_ms }) => (
+        {chats.map(({ id, title, updatedAtMs }) => (
           <a key={id} href={pageUrl(id)} aria-current={id === currentId ? "page" : undefined}>
             <span className="title">{title}</span>
-            <small>{TIME_FORMAT.format(updated_at_ms)}</small>
+            <small>{TIME_FORMAT.format(updatedAtMs)}</small>
           </a>
         ))}
       </nav>
@@ -49,7 +49,7 @@ function Sidebar({ session, chats, currentId }) {
 function App({ session, chat }) {
   const [chats, setChats] = useState([])
   useEffect(() => {
-    const refresh = () => document.hidden || get("/chat").then(setChats, console.warn)
+    const refresh = () => document.hidden || get("/chat").then((list) => setChats(list.chats), console.warn)
     refresh()
     const timer = setInterval(refresh, LIST_INTERVAL_MS)
     return () => clearInterval(timer)

@@ -13,13 +13,13 @@ import httpx2
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, DurableTransport, UIMessageStreams
+from durable_streams_client.ai import AiSdkChats, DurableTransport, TanStackChats
 from tests.support.chats import TENANT, Helper, read_prompt, send, stop
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Process, Server, free_ports, running, running_server, wait_until
 
 pytestmark = [pytest.mark.nightly(part="model"), pytest.mark.loop("asyncio", timeout_s=180)]
-each_helper = pytest.mark.parametrize("helper", [UIMessageStreams, ChatSessions])
+each_helper = pytest.mark.parametrize("helper", [AiSdkChats, TanStackChats])
 
 HERE = Path(__file__).parent
 INSTALL_DIR = HERE.parents[2] / ".cache" / "model"
@@ -183,7 +183,7 @@ async def test_named_request_survives_shutdown(model: ModelServer, node: Server,
     async with (
         Client(grpc_target(node)) as client,
         model.connect(gateway) as create,
-        UIMessageStreams(client, drain_timeout_s=0) as chats,
+        AiSdkChats(client, drain_timeout_s=0) as chats,
     ):
         await send(chats, uuid4().hex, QUESTION, partial(call_as_source, create, **options))
         await model.wait_for_log(STARTED, call_count)

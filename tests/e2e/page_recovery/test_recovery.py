@@ -20,7 +20,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from durable_streams_client import Client, tokens
-from durable_streams_client.ai import UIMessageStreams
+from durable_streams_client.ai import AiSdkChats
 from tests.e2e.chromium import Reports, serve_pages
 from tests.e2e.console.harness import SIGNING_KEY, write_auth_file
 from tests.e2e.devtools import Tab, running_browser
@@ -134,37 +134,21 @@ async def open_page(tmp_path: Path) -> AsyncIterator[Page]:
         yield result
 
 
-def create_backend(chats: UIMessageStreams, root: str, may_finish: asyncio.Event) -> Starlette:
+def create_backend(chats: AiSdkChats, root: str, may_finish: asyncio.Event) -> Starlette:
     """Return a chat backend whose answers pause after their first word. The chat ``direct`` is read from ``root``."""
 
-    async def generate(_messages: object) -> AsyncIterator[dict[str, Any]]:
+    async def generate(_context: object) -> AsyncIterator[dict[str, Any]]:
         yield {"type": "text-start", "id": "1"}
         yield {"type": "text-delta", "id": "1", "delta": "one"}
         await may_finish.wait()
         yield {"type": "text-delta", "id": "1", "delta": " two"}
         yield {"type": "text-end", "id": "1"}
 
-    async def send(request: Request) -> Response:
-        body = await request.json()
-        read_url = root if body["id"] == "direct" else None
-        return await chats.send_response(body["id"], body, generate, tenant="ann", read_url=read_url)
+    async def dispatch(request: Request) -> Response:
+        is_direct = request.url.path == "/chat" and (await request.json())["id"] == "direct"
+        return await chats.dispatch_request(request, generate, user="ann", read_url=root if is_direct else None)
 
-    async def history(request: Request) -> Response:
-        after = request.query_params.get("after", "")
-        return await chats.history_response(request.path_params["id"], after, tenant="ann")
-
-    async def resume(request: Request) -> Response:
-        return await chats.resume_response(request.path_params["id"], tenant="ann")
-
-    async def changes(request: Request) -> Response:
-        return await chats.changes_response(request.path_params["id"], request.query_params["after"], tenant="ann")
-
-    routes = [
-        Route("/chat", send, methods=["POST"]),
-        Route("/chat/{id}", history),
-        Route("/chat/{id}/stream", resume),
-        Route("/chat/{id}/changes", changes),
-    ]
+    routes = [Route("/chat{path:path}", dispatch, methods=["GET", "POST"])]
     cors = Middleware(CORSMiddleware, allow_origins=["*"], allow_methods=["*"], allow_headers=["*"])
     return Starlette(routes=routes, middleware=[cors])
 
@@ -201,7 +185,7 @@ async def test_answers_continue_after_all_connections_have_died(tmp_path: Path) 
         may_finish = asyncio.Event()
         async with contextlib.AsyncExitStack() as stack:
             client = await stack.enter_async_context(Client(f"{LOOPBACK}:{page.node.ports['grpc']}", token=ADMIN_TOKEN))
-            chats = await stack.enter_async_context(UIMessageStreams(client))
+            chats = await stack.enter_async_context(AiSdkChats(client))
             _, backend_url = await stack.enter_async_context(serving(create_backend(chats, root, may_finish)))
             backend = await stack.enter_async_context(Proxy(backend_url).running())
             api = f"{backend.url}/chat"

@@ -1,4 +1,4 @@
-"""``UIMessageStreams``: the routes for Vercel's AI SDK. tests/interop/test_ai_sdk.py runs them with the real client."""
+"""``AiSdkChats``: the routes for Vercel's AI SDK. tests/interop/test_ai_sdk.py runs them with the real client."""
 
 import asyncio
 import json
@@ -23,12 +23,13 @@ from durable_streams_client import (
     tenant_prefix,
     tokens,
 )
-from durable_streams_client.ai import UIMessageStreams
+from durable_streams_client.ai import AiSdkChats, AiSdkFinishContext, GenerateContext, SendContext
 from durable_streams_client.ai.ai_sdk import backend, compaction, direct_reads, log, progress, responses
 from durable_streams_client.ai.ai_sdk.log import ChatLog
 from durable_streams_client.ai.chats.chunks import SseParser
 from durable_streams_client.streams import lease
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
+from tests.support.chats import dispatch, get_changes, get_history, get_stream, post_messages, post_stop
 from tests.support.server_process import LOOPBACK, Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
@@ -64,7 +65,7 @@ async def read_events(response: Any, until: str = "") -> list[Any]:
 class Chat:
     """One chat, as one backend serves it."""
 
-    def __init__(self, client: Client, helper: UIMessageStreams, tenant: str) -> None:
+    def __init__(self, client: Client, helper: AiSdkChats, tenant: str) -> None:
         self.client = client
         self.helper = helper
         self.tenant = tenant
@@ -73,14 +74,14 @@ class Chat:
         self.hooks: dict[str, Any] = {}
 
     async def send(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
-        def generate(prompt: list[Any]) -> FakeResponse:
-            self.prompt = prompt
+        def generate(context: GenerateContext) -> FakeResponse:
+            self.prompt = context.messages
             return source or FakeResponse()
 
         body = {"messages": messages, "trigger": "submit-message", **fields}
         body = {name: value for name, value in body.items() if value is not None}
-        return await self.helper.send_response(
-            self.id, body, generate, tenant=self.tenant, client_tools=["locate"], **self.hooks
+        return await post_messages(
+            self.helper, self.id, body, generate, user=self.tenant, client_tools=["locate"], **self.hooks
         )
 
     async def complete(self, messages: list[Any], *chunks: Any, **fields: Any) -> list[Any]:
@@ -110,7 +111,7 @@ class Chat:
         return await self.messages()
 
     async def history(self, after: str = "") -> Any:
-        return json.loads(bytes((await self.helper.history_response(self.id, after, tenant=self.tenant)).body))
+        return json.loads(bytes((await get_history(self.helper, self.id, after, user=self.tenant)).body))
 
     async def newest(self, field: str) -> Any:
         return (await self.messages())[-1]["metadata"][field]
@@ -121,19 +122,19 @@ class Chat:
 
 @asynccontextmanager
 async def open_chat(server: Server, tenant: str = "", **options: Any) -> AsyncIterator[Chat]:
-    async with chat_client(server) as (client, name), UIMessageStreams(client, drain_timeout_s=0, **options) as helper:
+    async with chat_client(server) as (client, name), AiSdkChats(client, drain_timeout_s=0, **options) as helper:
         yield Chat(client, helper, tenant or name)
 
 
 async def test_response_continues_after_disconnect_and_resumes(server: Server) -> None:
     async with open_chat(server) as chat:
-        assert (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).status_code == 204
+        assert (await get_stream(chat.helper, chat.id, user=chat.tenant)).status_code == 204
         sent = await chat.send([user("a")], source := FakeResponse())
         assert "no-transform" in sent.headers["cache-control"]
         assert sent.headers["x-vercel-ai-ui-message-stream"] == "v1"
         (start,) = await read_events(sent, until="start")
         await sent.body_iterator.aclose()
-        resumed = await chat.helper.resume_response(chat.id, tenant=chat.tenant)
+        resumed = await get_stream(chat.helper, chat.id, user=chat.tenant)
         source.emit({"type": "start", "messageId": "other"}, *say("\ud83d", "\ude00"), {"type": "done"}, None)
         chunks = await read_events(resumed)
         assert {chunk["messageId"] for chunk in chunks if chunk["type"] == "start"} == {start["messageId"]}
@@ -143,7 +144,7 @@ async def test_response_continues_after_disconnect_and_resumes(server: Server) -
 
 async def test_silent_response_gets_keep_alives(server: Server, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responses, "KEEP_ALIVE_INTERVAL_S", 0.2)
-    async with Client(target) as client, UIMessageStreams(client) as helper:
+    async with Client(target) as client, AiSdkChats(client) as helper:
         sent = await Chat(client, helper, target).send([user("a")], source := FakeResponse())
         await read_events(sent, until="start")
         assert await anext(sent.body_iterator) == b": keep-alive\n\n"
@@ -173,11 +174,11 @@ async def test_stop_closes_silent_source_and_spares_next_response(server: Server
         stopper = chat.helper if is_local else other.helper
         sent = await chat.send([user("a")], source := FakeResponse())
         response_id = await chat.newest("responseId")
-        await stopper.stop_response(chat.id, response_id, tenant=chat.tenant)
+        await post_stop(stopper, chat.id, response_id, user=chat.tenant)
         await source.ended.wait()
         assert (await read_events(sent))[-1] == {"type": "abort"}
         await chat.send([user("a"), user("b")])
-        assert (await stopper.stop_response(chat.id, response_id, tenant=chat.tenant)).status_code == 204
+        assert (await post_stop(stopper, chat.id, response_id, user=chat.tenant)).status_code == 204
         assert await chat.newest("responseStatus") == "streaming"
 
 
@@ -211,7 +212,7 @@ async def test_page_can_approve_once_and_cannot_change_call(server: Server) -> N
         (call,) = chat.prompt[1]["parts"]
         assert (call["input"], call["approval"]) == ({"amount": 1}, approval)
         assert (await chat.send(page)).status_code == 409
-        replay = (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
+        replay = (await get_stream(chat.helper, chat.id, user=chat.tenant)).body
         assert b"paid" in replay
         assert b"tool-input-available" not in replay
 
@@ -282,8 +283,13 @@ async def test_request_with_only_last_message_keeps_earlier_turns(server: Server
 async def test_rejects_string_as_client_tools(server: Server) -> None:
     async with open_chat(server) as chat:
         with pytest.raises(TypeError, match="client_tools"):
-            await chat.helper.send_response(
-                chat.id, {"messages": [user("a")]}, lambda _: FakeResponse(), tenant=chat.tenant, client_tools="locate"
+            await post_messages(
+                chat.helper,
+                chat.id,
+                {"messages": [user("a")]},
+                lambda _: FakeResponse(),
+                user=chat.tenant,
+                client_tools="locate",
             )
 
 
@@ -334,7 +340,7 @@ async def test_concurrent_updates_are_all_applied(server: Server) -> None:
 async def test_backend_seeds_greeting(server: Server) -> None:
     async with open_chat(server) as chat:
         page = await chat.update(lambda _: [user("Hello") | {"role": "assistant"}])
-        assert b"Hello" in (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
+        assert b"Hello" in (await get_stream(chat.helper, chat.id, user=chat.tenant)).body
         await chat.complete([*page, user("a")])
         assert texts_of(chat.prompt) == ["Hello", "a"]
 
@@ -346,8 +352,8 @@ async def test_stale_page_cannot_undo_moderation(server: Server) -> None:
         page = await chat.update(lambda old: [user("a", "x"), old[1] | {"parts": user("X")["parts"]}])
         update_id = (await chat.history())["responseId"]
         stale_id = stale[-1]["metadata"]["responseId"]
-        change = await chat.helper.changes_response(chat.id, stale_id, tenant=chat.tenant)
-        assert json.loads(change.body) == {"responseId": update_id}
+        change = await get_changes(chat.helper, chat.id, stale_id, user=chat.tenant)
+        assert json.loads(bytes(change.body)) == {"responseId": update_id}
         for messages in (stale[:1], [page[0], stale[1], user("c")], [*page, stale[2]], [*page, stale[3], user("c")]):
             assert (await chat.send(messages)).status_code == 409
         assert (await chat.send([user("a", "edited")], lastResponseId=stale_id)).status_code == 409
@@ -390,7 +396,7 @@ async def test_replay_does_not_outlive_deleted_chat(server: Server, max_copied_b
 
         monkeypatch.setattr(ChatLog, "refresh", refresh_and_delete)
         monkeypatch.setattr(backend, "MAX_COPIED_BYTES", max_copied_bytes)
-        assert (await chat.helper.resume_response(chat.id, tenant=chat.tenant, read_url="")).status_code == 409
+        assert (await get_stream(chat.helper, chat.id, user=chat.tenant, read_url="")).status_code == 409
         assert await chat.stream_sizes() == []
 
 
@@ -409,7 +415,7 @@ async def test_chat_continues_after_response_that_exceeds_an_append(monkeypatch:
     with running_server("--in-memory", "--max-append-bytes", "1MiB") as node:
         async with open_chat(node) as chat:
             page = await chat.complete([user("a")], *say(*["x" * 100_000] * 12))
-            resumed = await chat.helper.resume_response(chat.id, tenant=chat.tenant, read_url="")
+            resumed = await get_stream(chat.helper, chat.id, user=chat.tenant, read_url="")
             chunks = await read_until_closed(chat.client, resumed.headers["location"].removeprefix("/"))
             assert sum(len(chunk.get("delta", "")) for chunk in chunks) == 1_200_000
             for name in "bcde":
@@ -437,7 +443,7 @@ async def test_application_data_passes_through_and_does_not_disturb_helper(serve
         page = await chat.complete([question], part, metadata)
         response_id = (await chat.history())["responseId"]
         assert page[1]["metadata"] == {"responseId": response_id, "responseStatus": "finished", "cost": None}
-        assert b"data-x" in (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
+        assert b"data-x" in (await get_stream(chat.helper, chat.id, user=chat.tenant)).body
         await chat.complete([*page, user("b")])
         assert (chat.prompt[0], chat.prompt[1]["parts"]) == (stored, [part])
         for data in (0, False):
@@ -465,7 +471,7 @@ async def test_tenant_over_quota_gets_413(tmp_path: Path) -> None:
     auth_file.chmod(0o600)
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
         async with Client(f"{LOOPBACK}:{node.ports['grpc']}", token=tokens.mint(key, allow=["all:*"])) as client:
-            sent = await Chat(client, UIMessageStreams(client), "alice").send([user("a", "x" * 30_000)])
+            sent = await Chat(client, AiSdkChats(client), "alice").send([user("a", "x" * 30_000)])
     assert sent.status_code == 413
 
 
@@ -476,7 +482,7 @@ async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeyp
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")])
         monkeypatch.setattr(Stream, "append", reject)
-        await chat.helper.stop_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
+        await post_stop(chat.helper, chat.id, await chat.newest("responseId"), user=chat.tenant)
         assert (await read_events(sent))[-1] == {"type": "abort"}
         assert (await chat.send([user("a"), user("b")])).status_code == 413
         assert len(await chat.stream_sizes()) == 2
@@ -508,15 +514,19 @@ async def test_storage_grows_linearly(server: Server, is_continuation: bool, mon
 )
 async def test_invalid_request_stores_nothing(server: Server, body: Any) -> None:
     async with open_chat(server) as chat:
-        sent = await chat.helper.send_response(chat.id, body, lambda _: FakeResponse(), tenant=chat.tenant)
+        sent = await post_messages(chat.helper, chat.id, body, lambda _: FakeResponse(), user=chat.tenant)
         assert (sent.status_code, await chat.stream_sizes()) == (400, [])
 
 
 @pytest.mark.parametrize("invalid_id", [None, "", "x" * 257])
 async def test_rejects_invalid_ids(server: Server, invalid_id: Any) -> None:
     async with open_chat(server) as chat:
-        assert (await chat.helper.history_response(invalid_id, tenant=chat.tenant)).status_code == 400
-        assert (await chat.helper.stop_response(chat.id, invalid_id, tenant=chat.tenant)).status_code == 400
+        body = {"messages": [user("a")]}
+        sent = await post_messages(chat.helper, invalid_id, body, lambda _: FakeResponse(), user=chat.tenant)
+        assert sent.status_code == 400
+        assert (await post_stop(chat.helper, chat.id, invalid_id, user=chat.tenant)).status_code == 400
+        if invalid_id:  # A path cannot have the other IDs.
+            assert (await get_history(chat.helper, invalid_id, user=chat.tenant)).status_code == 400
 
 
 async def test_lists_only_chats_of_tenant(server: Server) -> None:
@@ -551,21 +561,22 @@ async def test_history_names_removed_messages(server: Server) -> None:
 async def test_changes_route_reports_next_response(server: Server) -> None:
     async with open_chat(server, ttl_s=600) as chat:
         await chat.complete([user("a")])
-        waiting = chat.helper.changes_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
+        waiting = get_changes(chat.helper, chat.id, await chat.newest("responseId"), user=chat.tenant)
         change, _ = await asyncio.gather(waiting, chat.replace([user("b")]))
-        assert json.loads(change.body) == {"responseId": await chat.newest("responseId")}
+        assert json.loads(bytes(change.body)) == {"responseId": await chat.newest("responseId")}
 
 
-async def test_changes_route_reports_same_response_after_timeout(server: Server) -> None:
+async def test_changes_route_reports_same_response_after_timeout(server: Server, monkeypatch: Any) -> None:
+    monkeypatch.setattr("durable_streams_client.ai.chats.backend.POLL_TIMEOUT_S", 0.01)
     async with open_chat(server) as chat:
         await chat.complete([user("a")])
         newest = await chat.newest("responseId")
-        change = await chat.helper.changes_response(chat.id, newest, tenant=chat.tenant, timeout_s=0.01)
-        assert json.loads(change.body) == {"responseId": newest}
+        change = await get_changes(chat.helper, chat.id, newest, user=chat.tenant)
+        assert json.loads(bytes(change.body)) == {"responseId": newest}
 
 
 async def test_response_keeps_ttl_of_its_chat_after_setting_changes(server: Server) -> None:
-    async with open_chat(server) as chat, UIMessageStreams(chat.client, ttl_s=600) as later_helper:
+    async with open_chat(server) as chat, AiSdkChats(chat.client, ttl_s=600) as later_helper:
         await chat.complete([user("a")])
         chat.helper = later_helper
         await chat.replace([user("b")])
@@ -577,7 +588,7 @@ async def test_response_keeps_ttl_of_its_chat_after_setting_changes(server: Serv
 async def test_other_tenant_cannot_stop_response(server: Server) -> None:
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")], source := FakeResponse())
-        await chat.helper.stop_response(chat.id, await chat.newest("responseId"), tenant="other")
+        await post_stop(chat.helper, chat.id, await chat.newest("responseId"), user="other")
         source.emit(None)
         assert (await read_events(sent))[-1] == {"type": "finish"}
 
@@ -596,12 +607,12 @@ async def test_job_sees_failure_and_retries_without_duplicate(server: Server) ->
 async def test_job_distinguishes_stop_from_shutdown(server: Server) -> None:
     started = asyncio.Semaphore(0)
 
-    def generate(_messages: list[Any]) -> FakeResponse:
+    def generate(_context: object) -> FakeResponse:
         started.release()
         return FakeResponse()
 
     async with chat_client(server) as (client, tenant):
-        async with UIMessageStreams(client, drain_timeout_s=0) as helper:
+        async with AiSdkChats(client, drain_timeout_s=0) as helper:
             jobs = []
             for text in ("stopped by the next message", "stopped by the shutdown"):
                 jobs.append(asyncio.create_task(helper.send("chat", text, generate, tenant=tenant)))
@@ -621,9 +632,9 @@ async def test_shutdown_stops_response(server: Server) -> None:
 async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
     async with chat_client(server) as (client, tenant):
         async with Client(server.url) as dying_client:
-            chats = UIMessageStreams(dying_client, lease_duration_s=1, format_error=lambda error: error.code)
+            chats = AiSdkChats(dying_client, lease_duration_s=1, format_error=lambda error: error.code)
             body = {"messages": [user("a")]}
-            sent = await chats.send_response("chat", body, lambda _: FakeResponse(), tenant=tenant, read_url="")
+            sent = await post_messages(chats, "chat", body, lambda _: FakeResponse(), user=tenant, read_url="")
         chunks = await read_until_closed(client, sent.headers["location"].removeprefix("/"))
         assert chunks[-1] == {"type": "error", "errorText": "lease_expired"}
 
@@ -646,7 +657,7 @@ async def test_send_repeats_creates_with_unknown_outcome(server: Server, monkeyp
     async with open_chat(server) as chat:
         monkeypatch.setattr(Stream, "create", lose_first_response)
         body = {"messages": [user("question")]}
-        await read_events(await chat.helper.send_response(chat.id, body, generate, tenant=chat.tenant))
+        await read_events(await post_messages(chat.helper, chat.id, body, generate, user=chat.tenant))
         assert await chat.texts() == ["question", "answer"]
     assert len(created_paths) == 2
 
@@ -664,17 +675,17 @@ async def test_source_with_backlog_does_not_block_event_loop(server: Server) -> 
 
     async with open_chat(server) as chat:
         body = {"messages": [user("question")]}
-        await read_events(await chat.helper.send_response(chat.id, body, generate, tenant=chat.tenant))
+        await read_events(await post_messages(chat.helper, chat.id, body, generate, user=chat.tenant))
         assert await chat.texts() == ["question", "a" * 100]
     assert "chunk" * 20 not in "".join(events)
 
 
 async def test_error_does_not_reach_recreated_stream(target: str) -> None:
     async with Client(target) as client:
-        async with UIMessageStreams(client) as chats:
+        async with AiSdkChats(client) as chats:
             body = {"messages": [user("a")]}
             source = FakeResponse()
-            sent = await chats.send_response("recreated", body, lambda _: source, tenant=target, read_url="")
+            sent = await post_messages(chats, "recreated", body, lambda _: source, user=target, read_url="")
             stream = client.stream(unquote(sent.headers["location"]).removeprefix("/"))
             await stream.delete()
             await stream.create(content_type="application/json")
@@ -716,7 +727,7 @@ async def test_slow_start_renews_lease_until_it_fails(
             if step == "commit":
                 await chat.complete([*page, user("b")])
             else:
-                await chat.helper.resume_response(chat.id, tenant=chat.tenant, read_url="")
+                await get_stream(chat.helper, chat.id, user=chat.tenant, read_url="")
         async with streams[0].consume() as consumer:
             chunks = [chunk async for chunk in consumer.iter_json()]
         assert chunks[-1]["type"] == ("error" if failure else "finish")
@@ -747,7 +758,7 @@ async def test_delete_removes_all_streams_of_one_chat_and_ends_its_response(serv
         await chat.complete([user("a")], *say("secret"))
         sent = await chat.send([user("a"), user("b")], source := FakeResponse())
         for _ in range(2):
-            assert (await chat.helper.delete_response(chat.id, tenant=chat.tenant)).status_code == 204
+            assert (await dispatch(chat.helper, "DELETE", chat.id, user=chat.tenant)).status_code == 204
         assert (await read_events(sent))[-1]["type"] == "error"
         await source.ended.wait()
         assert await chat.stream_sizes() == sizes
@@ -757,7 +768,7 @@ async def test_send_conflicts_with_concurrent_delete(server: Server, monkeypatch
     commit = ChatLog._append
 
     async def delete_and_commit(*args: Any) -> bool:
-        await chat.helper.delete_response(chat.id, tenant=chat.tenant)
+        await dispatch(chat.helper, "DELETE", chat.id, user=chat.tenant)
         return await commit(*args)
 
     monkeypatch.setattr(ChatLog, "_append", delete_and_commit)
@@ -784,8 +795,8 @@ async def test_refused_request_neither_stops_nor_stores_anything(server: Server)
     checked = []
     refusal = Response("Refused", 422)
 
-    async def before_send(new_messages: list[Any]) -> Response | None:
-        checked.append(texts_of(new_messages))
+    async def before_send(context: SendContext) -> Response | None:
+        checked.append(texts_of(context.new_messages))
         return refusal if "bad" in checked[-1] else None
 
     async with open_chat(server) as chat:
@@ -804,12 +815,12 @@ async def test_refused_request_neither_stops_nor_stores_anything(server: Server)
 async def test_shutdown_waits_for_on_finish_with_stored_message(server: Server, status: str) -> None:
     calls = []
 
-    async def on_finish(*arguments: Any) -> None:
-        calls.append(arguments)
+    async def on_finish(context: AiSdkFinishContext) -> None:
+        calls.append((context.message, context.response_id, context.status))
         raise RuntimeError("the database is down")
 
     async with open_chat(server) as chat:
-        async with UIMessageStreams(chat.client) as helper:
+        async with AiSdkChats(chat.client) as helper:
             writer = Chat(chat.client, helper, chat.tenant)
             writer.hooks = {"on_finish": on_finish}
             sent = await writer.send([user("a")], source := FakeResponse())
@@ -818,7 +829,7 @@ async def test_shutdown_waits_for_on_finish_with_stored_message(server: Server, 
             await sent.body_iterator.aclose()
             response_id = await chat.newest("responseId")
             if status == "stopped":
-                await chat.helper.stop_response(chat.id, response_id, tenant=chat.tenant)
+                await post_stop(chat.helper, chat.id, response_id, user=chat.tenant)
             source.emit(*say("B"), RuntimeError() if status == "failed" else None)
         assert calls == [((await chat.messages())[-1], response_id, status)]
 

@@ -9,27 +9,28 @@ from typing import Any
 import pytest
 
 from durable_streams_client import AuthenticationError, Client, PermissionDeniedError, tokens
-from durable_streams_client.ai import UIMessageStreams
+from durable_streams_client.ai import AiSdkChats
 from durable_streams_client.ai.chats import user_limits
 from durable_streams_client.ai.chats.watcher import WAKE_INTERVAL_S, ChatWatcher
 from durable_streams_client.transport.clock import loop_time
 from tests.client.ai.ai_sdk.test_backend import user
 from tests.client.ai.apps import wait_until_idle
 from tests.client.integrations.embedded import intercept_next, virtual_time_client
+from tests.support.chats import get_changes, get_history
 from tests.support.server_process import LOOPBACK, running_server
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 
 
-async def poll(chats: UIMessageStreams, after: str, tenant: str = "ann") -> Any:
-    response = await chats.changes_response("chat", after, tenant=tenant, timeout_s=30)
+async def poll(chats: AiSdkChats, after: str, tenant: str = "ann") -> Any:
+    response = await get_changes(chats, "chat", after, user=tenant)
     return json.loads(bytes(response.body))["responseId"]
 
 
-async def add_message(chats: UIMessageStreams, tenant: str = "ann") -> Any:
+async def add_message(chats: AiSdkChats, tenant: str = "ann") -> Any:
     """Add a message, and return the ID of the update."""
     await chats.update_messages("chat", lambda old: [*old, user(str(len(old)))], tenant=tenant)
-    response = await chats.history_response("chat", tenant=tenant)
+    response = await get_history(chats, "chat", user=tenant)
     return json.loads(bytes(response.body))["responseId"]
 
 
@@ -52,7 +53,7 @@ def count_reads(client: Client) -> Counter[str]:
 
 
 async def test_poll_reports_creation_change_and_deletion_by_other_backend() -> None:
-    async with virtual_time_client() as client, UIMessageStreams(client) as chats, UIMessageStreams(client) as other:
+    async with virtual_time_client() as client, AiSdkChats(client) as chats, AiSdkChats(client) as other:
         newest_id = ""
         for _ in range(2):
             polling = asyncio.create_task(poll(chats, newest_id))
@@ -66,7 +67,7 @@ async def test_poll_reports_creation_change_and_deletion_by_other_backend() -> N
 
 
 async def test_poll_notices_recreated_chat_of_same_size() -> None:
-    async with virtual_time_client() as client, UIMessageStreams(client) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client) as chats:
         old_id = await add_message(chats)
         assert await poll(chats, "") == old_id
         await chats.delete_chat("chat", tenant="ann")
@@ -75,13 +76,13 @@ async def test_poll_notices_recreated_chat_of_same_size() -> None:
 
 
 async def test_idle_polls_share_one_watch_and_cost_one_request_each() -> None:
-    async with virtual_time_client() as client, UIMessageStreams(client) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client) as chats:
         newest_ids = {tenant: await add_message(chats, tenant=tenant) for tenant in ("ann", "bob")}
         counts = count_reads(client)
 
         async def poll_all() -> None:
             await asyncio.gather(
-                *(chats.changes_response("chat", after, tenant=tenant) for tenant, after in newest_ids.items())
+                *(get_changes(chats, "chat", after, user=tenant) for tenant, after in newest_ids.items())
             )
 
         await poll_all()
@@ -95,10 +96,10 @@ async def test_waiting_poll_holds_none_of_its_users_resources(monkeypatch: Any) 
     monkeypatch.setattr(user_limits, "MAX_OPEN_REQUESTS", 1)
     monkeypatch.setattr(user_limits, "LARGE_REQUEST_BYTES", 0)
     monkeypatch.setattr(user_limits, "MAX_USER_BYTES", 0)
-    async with virtual_time_client() as client, UIMessageStreams(client) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client) as chats:
         polling = asyncio.create_task(poll(chats, await add_message(chats)))
         await wait_until_idle()
-        assert (await chats.history_response("chat", tenant="ann")).status_code == 200
+        assert (await get_history(chats, "chat")).status_code == 200
         assert not polling.done()
         await polling
 
@@ -113,7 +114,7 @@ async def test_poll_finds_change_that_watch_missed_when_its_token_expired() -> N
         await has_changed.wait()
         raise AuthenticationError("the token has expired")
 
-    async with virtual_time_client() as client, UIMessageStreams(client) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client) as chats:
         intercept_next(client, "watch_changes", expire)
         polling = asyncio.create_task(poll(chats, ""))
         await wait_until_idle()
@@ -147,7 +148,7 @@ async def test_watch_covers_all_shards_and_needs_list_scope(tmp_path: Path) -> N
 
     async def check(name: str, target: str) -> None:
         token = tokens.mint(key, read="tenants/")
-        async with Client(target, token=lambda: token) as client, UIMessageStreams(client) as chats:
+        async with Client(target, token=lambda: token) as client, AiSdkChats(client) as chats:
             with pytest.raises(PermissionDeniedError, match="needs the scope list:tenants/"):
                 await poll(chats, "")
             token = tokens.mint(key, allow=["all:tenants/"])

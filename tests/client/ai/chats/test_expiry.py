@@ -6,11 +6,13 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client.ai import ChatSessions, UIMessageStreams
+from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.ai_sdk import log
-from durable_streams_client.ai.chats.backend import Generate
+from durable_streams_client.ai.chats.hooks import Generate
+from durable_streams_client.ai.chats.store import MAX_TTL_S
 from tests.client.ai.ai_sdk.test_backend import say, texts_of, user
 from tests.client.integrations.embedded import list_paths, virtual_time_client
+from tests.support.chats import get_changes, post_messages
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 
@@ -20,7 +22,7 @@ LONG_S = 100
 
 
 def answer_with(chunks: list[dict[str, Any]], after_s: float = 0) -> Generate:
-    async def generate(_messages: list[Any]) -> AsyncIterator[Any]:
+    async def generate(_context: object) -> AsyncIterator[Any]:
         await asyncio.sleep(after_s)
         for chunk in chunks:
             yield chunk
@@ -34,11 +36,11 @@ async def test_chat_expires_only_after_response_has_ended(
 ) -> None:
     monkeypatch.setattr(log, "MAX_COPIED_BYTES", 0)  # The first answer stays in a stream of its own.
     async with virtual_time_client() as client:
-        async with UIMessageStreams(client, ttl_s=TTL_S) as chats:
+        async with AiSdkChats(client, ttl_s=TTL_S) as chats:
             await chats.send("c", "a", answer_with(say("first")), tenant="t")
-        async with UIMessageStreams(client, ttl_s=later_ttl_s) as chats:
+        async with AiSdkChats(client, ttl_s=later_ttl_s) as chats:
             body = {"messages": [user("b")]}
-            await chats.send_response("c", body, answer_with(say("second"), LONG_S), tenant="t")
+            await post_messages(chats, "c", body, answer_with(say("second"), LONG_S), user="t")
             await asyncio.sleep(LONG_S + 1)
             assert texts_of(await chats.messages("c", tenant="t")) == ["a", "first", "b", "second"]
             await asyncio.sleep(LONG_S)
@@ -47,19 +49,19 @@ async def test_chat_expires_only_after_response_has_ended(
 
 @pytest.mark.parametrize("is_current", [True, False])
 async def test_polls_do_not_let_chat_outlive_its_answer(is_current: bool) -> None:
-    async with virtual_time_client() as client, UIMessageStreams(client, ttl_s=TTL_S) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client, ttl_s=TTL_S) as chats:
         answer = await chats.send("c", "a", answer_with(say("first")), tenant="t")
         after = answer["metadata"]["responseId"] if is_current else ""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + LONG_S
         while loop.time() < end_s:
-            await chats.changes_response("c", after, tenant="t")
+            await get_changes(chats, "c", after, user="t")
             await asyncio.sleep(TTL_S / 4)
         assert texts_of(await chats.messages("c", tenant="t")) == ["a", "first"]
 
 
 async def test_chat_accepts_longest_ttl() -> None:
-    async with virtual_time_client() as client, UIMessageStreams(client, ttl_s=log.MAX_TTL_S) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client, ttl_s=MAX_TTL_S) as chats:
         assert texts_of([await chats.send("c", "a", answer_with(say("first")), tenant="t")]) == ["first"]
 
 
@@ -69,9 +71,9 @@ async def test_session_survives_silent_response_with_rare_heartbeats() -> None:
         {"type": "TEXT_MESSAGE_CONTENT", "messageId": "m", "delta": "late"},
         {"type": "TEXT_MESSAGE_END", "messageId": "m"},
     ]
-    async with virtual_time_client() as client, ChatSessions(client, ttl_s=TTL_S, lease_duration_s=30) as sessions:
+    async with virtual_time_client() as client, TanStackChats(client, ttl_s=TTL_S, lease_duration_s=30) as sessions:
         question = {"id": "a", "role": "user", "parts": [{"type": "text", "content": "a"}]}
-        await sessions.send_response("c", {"messages": [question]}, answer_with(events, LONG_S), tenant="t")
+        await post_messages(sessions, "c", {"messages": [question]}, answer_with(events, LONG_S), user="t")
         await asyncio.sleep(LONG_S + 1)
         assert [message["id"] for message in await sessions.messages("c", tenant="t")] == ["a", "m"]
         await asyncio.sleep(2 * TTL_S)

@@ -7,12 +7,22 @@ from typing import Any
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, UIMessageStreams
+from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunks
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
 from tests.client.ai.apps import FakeResponse, wait_until_idle
 from tests.client.integrations.embedded import virtual_time_client
-from tests.support.chats import TENANT, Helper, read_prompt, send
+from tests.support.chats import (
+    TENANT,
+    Helper,
+    get_changes,
+    get_history,
+    get_stream,
+    post_messages,
+    post_stop,
+    read_prompt,
+    send,
+)
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 
@@ -24,7 +34,7 @@ QUESTION = {"id": "next", "role": "user", "parts": [{"type": "data-note", "data"
 
 
 def create_backend(client: Client, name: str) -> Helper:
-    return UIMessageStreams(client) if "ai_sdk" in name else ChatSessions(client)
+    return AiSdkChats(client) if "ai_sdk" in name else TanStackChats(client)
 
 
 async def restore(client: Client, fixture: dict[str, Any]) -> None:
@@ -39,7 +49,7 @@ async def test_loads_and_continues_stored_chat(name: str) -> None:
     fixture = FIXTURES[name]
     async with virtual_time_client() as client, create_backend(client, name) as chats:
         await restore(client, fixture)
-        history = await chats.history_response("chat", tenant=TENANT)
+        history = await get_history(chats, "chat")
         assert json.loads(bytes(history.body))["messages"] == fixture["messages"]
         assert await chats.removed_messages("chat", tenant=TENANT) == fixture["removedMessages"]
         assert [chat["title"] for chat in await chats.list_chats(tenant=TENANT)] == [fixture["title"]]
@@ -64,14 +74,14 @@ async def test_refuses_newer_format_and_changes_nothing(frontend: str, kind: str
         before = [listed async for listed in client.list("tenants/")]
 
         responses = [
-            await chats.history_response("chat", tenant=TENANT),
-            await chats.send_response("chat", {"messages": [QUESTION]}, lambda _: FakeResponse(), tenant=TENANT),
+            await get_history(chats, "chat"),
+            await post_messages(chats, "chat", {"messages": [QUESTION]}, lambda _: FakeResponse()),
         ]
-        if isinstance(chats, UIMessageStreams):
-            responses.append(await chats.resume_response("chat", tenant=TENANT))
-            responses.append(await chats.changes_response("chat", "", tenant=TENANT))
+        if isinstance(chats, AiSdkChats):
+            responses.append(await get_stream(chats, "chat"))
+            responses.append(await get_changes(chats, "chat", ""))
         else:
-            responses.append(await chats.stop_response("chat", "r", tenant=TENANT))
+            responses.append(await post_stop(chats, "chat", "r"))
         for response in responses:
             assert response.status_code == 503
             assert ERROR_TEXT in bytes(response.body).decode()
@@ -81,9 +91,9 @@ async def test_refuses_newer_format_and_changes_nothing(frontend: str, kind: str
 
 
 async def test_does_not_compact_response_after_newer_record() -> None:
-    async with virtual_time_client() as client, UIMessageStreams(client) as chats:
+    async with virtual_time_client() as client, AiSdkChats(client) as chats:
         answer = FakeResponse()
-        await chats.send_response("chat", {"messages": [QUESTION]}, lambda _: answer, tenant=TENANT)
+        await post_messages(chats, "chat", {"messages": [QUESTION]}, lambda _: answer)
         stream = client.stream(chats.stream_path("chat", tenant=TENANT), content_type=JSON_TYPE)
         [record] = (await stream.read()).json()
         result = await stream.append({**record, "formatVersion": FORMAT_VERSION + 1})
@@ -93,9 +103,9 @@ async def test_does_not_compact_response_after_newer_record() -> None:
 
 
 async def test_event_of_application_cannot_set_version() -> None:
-    async with virtual_time_client() as client, ChatSessions(client) as chats:
+    async with virtual_time_client() as client, TanStackChats(client) as chats:
         answer = FakeResponse()
         answer.emit({"type": "CUSTOM", "name": "report", "value": 1, "formatVersion": FORMAT_VERSION + 1}, None)
-        await chats.send_response("chat", {"messages": [QUESTION]}, lambda _: answer, tenant=TENANT)
+        await post_messages(chats, "chat", {"messages": [QUESTION]}, lambda _: answer)
         await wait_until_idle()
         assert (await chats.messages("chat", tenant=TENANT))[0] == QUESTION

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 from starlette.responses import Response
 
-from durable_streams_client.ai import ChatSessions, UIMessageStreams
+from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.chats import user_limits
-from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits, RateLimiter
+from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits, RateLimiter, RequestMeter
 from durable_streams_client.ai.proxies.user_limits import SMALL_BUFFER_BYTES
 from durable_streams_client.transport.clock import loop_time
 from tests.client.ai.apps import FakeResponse, wait_until_idle
 from tests.client.integrations.embedded import count_read_bytes, intercept_next, virtual_time_client
-from tests.support.chats import Helper
+from tests.support.chats import TENANT, Helper, dispatch, get_history, post_messages, post_stop
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
-each_backend = pytest.mark.parametrize("backend", [UIMessageStreams, ChatSessions])
+each_backend = pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "user_limits.json").read_bytes())
 LARGE_TEXT = "x" * (user_limits.LARGE_REQUEST_BYTES + 1)
@@ -34,7 +34,7 @@ async def open_backend(backend: type[Helper]) -> AsyncIterator[Helper]:
 
 
 def question(chats: Helper, text: str) -> dict[str, Any]:
-    field = "content" if isinstance(chats, ChatSessions) else "text"
+    field = "content" if isinstance(chats, TanStackChats) else "text"
     return {"id": "question", "role": "user", "parts": [{"type": "text", field: text}]}
 
 
@@ -42,7 +42,7 @@ async def send(
     chats: Helper, chat_id: str, text: str = "Hi", source: FakeResponse | None = None, tenant: str = "ann", **hooks: Any
 ) -> Response:
     body = {"messages": [question(chats, text)]}
-    return await chats.send_response(chat_id, body, lambda _: source or FakeResponse(), tenant=tenant, **hooks)
+    return await post_messages(chats, chat_id, body, lambda _: source or FakeResponse(), user=tenant, **hooks)
 
 
 async def store_large_chat(chats: Helper, tenant: str = "ann") -> None:
@@ -50,7 +50,12 @@ async def store_large_chat(chats: Helper, tenant: str = "ann") -> None:
 
 
 async def load(chats: Helper, chat_id: str, tenant: str = "ann") -> int:
-    return (await chats.history_response(chat_id, tenant=tenant)).status_code
+    return (await get_history(chats, chat_id, user=tenant)).status_code
+
+
+async def upload_large_body(meter: RequestMeter) -> None:
+    meter.add_upload(LARGE_TEXT.encode())
+    await meter.finish_upload()
 
 
 @asynccontextmanager
@@ -80,10 +85,7 @@ def test_constants_match_vectors() -> None:
 
 @pytest.mark.parametrize("case", VECTORS["memory"])
 def test_memory_estimate_matches_vectors(case: Any) -> None:
-    data = case["json"].encode()
-    assert user_limits.estimate_json_bytes(data) == case["bytes"]
-    # A parsed value lacks only the punctuation and the digits.
-    assert case["bytes"] - len(data) <= user_limits.estimate_value_bytes(json.loads(data)) <= case["bytes"]
+    assert user_limits.estimate_json_bytes(case["json"].encode()) == case["bytes"]
 
 
 @pytest.mark.parametrize("case", VECTORS["rate"], ids=lambda case: case["name"])
@@ -102,13 +104,13 @@ async def test_rate_matches_vectors(case: Any) -> None:
 async def test_cost_of_large_loads_matches_vectors(case: Any) -> None:
     limits = ChatLimits()
     for duration_ms in case["durationsMs"]:
-        async with limits.admit("ann", 0) as meter:
-            await meter.charge_upload(LARGE_TEXT)
+        async with limits.admit(TENANT, "ann", 0) as meter:
+            await upload_large_body(meter)
             await asyncio.sleep(duration_ms / 1000)
     start_s = loop_time()
-    async with limits.admit("ann", READ_COST_S) as meter:
+    async with limits.admit(TENANT, "ann", READ_COST_S) as meter:
         assert loop_time() == start_s
-        await meter.charge_upload(LARGE_TEXT)
+        await upload_large_body(meter)
         assert round((loop_time() - start_s) * 1000) == case["delayMs"]
 
 
@@ -116,7 +118,7 @@ async def test_further_answers_of_a_user_append_less_often() -> None:
     limits = ChatLimits()
     async with AsyncExitStack() as requests:
         for expected in VECTORS["ticksPerAppend"]:
-            meter = await requests.enter_async_context(limits.admit("ann", 0))
+            meter = await requests.enter_async_context(limits.admit(TENANT, "ann", 0))
             meter.reserve_answer()
             assert meter.ticks_per_append == expected
 
@@ -126,7 +128,7 @@ async def test_debt_outlasts_its_request_and_delays_only_its_user() -> None:
 
     async def measure_delay_s(user: str, cost_s: float) -> int:
         start_s = loop_time()
-        async with limits.admit(user, cost_s):
+        async with limits.admit(TENANT, user, cost_s):
             return round(loop_time() - start_s)
 
     assert await measure_delay_s("ann", user_limits.BURST_S) == 0
@@ -155,9 +157,9 @@ async def test_response_counts_as_open_only_while_it_is_sent(backend: type[Helpe
         async with stall_download(response):
             refusals = [
                 await send(chats, "other"),
-                await chats.history_response("chat", tenant="ann"),
-                await chats.stop_response("chat", "0" * 32, tenant="ann"),
-                await chats.delete_response("chat", tenant="ann"),
+                await get_history(chats, "chat"),
+                await post_stop(chats, "chat", "0" * 32),
+                await dispatch(chats, "DELETE", "chat"),
             ]
             assert {(refusal.status_code, refusal.headers["retry-after"]) for refusal in refusals} == {(429, "1")}
             assert await load(chats, "chat", "bob") == 200
@@ -170,7 +172,7 @@ async def test_limits_answers_in_flight(backend: type[Helper], monkeypatch: Any)
     monkeypatch.setattr(user_limits, "MAX_ANSWERS", 1)
     source = FakeResponse()
     async with open_backend(backend) as chats:
-        assert (await send(chats, "")).status_code == 400
+        assert (await send(chats, "x" * 257)).status_code == 400
         assert (await send(chats, "first", source=source)).status_code < 300
         assert (await send(chats, "second")).status_code == 429
         assert await chats.messages("second", tenant="ann") == []
@@ -188,17 +190,17 @@ async def test_memory_is_charged_until_answer_and_response_end(backend: type[Hel
         await send(chats, "large", LARGE_TEXT, source)
         assert await load(chats, "large") == 429
         assert await load(chats, "small") == 200
-        assert (await chats.stop_response("large", "0" * 32, tenant="ann")).status_code == 204
+        assert (await post_stop(chats, "large", "0" * 32)).status_code == 204
         source.emit(None)
         await wait_until_idle()
-        async with stall_download(await chats.history_response("large", tenant="ann")):
+        async with stall_download(await get_history(chats, "large")):
             assert await load(chats, "large") == 429
         assert await load(chats, "large") == 200
 
 
 async def test_request_is_not_rejected_after_its_commit(monkeypatch: Any) -> None:
     monkeypatch.setattr(user_limits, "MAX_USER_BYTES", 0)
-    async with open_backend(UIMessageStreams) as chats:
+    async with open_backend(AiSdkChats) as chats:
         await send(chats, "first")
         # The request becomes large only when it reads its own record.
         assert (await send(chats, "second", LARGE_TEXT[:150_000])).status_code == 200
@@ -246,7 +248,7 @@ async def test_process_limits_only_large_loads() -> None:
     limits = ChatLimits()
 
     async def read(user: str, path: str) -> None:
-        async with limits.admit(user, 0) as meter:
+        async with limits.admit(TENANT, user, 0) as meter:
             await meter.read(client.stream(path))
 
     async with virtual_time_client() as client:
@@ -254,13 +256,13 @@ async def test_process_limits_only_large_loads() -> None:
             await client.stream(path, content_type="text/plain").create(body=text)
         async with AsyncExitStack() as handlers:
             for index in range(user_limits.MAX_LARGE_LOADS):
-                meter = await handlers.enter_async_context(limits.admit(str(index), 0))
+                meter = await handlers.enter_async_context(limits.admit(TENANT, str(index), 0))
                 await meter.read(client.stream("large"))
             large = asyncio.create_task(read("ann", "large"))
             await wait_until_idle()
             await read("bob", "small")
-            async with limits.admit("bob", 0) as meter:
-                await meter.charge_upload(LARGE_TEXT)
+            async with limits.admit(TENANT, "bob", 0) as meter:
+                await upload_large_body(meter)
             assert not large.done()
         await large
 
@@ -275,7 +277,7 @@ async def test_user_occupies_one_thread(monkeypatch: Any) -> None:
         await may_finish.wait()
 
     async def compute(user: str) -> None:
-        async with limits.admit(user, 0) as meter:
+        async with limits.admit(TENANT, user, 0) as meter:
             await meter.to_thread(len, user)
 
     monkeypatch.setattr(asyncio, "to_thread", occupy_thread)
@@ -295,7 +297,7 @@ async def test_large_history_is_sent_in_parts(backend: type[Helper]) -> None:
 
     async with open_backend(backend) as chats:
         await store_large_chat(chats)
-        response = await chats.history_response("large", tenant="ann")
+        response = await get_history(chats, "large")
         await response({"type": "http"}, asyncio.Queue[Any]().get, collect)
     _, *parts = messages
     assert b"".join(part["body"] for part in parts) == response.body

@@ -7,6 +7,7 @@ import pytest
 from durable_streams_client import UnsupportedPartError
 from durable_streams_client.ai import ag_ui_run_input, chat_completions_prompt
 from durable_streams_client.ai.chats.answer_writer import format_default_error
+from tests.support.chats import create_context
 
 VERCEL_CALL = {"type": "tool-add", "toolCallId": "c", "input": {"a": 1}}
 TANSTACK_CALL = {"type": "tool-call", "id": "c", "name": "add", "input": {"a": 1}}
@@ -111,7 +112,7 @@ def test_tells_user_which_part_cannot_be_sent(role: str, part: Any, description:
 
 def test_ag_ui_input_rejects_file_of_assistant() -> None:
     with pytest.raises(UnsupportedPartError, match="the image part"):
-        ag_ui_run_input("chat", {}, [{"id": "m", "role": "assistant", "parts": [{"type": "image"}]}])
+        ag_ui_run_input(create_context("chat", {}, [{"id": "m", "role": "assistant", "parts": [{"type": "image"}]}]))
 
 
 def test_includes_structured_output() -> None:

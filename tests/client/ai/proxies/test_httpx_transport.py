@@ -12,7 +12,7 @@ import httpx2
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, DurableTransport
+from durable_streams_client.ai import DurableTransport, TanStackChats
 from durable_streams_client.ai.proxies import httpx_transport
 from tests.support.chats import send, stop
 from tests.support.fake_llm import FakeLlm, expected_body, raw_response, running_llm
@@ -211,7 +211,7 @@ async def test_end_of_response_aborts_request(
             yield await response.aread()
 
     async with running_llm() as upstream, Client(server.url) as client, httpx.AsyncClient() as reader:
-        async with ChatSessions(client, drain_timeout_s=60 if event == "stop" else 0) as chats:
+        async with TanStackChats(client, drain_timeout_s=60 if event == "stop" else 0) as chats:
             await send(chats, name, "hi", call_model)
             location = await locations.get()
             if event == "stop":
@@ -238,7 +238,7 @@ async def test_repeats_abort_that_overtakes_its_request(server: Server, name: st
         running_llm() as upstream,
         Client(server.url) as client,
         make_client(httpx, server, DelayingTransport()) as model,
-        ChatSessions(client) as chats,
+        TanStackChats(client) as chats,
     ):
         upstream.raw_responses = [b""]  # The headers never arrive.
         await send(chats, name, "hi", lambda _: model.post(upstream.url))

@@ -1,4 +1,4 @@
-"""``ChatSessions``: the hooks, the prompt after an interruption, and the compaction of a chat."""
+"""``TanStackChats``: the hooks, the prompt after an interruption, and the compaction of a chat."""
 
 import asyncio
 import json
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from starlette.responses import Response
 
-from durable_streams_client.ai import ChatSessions
+from durable_streams_client.ai import GenerateContext, SendContext, TanStackChats, TanStackFinishContext
 from durable_streams_client.ai.tanstack import log
 from durable_streams_client.ai.tanstack.events import COMPACTED
 from durable_streams_client.errors import StreamNotFoundError
@@ -22,6 +22,7 @@ from tests.client.ai.tanstack.test_backend import (
     read_until,
     text_delta,
 )
+from tests.support.chats import post_messages
 from tests.support.server_process import Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
@@ -35,7 +36,7 @@ async def complete_answer(chat: Chat, events: list[Any]) -> None:
     source = FakeResponse()
     source.emit(*events, None)
     messages = await chat.messages()
-    async with ChatSessions(chat.client) as sessions:
+    async with TanStackChats(chat.client) as sessions:
         await Chat(chat.client, chat.id, sessions).start([question(f"q{len(messages)}")], source, runId="r")
 
 
@@ -78,8 +79,8 @@ async def test_history_has_activity_after_compaction(server: Server, monkeypatch
 async def test_prompt_omits_reasoning_of_stopped_step(server: Server) -> None:
     prompts: asyncio.Queue[Any] = asyncio.Queue()
 
-    async def generate(messages: list[Any]) -> AsyncIterator[Any]:
-        prompts.put_nowait(messages)
+    async def generate(context: GenerateContext) -> AsyncIterator[Any]:
+        prompts.put_nowait(context.messages)
         yield START_EVENTS[0]
 
     async with new_chat(server) as chat:
@@ -88,7 +89,7 @@ async def test_prompt_omits_reasoning_of_stopped_step(server: Server) -> None:
             *START_EVENTS, {"type": "REASONING_MESSAGE_CONTENT", "messageId": "r", "delta": "Hm"}, text_delta("be")
         )
         await read_until(chat.stream.consume(reply["offset"]).iter_json(), "TEXT_MESSAGE_CONTENT")
-        await chat.sessions.send_response(chat.id, {"messages": [question("next")]}, generate, tenant=chat.id)
+        await post_messages(chat.sessions, chat.id, {"messages": [question("next")]}, generate, user=chat.id)
         assert (await prompts.get())[1]["parts"] == [{"type": "text", "content": "be"}]
         assert (await chat.messages())[1]["parts"][0]["type"] == "thinking"
 
@@ -100,15 +101,15 @@ async def test_before_send_sees_changes_once_and_can_refuse(server: Server, is_p
     edited = question("q", "edited")
 
     async def send(message: Any, verdict: Response | None, fields: Any = None) -> Response:
-        async def check(messages: list[Any]) -> Response | None:
-            seen.append(messages)
+        async def check(context: SendContext) -> Response | None:
+            seen.append(context.new_messages)
             return verdict
 
         if fields is None:
             fields = {"data": {}} if is_plain else await chat.page_fields([message])
         body = {"messages": [message], **fields}
-        return await chat.sessions.send_response(
-            chat.id, body, lambda _: FakeResponse(), tenant=chat.id, before_send=check
+        return await post_messages(
+            chat.sessions, chat.id, body, lambda _: FakeResponse(), user=chat.id, before_send=check
         )
 
     async with new_chat(server) as chat:
@@ -127,17 +128,18 @@ async def test_before_send_sees_changes_once_and_can_refuse(server: Server, is_p
 
 @pytest.mark.parametrize("status", ["finished", "failed", "stopped", "deleted"])
 async def test_on_finish_receives_stored_answer(server: Server, status: str) -> None:
-    calls = []
+    calls: list[TanStackFinishContext] = []
     source = FakeResponse()
     source.emit(*START_EVENTS, text_delta("be"))
     async with new_chat(server) as chat:
-        async with ChatSessions(chat.client, lease_duration_s=3) as sessions:
-            response = await sessions.send_response(
+        async with TanStackChats(chat.client, lease_duration_s=3) as sessions:
+            response = await post_messages(
+                sessions,
                 chat.id,
                 {"messages": [USER_MESSAGE]},
                 lambda _: source,
-                tenant=chat.id,
-                on_finish=lambda *arguments: calls.append(arguments),
+                user=chat.id,
+                on_finish=calls.append,
             )
             reply = json.loads(bytes(response.body))
             await read_until(chat.stream.consume(reply["offset"]).iter_json(), "TEXT_MESSAGE_CONTENT")
@@ -147,4 +149,5 @@ async def test_on_finish_receives_stored_answer(server: Server, status: str) -> 
                 await sessions.delete_chat(chat.id, tenant=chat.id)
             source.emit(text_delta("cause"), RuntimeError("broken") if status == "failed" else None)
         expected = (await chat.messages())[1:2], reply["responseId"], status
-        assert calls == ([] if status == "deleted" else [expected])
+        received = [(context.messages, context.response_id, context.status) for context in calls]
+        assert received == ([] if status == "deleted" else [expected])

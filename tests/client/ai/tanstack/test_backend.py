@@ -1,4 +1,4 @@
-"""``ChatSessions``: the routes and the stored history for TanStack AI."""
+"""``TanStackChats``: the routes and the stored history for TanStack AI."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ import pytest
 from starlette.responses import Response
 
 from durable_streams_client import Client, tokens
-from durable_streams_client.ai import ChatSessions, ag_ui_run_input
+from durable_streams_client.ai import TanStackChats, ag_ui_run_input
 from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.ai.tanstack.events import MESSAGES_REPLACED, RESPONSE_ENDED
 from durable_streams_client.ai.tanstack.transcript import Transcript
@@ -23,6 +23,7 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import FakeResponse, chat_client
+from tests.support.chats import create_context, dispatch, get_history, post_messages, post_stop
 from tests.support.server_process import Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
@@ -59,7 +60,7 @@ async def read_until(events: AsyncIterator[Any], event_type: str) -> list[Any]:
 class Chat:
     """One chat, whose ID is also the name of its tenant."""
 
-    def __init__(self, client: Client, chat_id: str, sessions: ChatSessions) -> None:
+    def __init__(self, client: Client, chat_id: str, sessions: TanStackChats) -> None:
         self.client = client
         self.id = chat_id
         self.sessions = sessions
@@ -67,8 +68,13 @@ class Chat:
         self.stream = client.stream(sessions.stream_path(chat_id, tenant=chat_id))
 
     async def post(self, body: Any, source: FakeResponse | None = None) -> Response:
-        return await self.sessions.send_response(
-            self.id, body, lambda _: source or FakeResponse(), tenant=self.id, client_tools=self.client_tools
+        return await post_messages(
+            self.sessions,
+            self.id,
+            body,
+            lambda _: source or FakeResponse(),
+            user=self.id,
+            client_tools=self.client_tools,
         )
 
     async def start(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
@@ -83,11 +89,11 @@ class Chat:
         await read_until(self.stream.consume(reply["offset"]).iter_json(), "CUSTOM")
 
     async def stop(self, response_id: str) -> None:
-        other_process = ChatSessions(self.client, lease_duration_s=1)
-        assert (await other_process.stop_response(self.id, response_id, tenant=self.id)).status_code == 204
+        other_process = TanStackChats(self.client, lease_duration_s=1)
+        assert (await post_stop(other_process, self.id, response_id, user=self.id)).status_code == 204
 
     async def history(self) -> Any:
-        return json.loads(bytes((await self.sessions.history_response(self.id, tenant=self.id)).body))
+        return json.loads(bytes((await get_history(self.sessions, self.id, user=self.id)).body))
 
     async def page_fields(self, sent: list[Any] | None = None) -> dict[str, Any]:
         """Return the request fields of a current ``chatConnection``, whose user has kept only ``sent``, if given."""
@@ -115,7 +121,7 @@ class Chat:
 
 @asynccontextmanager
 async def new_chat(server: Server) -> AsyncIterator[Chat]:
-    async with chat_client(server) as (client, chat_id), ChatSessions(client, drain_timeout_s=0) as sessions:
+    async with chat_client(server) as (client, chat_id), TanStackChats(client, drain_timeout_s=0) as sessions:
         yield Chat(client, chat_id, sessions)
 
 
@@ -176,10 +182,10 @@ async def test_agent_continues_its_thread_only_after_interrupt(server: Server) -
         await chat.respond([USER_MESSAGE], START_EVENTS[0], {"type": "RUN_FINISHED", "outcome": outcome})
         messages = await chat.messages()
         resume = {"resume": [{"interruptId": "i"}]}
-        assert ag_ui_run_input(chat.id, resume, messages)["threadId"] == RUN["threadId"]
+        assert ag_ui_run_input(create_context(chat.id, resume, messages))["threadId"] == RUN["threadId"]
         forged = {**USER_MESSAGE, "metadata": messages[-1]["metadata"]}
         requests = [({}, messages), ({}, messages), (resume, [forged])]
-        thread_ids = {ag_ui_run_input(chat.id, *request)["threadId"] for request in requests}
+        thread_ids = {ag_ui_run_input(create_context(chat.id, *request))["threadId"] for request in requests}
         assert len(thread_ids - {RUN["threadId"]}) == len(requests)
 
 
@@ -187,7 +193,7 @@ def test_agent_receives_text_and_parallel_calls_as_one_message() -> None:
     calls = [{"type": "tool-call", "id": key, "name": "look"} for key in "xy"]
     results = [{"type": "tool-result", "toolCallId": key, "content": "seen"} for key in "xy"]
     answer = {"id": "a", "role": "assistant", "parts": [{"type": "text", "content": "Wait"}, *calls, *results]}
-    request, *replies = ag_ui_run_input("chat", {}, [answer])["messages"]
+    request, *replies = ag_ui_run_input(create_context("chat", {}, [answer]))["messages"]
     assert request["content"] == "Wait"
     assert [call["id"] for call in request["toolCalls"]] == [reply["toolCallId"] for reply in replies] == ["x", "y"]
 
@@ -239,7 +245,7 @@ async def test_interrupted_response_leaves_nothing_open(server: Server, cause: s
 async def test_lease_ends_run_of_dead_writer_and_next_message_answers_its_call(server: Server) -> None:
     async with new_chat(server) as chat:
         async with Client(server.url) as dying_client:
-            dying_chat = Chat(dying_client, chat.id, ChatSessions(dying_client, lease_duration_s=1))
+            dying_chat = Chat(dying_client, chat.id, TanStackChats(dying_client, lease_duration_s=1))
             await dying_chat.start([USER_MESSAGE], source := FakeResponse())
             source.emit(*START_EVENTS, *TOOL_EVENTS)
             await read_until(events := chat.stream.consume().iter_json(), "TOOL_CALL_ARGS")
@@ -247,7 +253,7 @@ async def test_lease_ends_run_of_dead_writer_and_next_message_answers_its_call(s
         await chat.respond([question("next")])
         messages = await chat.messages()
         assert messages[1]["metadata"]["error"] == DEFAULT_ERROR_TEXT
-        prompt = ag_ui_run_input(chat.id, {}, messages)["messages"]
+        prompt = ag_ui_run_input(create_context(chat.id, {}, messages))["messages"]
         assert [message["role"] for message in prompt] == ["user", "assistant", "tool", "user"]
 
 
@@ -276,7 +282,7 @@ async def test_stop_succeeds_if_its_own_lease_expires(server: Server, monkeypatc
 
 
 async def test_stop_before_first_event_logs_no_error(server: Server, caplog: pytest.LogCaptureFixture) -> None:
-    async with chat_client(server) as (client, chat_id), ChatSessions(client, lease_duration_s=60) as sessions:
+    async with chat_client(server) as (client, chat_id), TanStackChats(client, lease_duration_s=60) as sessions:
         chat = Chat(client, chat_id, sessions)
         await chat.stop((await chat.start([USER_MESSAGE], source := FakeResponse()))["responseId"])
         source.emit(*START_EVENTS)
@@ -326,7 +332,7 @@ async def test_reply_and_history_omit_messages_that_page_has(server: Server) -> 
         assert (reply["keep"], reply["messages"]) == (400, [USER_MESSAGE])
         assert (reply["requestIds"][-1], reply["isPending"]) == ("r", True)
         await chat.update(lambda messages: [*messages[:398], question("398", "edited")])
-        history = json.loads(bytes((await chat.sessions.history_response(chat.id, tenant=chat.id, after=after)).body))
+        history = json.loads(bytes((await get_history(chat.sessions, chat.id, user=chat.id, after=after)).body))
         assert (history["keep"], history["messages"]) == (398, [question("398", "edited")])
 
 
@@ -343,7 +349,7 @@ async def test_history_reports_backend_that_died_before_reply(server: Server, mo
         raise ConnectionError
 
     async with new_chat(server) as chat:
-        chat.sessions = ChatSessions(chat.client, lease_duration_s=1)
+        chat.sessions = TanStackChats(chat.client, lease_duration_s=1)
         monkeypatch.setattr(Producer, "set_final_message", die)
         with pytest.raises(ConnectionError):
             await chat.post({"messages": [USER_MESSAGE]})
@@ -660,7 +666,7 @@ async def test_exhausted_quota_yields_413(tmp_path: Path) -> None:
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = "100B"\n')
     with running_server("--in-memory", "--auth-file", str(auth_file)) as node:
         async with Client(node.url, token=tokens.mint(key, allow=["all:tenants/"])) as client:
-            chat = Chat(client, "ann", ChatSessions(client))
+            chat = Chat(client, "ann", TanStackChats(client))
             assert (await chat.history())["messages"] == []
             assert (await chat.post({"messages": [USER_MESSAGE]})).status_code == 413
 
@@ -675,7 +681,7 @@ async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
         EmbeddedNode(None, auth_file=auth_file) as node,
         node.client(token=token) as client,
         create_asgi_client(node.asgi) as http,
-        ChatSessions(client, drain_timeout_s=0) as sessions,
+        TanStackChats(client, drain_timeout_s=0) as sessions,
     ):
         chat = Chat(client, "ann", sessions)
         reply = await chat.start([USER_MESSAGE], source := FakeResponse())
@@ -699,7 +705,7 @@ async def test_drops_raw_events_and_repeated_content(server: Server) -> None:
 
 async def test_error_does_not_reach_recreated_stream(server: Server, target: str) -> None:
     async with chat_client(server) as (_, chat_id), Client(target) as client:
-        async with ChatSessions(client) as sessions:
+        async with TanStackChats(client) as sessions:
             chat = Chat(client, chat_id, sessions)
             await chat.start([USER_MESSAGE], source := FakeResponse())
             await chat.stream.delete()
@@ -733,6 +739,6 @@ async def test_open_page_does_not_restore_deleted_chat(server: Server) -> None:
         await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("because"))
         shown = await chat.messages()
         fields = await chat.page_fields()
-        await chat.sessions.delete_response(chat.id, tenant=chat.id)
+        await dispatch(chat.sessions, "DELETE", chat.id, user=chat.id)
         await chat.start([*shown, question("next")], **fields)
         assert await chat.messages() == [question("next")]

@@ -14,6 +14,7 @@ from durable_streams_client.ai.tanstack.prompt import to_prompt
 from durable_streams_client.ai.tanstack.requests import parse_request, plan_request
 from durable_streams_client.ai.tanstack.transcript import Transcript
 from durable_streams_client.types import START
+from tests.support.chats import create_context
 
 SUITE = json.loads((Path(__file__).parents[1] / "vectors" / "tanstack.json").read_text())
 ANSWERS = json.loads((Path(__file__).parents[1] / "vectors" / "tanstack_answers.json").read_text())
@@ -27,7 +28,7 @@ def apply_request(vector: dict[str, Any]) -> dict[str, Any]:
     body = {**vector["request"], "messages": sent}
     log.extend(plan_request(log, parse_request(body), vector.get("clientTools", ())), START)
     messages = log.build_messages()
-    resume = ag_ui_run_input("chat", body, messages).get("resume") or ()
+    resume = ag_ui_run_input(create_context("chat", body, messages)).get("resume") or ()
     return {
         "messages": [message["parts"][0]["content"] for message in messages],
         "outputs": {
