@@ -186,7 +186,7 @@ def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> "subproc
     if name == NEXTJS:
         backend = start_nextjs(stack, port)
     else:
-        flags = [f"--app-dir={HERE / name}", f"--port={port}", "--log-level=warning", "--timeout-graceful-shutdown=5"]
+        flags = [f"--app-dir={HERE / name}", f"--port={port}", "--log-level=warning", "--timeout-graceful-shutdown=2"]
         backend = stack.enter_context(run_module("uvicorn", BACKENDS[name], *flags))
     while not is_listening(port):
         if backend.poll() is not None:

@@ -30,6 +30,7 @@ pytestmark = pytest.mark.nightly(part="browser")
 TUTORIAL = "docs/tutorials/ai-chat.md"
 ALERT = "document.querySelector('[role=alert]')?.textContent"
 MESSAGES = "[...document.querySelectorAll('.user, .assistant')].map((message) => message.textContent.trim()).join('|')"
+LINKS = "[...document.querySelectorAll('nav a')].map((link) => `${link.search} ${link.textContent}`).join('|')"
 
 
 class Application:
@@ -57,18 +58,19 @@ class Application:
         self.start()
 
     def start(self) -> None:
-        command = [sys.executable, "-m", "uvicorn", "app:app", "--port", str(self._port)]
+        (arguments,) = re.findall(r"uvicorn (app:app.*)$", (ROOT / TUTORIAL).read_text(), re.MULTILINE)
+        command = [sys.executable, "-m", "uvicorn", *arguments.split(), "--port", str(self._port)]
         log = self._folder / "backend.log"
         log.unlink(missing_ok=True)
         self.backend = Process(command, self._environment, self._folder, log)
         wait_until(lambda: "Uvicorn running" in self.backend.stderr, lambda: self.backend.stderr)
 
-    async def open_page(self, browser: Browser) -> Tab:
+    async def open_page(self, browser: Browser, query: str = "") -> Tab:
         tab = await browser.open_tab()
         credentials = base64.b64encode(b"alice:wonderland").decode()
         await tab.call("Network.enable")
         await tab.call("Network.setExtraHTTPHeaders", headers={"Authorization": f"Basic {credentials}"})
-        await tab.navigate(f"http://{LOOPBACK}:{self._port}/chat/")
+        await tab.navigate(f"http://{LOOPBACK}:{self._port}/chat/{query}")
         return tab
 
 
@@ -90,6 +92,11 @@ async def ask(tab: Tab, question: str, calls: asyncio.Queue[ModelCall]) -> Model
 async def wait_for_messages(tabs: list[Tab], messages: list[str]) -> None:
     for tab in tabs:
         await tab.wait_until(f"{MESSAGES} === {'|'.join(messages)!r}")
+
+
+async def wait_for_links(tabs: list[Tab], links: list[str]) -> None:
+    for tab in tabs:
+        await tab.wait_until(f"{LINKS} === {'|'.join(links)!r}")
 
 
 async def test_two_tabs_share_one_chat(application: Application, tmp_path: Path) -> None:
@@ -117,3 +124,18 @@ async def test_two_tabs_share_one_chat(application: Application, tmp_path: Path)
         for tab in tabs:
             await tab.wait_until(f"{ALERT} && {ALERT} !== 'Reconnecting...'")
         await wait_for_messages(tabs, messages)
+
+
+async def test_sidebar_follows_chats_of_other_tab(application: Application, tmp_path: Path) -> None:
+    async with running_model(application.model_port, ".assistant") as calls, running_browser(tmp_path) as browser:
+        tabs = [await application.open_page(browser), await application.open_page(browser, "?id=c2")]
+        call = await ask(tabs[0], "one", calls)
+        await wait_for_links(tabs, ["?id=c1 one (answering)"])
+        call.finish()
+        await wait_for_links(tabs, ["?id=c1 one"])
+
+        call = await ask(tabs[1], "two", calls)
+        call.finish()
+        await wait_for_links(tabs, ["?id=c2 two", "?id=c1 one"])
+        await tabs[1].evaluate("document.querySelector('nav a:last-of-type').click()")
+        await wait_for_messages(tabs, ["user: one", "assistant: t0 t1 t2"])
