@@ -447,11 +447,19 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       const list = (user) => app.call("GET", "", { user });
       let resume;
       const resumed = new Promise((resolve) => (resume = resolve));
-      app.fetch = (target, init) => resumed.then(() => fetch(target, init));
+      const isBlocked = new Promise((resolve) => {
+        let blockedUser;
+        app.fetch = async (target, init) => {
+          blockedUser ??= init.headers.get("stream-user");
+          resolve();
+          if (init.headers.get("stream-user") === blockedUser) await resumed;
+          return fetch(target, init);
+        };
+      });
       const requests = Array.from({ length: 101 }, () => list("acme:ann"));
       assert.equal((await Promise.race(requests)).status, 429);
+      await isBlocked;
 
-      app.fetch = fetch;
       for (const user of ["acme:bob", "other:ann"]) assert.equal((await list(user)).status, 200);
       assert.equal((await list("acme:ann")).status, 429);
       resume();

@@ -38,7 +38,8 @@ export class Application {
     this.t = t;
     this.chats = createChatHandler({
       cluster: new Cluster({ url }),
-      authenticate: (request) => (request.headers.has("anonymous") ? undefined : { tenant: this.tenant, user: this.user }),
+      authenticate: (request) =>
+        request.headers.has("anonymous") ? undefined : { tenant: this.tenant, user: this.user },
       generate,
       clientTools: CLIENT_TOOLS,
       shareSecret: "s".repeat(32),
