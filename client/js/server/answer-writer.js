@@ -1,9 +1,16 @@
 // An idempotent producer that stores one model answer under a writer lease.
+//
+// Chunks wait for a flush tick that all writers share, so that the cluster commits their appends together. Two kinds of
+// chunk are appended at once, together with those that precede them:
+// - The answer's start chunk. Pages show the failure of a later append only if the answer has started.
+// - The first text of a part, because the user is waiting for it. This happens at most once between two ticks, so a
+//   source with many small parts can at most double the rate of appends.
 import { ChunkBatch } from "./chunk-batch.js";
 import { ClusterError, sleep } from "./cluster.js";
 import { WRITE_TIMEOUT_MS } from "./lease-keeper.js";
 
 const FLUSH_INTERVAL_MS = 50;
+const START_TYPES = ["start", "RUN_STARTED"];
 /** How long the source of an interrupted answer may take to end, which includes the application's callbacks. */
 const DRAIN_TIMEOUT_MS = 10_000;
 /** The writer stops reading from the model while it has queued this many characters. */
@@ -55,7 +62,14 @@ export class AnswerWriter {
   /** @type {ClusterError | undefined} The rejection that has revealed the end of the answer. */
   #endedBy;
   #queue = new ChunkBatch();
+  #intervalMs;
   #hasStarted = false;
+  /** Whether the queued chunks skip the tick. */
+  #isUrgent = false;
+  /** The number of the last interval in which a first text has skipped the tick. */
+  #firstTextInterval = -1;
+  /** @type {((value?: unknown) => void) | undefined} Ends the wait for the tick. */
+  #wake;
   /** @type {Promise<void> | undefined} */
   #flushing;
 
@@ -69,6 +83,7 @@ export class AnswerWriter {
     this.#path = path;
     this.#format = format;
     this.#sequence = format.firstSequence ?? 0;
+    this.#intervalMs = FLUSH_INTERVAL_MS * (format.ticksPerAppend ?? 1);
   }
 
   /**
@@ -161,20 +176,39 @@ export class AnswerWriter {
   /** @param {import("./chunk-batch.js").Chunk[]} chunks */
   #enqueue(chunks) {
     if (chunks.length === 0) return;
-    for (const chunk of chunks) this.#queue.add(chunk);
+    if (!this.#hasStarted) this.#isUrgent = chunks.some(({ type }) => START_TYPES.includes(String(type)));
+    this.#hasStarted = true;
+    for (const chunk of chunks) {
+      const isFirstText = this.#queue.add(chunk);
+      if (isFirstText) this.#expediteFirstText();
+    }
     this.#flushing ??= this.#flush().catch((error) => this.#controller.abort(error));
+  }
+
+  #expediteFirstText() {
+    const interval = Math.floor(Date.now() / this.#intervalMs);
+    if (interval === this.#firstTextInterval) return;
+    this.#firstTextInterval = interval;
+    this.#isUrgent = true;
+    this.#wake?.();
   }
 
   async #flush() {
     while (this.#queue.length > 0) {
-      // All writers wait for the same tick, so that the cluster commits their appends together. The first chunk
-      // does not: pages show the failure of a later one only if the answer has started.
-      const intervalMs = FLUSH_INTERVAL_MS * (this.#format.ticksPerAppend ?? 1);
-      if (this.#hasStarted) await sleep(intervalMs - (Date.now() % intervalMs));
-      this.#hasStarted = true;
+      if (!this.#isUrgent) await this.#waitForTick();
+      this.#isUrgent = false;
       await this.#append();
     }
     this.#flushing = undefined;
+  }
+
+  async #waitForTick() {
+    let timer;
+    await new Promise((resolve) => {
+      this.#wake = resolve;
+      timer = setTimeout(resolve, this.#intervalMs - (Date.now() % this.#intervalMs));
+    });
+    clearTimeout(timer);
   }
 
   /**

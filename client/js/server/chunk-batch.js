@@ -25,10 +25,13 @@ export class ChunkBatch {
   #texts = [];
   /** @type {{mergeKey: string, head: string, text: string} | undefined} The last chunk, if it is a delta. */
   #delta;
+  /** @type {Set<string>} The parts that have had text since the last chunk that was not a delta, in any batch. */
+  #startedParts = new Set();
 
   /**
    * Add a chunk. It is serialized at once, because its source may change it later.
    * @param {Chunk} chunk
+   * @returns {boolean} Whether the chunk has the first text of a part.
    */
   add(chunk) {
     const field = TEXT_FIELDS.get(String(chunk.type));
@@ -37,6 +40,8 @@ export class ChunkBatch {
     this.#endDelta();
     this.#texts.push(text);
     this.length += text.length;
+    this.#startedParts.clear();
+    return false;
   }
 
   /** Remove all chunks, and return the JSON of each. */
@@ -64,6 +69,10 @@ export class ChunkBatch {
     this.#delta.text += text;
     // An empty delta counts too, so that backpressure interrupts a source that never waits.
     this.length += Math.max(1, text.length);
+    const part = `${chunk.type} ${chunk.toolCallId ?? chunk.messageId ?? chunk.id}`;
+    if (text === "" || this.#startedParts.has(part)) return false;
+    this.#startedParts.add(part);
+    return true;
   }
 
   #endDelta() {
