@@ -69,7 +69,7 @@ class MessageBuilder:
     def __init__(self) -> None:
         self._open_chunk: dict[str, str] = {}
         """The kind and ID of the part that ``_CHUNK`` events are adding to, if any. Any other event ends it."""
-        self._run_count = 0
+        self._run_ids: set[str] = set()
         self.removed: list[Message] = []
         """The messages and versions that have left the conversation, oldest first. Some may have returned since."""
         self.removed_by_id: dict[str, list[Message]] = {}
@@ -156,8 +156,25 @@ class MessageBuilder:
         draft = self._by_id.get(message_id)
         return None if draft is None else draft.message
 
-    def _find_latest(self, message_id: str) -> Message:
-        return self.find(message_id) or self.removed_by_id[message_id][-1]
+    def _resolve_items(self, items: Sequence[str | Chunk]) -> Iterator[Message]:
+        """Yield the messages that a replacement adds, without the activities that TypeScript lists among them."""
+        for item in items:
+            if not isinstance(item, str):
+                if item.get("role") != "activity":
+                    yield _convert_message(item)
+            elif item in self._by_id or item in self.removed_by_id:
+                yield self.find(item) or self.removed_by_id[item][-1]
+
+    def _apply_approvals(self, decisions: Mapping[str, bool]) -> None:
+        """Record the user's decisions in the calls of the last turn, including those of subagents."""
+        for draft in reversed(self._drafts):
+            if not decisions or draft.message["role"] == "user":
+                return
+            nested = [message for subagent in _iter_subagents(draft.message) for message in subagent["messages"]]
+            for call in (call for message in (draft.message, *nested) for call in _find_calls(message)):
+                if (approval_id := get_text(get_object(call, "approval"), "id")) in decisions:
+                    call["approval"]["approved"] = decisions[approval_id]
+                    call["state"] = "approval-responded"
 
     @property
     def messages(self) -> list[Message]:
@@ -227,7 +244,7 @@ class MessageBuilder:
             case {"type": "REASONING_MESSAGE_START" | "REASONING_MESSAGE_CONTENT" | "REASONING_ENCRYPTED_VALUE"}:
                 self._apply_reasoning(event)
             case {"type": "RUN_STARTED"}:
-                self._run_count += 1
+                self._run_ids.add(get_text(event, "runId"))  # TypeScript repeats the event when it stops a run.
             case {"type": "RUN_FINISHED" | "RUN_ERROR"}:
                 self._end_run(event)
             case {"type": "SUBAGENT_STARTED", "subagentRunId": str(run_id)}:
@@ -240,8 +257,8 @@ class MessageBuilder:
             case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
                 self._replace(0, _convert_snapshot(messages, self._by_id, self._calls))
             case {"value": {"keep": keep, "add": items}} if is_replacement(event):
-                added = [self._find_latest(item) if isinstance(item, str) else _convert_message(item) for item in items]
-                self._replace(keep, added)
+                self._replace(keep, list(self._resolve_items(items)))
+                self._apply_approvals(dict(event["value"].get("approvals", ())))
             case {"type": "CUSTOM", "name": "structured-output.start", "value": dict(value)}:
                 self._structured_draft(value).is_structured = True
             case {"type": "CUSTOM", "name": "structured-output.complete", "value": dict(value)}:
@@ -382,14 +399,17 @@ class MessageBuilder:
                 error = get_text(event, "message") or "Stream ended without structured-output.complete"
                 _structured_part(draft).update(status="error", errorMessage=error)
                 draft.is_structured = False
-        self._run_count = max(0, self._run_count - 1)
+        if "runId" in event:
+            self._run_ids.discard(event["runId"])
+        else:
+            self._run_ids.clear()
         for interrupt in get_objects(get_object(event, "outcome"), "interrupts"):
             match interrupt:
                 case {"id": key, "toolCallId": str(call), "metadata": {"kind": "approval"}} if call in self._calls:
                     self._calls[call][1].update(state="approval-requested", approval={"id": key, "needsApproval": True})
                 case _:
                     pass
-        if self._run_count:
+        if self._run_ids:
             return
         if not is_error and self._run_drafts:
             for part in (part for draft in self._run_drafts for part in draft.message["parts"]):
@@ -475,6 +495,14 @@ def _merge_metadata(target: dict[str, Any], incoming: object) -> None:
         target["metadata"] = {**(target.get("metadata") or {}), **incoming}
         if "tanstack" in target["metadata"]:
             target["metadata"]["tanstack"] = tanstack
+
+
+def _replace_tanstack_metadata(target: dict[str, Any], tanstack: Chunk) -> None:
+    metadata = {key: value for key, value in target.pop("metadata").items() if key != "tanstack"}
+    if tanstack:
+        metadata["tanstack"] = tanstack
+    if metadata:
+        target["metadata"] = metadata
 
 
 def _parse_json(text: str) -> Any:
@@ -591,6 +619,8 @@ def _convert_snapshot(
             state = {"state": "output-error"} if source.get("error") else {}
             result = _add_result(*calls[source["toolCallId"]], {**source, **state})
             result |= {key: source[key] for key in ("id", "name", "error") if source.get(key)}
+            if "metadata" not in result and source["toolCallId"] in previous_calls:
+                _restore_result_metadata(result, previous_calls[source["toolCallId"]][0])
             continue
         message = _convert_message(source)
         if message["id"] in previous and "metadata" not in message:
@@ -607,6 +637,16 @@ def _convert_snapshot(
                 if "output" not in part and "output" in (old := previous_calls.get(part["id"], ({}, {}))[1]):
                     part.update({key: old[key] for key in ("output", "state", "metadata") if key in old})
     return messages
+
+
+def _restore_result_metadata(result: Part, previous: Message) -> None:
+    """Copy the metadata that a result had before a snapshot, without an outcome that no longer applies."""
+    for part in previous["parts"]:
+        if _is_result_of(part, result["toolCallId"]) and "metadata" in part:
+            result["metadata"] = deepcopy(part["metadata"])
+            tanstack = dict(_tanstack_metadata(result))
+            if result["state"] == "complete" and tanstack.pop("toolResultOutcome", None):
+                _replace_tanstack_metadata(result, tanstack)
 
 
 def _is_only_thinking(message: Message) -> bool:
@@ -632,9 +672,14 @@ def _convert_message(source: Chunk) -> Message:
             parts = [{"type": "text", "content": content}]
         else:
             parts = []
+        tanstack = dict(_tanstack_metadata(source))
+        call_metadata = tanstack.pop("toolCallMetadata", None) or {}
+        if call_metadata:
+            _replace_tanstack_metadata(message, tanstack)
         for call in source.get("toolCalls") or ():
             parts.append({"type": "tool-call", "id": call["id"], "arguments": "", **call["function"]})
             parts[-1]["state"] = "input-streaming"
+            _merge_metadata(parts[-1], call_metadata.get(call["id"]))
             _end_call(parts[-1], {})
     # Later events change the parts, and the source event may be applied again.
     return {**message, "role": role, "parts": deepcopy(parts)}

@@ -58,6 +58,8 @@ def _omit_unfinished_state(message: Message) -> None:
         message["parts"].append(part)
     for name in ("stopReason", "responseId", "responseItems"):
         message["metadata"]["tanstack"].pop(name, None)
+    if not finished_count:
+        message["metadata"]["tanstack"].pop("signature", None)
 
 
 def _end_calls(message: Message) -> None:

@@ -1,5 +1,6 @@
 """Conversion of a TanStack AI chat to the input of an AG-UI agent. Performs no I/O."""
 
+import contextlib
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -10,6 +11,7 @@ from durable_streams_client.ai.chats.fields import get_object, get_objects, get_
 from durable_streams_client.ai.chats.hooks import GenerateContext
 from durable_streams_client.ai.chats.input import pick_allowed
 from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
+from durable_streams_client.ai.tanstack.encrypted_values import get_encrypted_value
 from durable_streams_client.ai.tanstack.events import AGENT_THREAD_ID
 
 
@@ -79,27 +81,46 @@ def _group_calls(messages: Iterable[Chunk]) -> list[Chunk]:
 
 def _convert_message(message: Chunk) -> Iterator[Chunk]:
     """Yield one AG-UI message for a user's message, and one for each part of an assistant's message."""
+    own_value = _to_value_field(get_encrypted_value(message))  # A page cannot set `metadata.tanstack`.
     if message["role"] == "user":
         parts = [
             {"type": "text", "text": part.get("content")} if part["type"] == "text" else part
             for part in message["parts"]
         ]
-        yield {"id": message["id"], "role": "user", "content": parts}
+        yield {"id": message["id"], "role": "user", "content": parts, **own_value}
         return
     for index, part in enumerate(message["parts"]):
         fields = {"id": f"{message['id']}-{index}" if index else message["id"], "role": message["role"]}
         match part:
             case {"type": "text", "content": text} | {"type": "structured-output", "raw": text}:
-                yield {**fields, "content": text}
+                yield {**fields, "content": text, **own_value}
+                own_value = {}
             case {"type": "thinking", "content": text}:
                 yield {**fields, "role": "reasoning", "content": text, "encryptedValue": part.get("signature")}
             case {"type": "tool-call", "id": call_id, "name": name}:
-                # A call that was stopped has incomplete arguments and no input.
-                function = {"name": name, "arguments": json.dumps(part.get("input", {}), ensure_ascii=False)}
-                yield {**fields, "toolCalls": [{"id": call_id, "type": "function", "function": function}]}
+                function = {"name": name, "arguments": _encode_arguments(part)}
+                value = _to_value_field(get_text(get_object(part, "metadata"), "thoughtSignature"))
+                call = {"id": call_id, "type": "function", "function": function, **value}
+                yield {**fields, "toolCalls": [call], **own_value}
+                own_value = {}
             case {"type": "tool-result", "toolCallId": call_id, "content": content}:
-                yield {**fields, "role": "tool", "toolCallId": call_id, "content": to_text(content)}
+                value = _to_value_field(get_encrypted_value(part))
+                yield {**fields, "role": "tool", "toolCallId": call_id, "content": to_text(content), **value}
             case {"type": part_type} if part_type in ATTACHMENT_TYPES:
                 raise unsupported_part_error(part, "AG-UI accepts no files in an assistant's message")
             case _:
                 pass
+
+
+def _to_value_field(value: str) -> Chunk:
+    return {"encryptedValue": value} if value else {}
+
+
+def _encode_arguments(call: Chunk) -> str:
+    """Return the model's own text if it is complete and current, because other spacing would miss the prompt cache."""
+    arguments = get_text(call, "arguments")
+    with contextlib.suppress(KeyError, ValueError, RecursionError):
+        if json.loads(arguments) == call["input"]:
+            return arguments
+    # A call that was stopped has incomplete arguments and no input.
+    return json.dumps(call.get("input", {}), ensure_ascii=False)
