@@ -41,7 +41,7 @@ def call(number: int, name: str, arguments: str) -> dict[int, DeltaToolCall]:
     return {number: DeltaToolCall(name, arguments, tool_call_id=f"call-{number}")}
 
 
-MODEL_RESPONSES = [
+MODEL_RESPONSES: list[list[Any]] = [
     [think("Look it up.", "first"), call(1, "find_order", '{"number":0}')],
     [think("Try others.", "second"), call(2, "find_order", '{"number": 7}'), call(3, "find_order", '{"number":8}')],
     [think("", "redacted"), "One moment.", call(4, "load_capability", '{"id":"refunds"}')],
