@@ -65,9 +65,9 @@ class Application:
         self.backend = Process(command, self._environment, self._folder, log)
         wait_until(lambda: "Uvicorn running" in self.backend.stderr, lambda: self.backend.stderr)
 
-    async def open_page(self, browser: Browser, query: str = "") -> Tab:
+    async def open_page(self, browser: Browser, query: str = "", login: bytes = b"alice:wonderland") -> Tab:
         tab = await browser.open_tab()
-        credentials = base64.b64encode(b"alice:wonderland").decode()
+        credentials = base64.b64encode(login).decode()
         await tab.call("Network.enable")
         await tab.call("Network.setExtraHTTPHeaders", headers={"Authorization": f"Basic {credentials}"})
         await tab.navigate(f"http://{LOOPBACK}:{self._port}/chat/{query}")
@@ -128,7 +128,8 @@ async def test_two_tabs_share_one_chat(application: Application, tmp_path: Path)
 
 async def test_sidebar_follows_chats_of_other_tab(application: Application, tmp_path: Path) -> None:
     async with running_model(application.model_port, ".assistant") as calls, running_browser(tmp_path) as browser:
-        tabs = [await application.open_page(browser), await application.open_page(browser, "?id=c2")]
+        # The tests share a node, so this one needs a user of its own.
+        tabs = [await application.open_page(browser, query, b"bob:builder") for query in ("", "?id=c2")]
         call = await ask(tabs[0], "one", calls)
         await wait_for_links(tabs, ["?id=c1 one (answering)"])
         call.finish()
