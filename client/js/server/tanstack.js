@@ -15,7 +15,7 @@ import {
 } from "./tanstack/events.js";
 import { resolveResume } from "./tanstack/input.js";
 import { LiveTails, readEvents } from "./tanstack/live-tails.js";
-import { ChatLog, isTrimmed } from "./tanstack/log.js";
+import { ChatLog } from "./tanstack/log.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
 import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tanstack/responses.js";
@@ -25,6 +25,9 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 /** @import { Event } from "./tanstack/events.js" */
 /** @import { EventPage } from "./tanstack/live-tails.js" */
 /** @import { Message } from "./tanstack/transcript.js" */
+
+/** The body of a poll after which the page loads the history. */
+const RELOAD_EVENTS = [customEvent(MESSAGES_REPLACED, {})];
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
 /** @typedef {import("./chats/backend.js").Login} Login */
@@ -266,7 +269,7 @@ export function createChatHandler(options) {
   const handler = backend.createHandler({
     "GET /:id": loadHistory,
     "POST /:id": (context) => send(context).catch(returnRefusal),
-    "GET /:id/events": (context) => serveEvents(context).catch(rejectInvalidOffset).catch(reloadIfTrimmed),
+    "GET /:id/events": (context) => serveEvents(context).catch(handleOffsetError),
     "POST /:id/stop/:responseId": stop,
   });
   return Object.assign(handler, methods);
@@ -289,16 +292,18 @@ function returnRefusal(error) {
 
 /**
  * Return the response to a poll. After a replacement, a page loads the history instead, so the response has no other
- * events. The holder of a share ID thus cannot read removed messages.
+ * events. The holder of a share ID thus cannot read removed messages. For a visitor, a snapshot is a replacement too.
  * @param {EventPage} page
  * @param {ChatContext["chat"]} chat
  */
 function respondWithEvents(page, chat) {
   requireSupportedEvents(page.events);
-  const isReplaced = page.events.some((event) => customName(event) === MESSAGES_REPLACED);
+  const isReplaced = page.events.some(
+    (event) => customName(event) === MESSAGES_REPLACED || (chat.isShared && event.type === "MESSAGES_SNAPSHOT"),
+  );
   let events = page.events.filter((event) => customName(event) !== COMPACTED);
   if (chat.isShared) events = toVisitorEvents(events);
-  const response = respond(isReplaced ? [customEvent(MESSAGES_REPLACED, {})] : events);
+  const response = respond(isReplaced ? RELOAD_EVENTS : events);
   response.headers.set("Stream-Next-Offset", page.nextOffset);
   response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
   return response;
@@ -316,12 +321,6 @@ function toVisitorEvents(events) {
     .map((event) => (event.type === "RUN_FINISHED" ? { ...event, ...CANCELLED } : event));
 }
 
-/** @param {unknown} error */
-function reloadIfTrimmed(error) {
-  if (!isTrimmed(error)) throw error;
-  return respond([customEvent(MESSAGES_REPLACED, {})]);
-}
-
 /** @param {Message[]} messages */
 function toUIMessages(messages) {
   return /** @type {UIMessage[]} */ (messages);
@@ -337,10 +336,11 @@ function retryIfExpired(error) {
 }
 
 /**
+ * Respond to a poll whose offset cannot be read. If the chat was compacted or created again, the page loads its history.
  * @param {unknown} error
- * @returns {never}
  */
-function rejectInvalidOffset(error) {
+function handleOffsetError(error) {
+  if (error instanceof ClusterError && error.code === "offset_gone") return respond(RELOAD_EVENTS);
   if (!(error instanceof ClusterError && [400, 414, 431].includes(error.status))) throw error;
   throw new RequestError('"offset" must be the offset of the history, or the Stream-Next-Offset of the previous poll');
 }

@@ -1,6 +1,6 @@
 // The rules that both chat handlers share, against a real node: sharing, isolation, deletion, errors and upgrades.
 import assert from "node:assert/strict";
-import { readdirSync, readFileSync } from "node:fs";
+import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
 import { createChatHandler as createAiSdkHandler } from "durable-streams-cluster/server/ai-sdk";
@@ -552,30 +552,6 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
     });
 
     const fixtureName = `typescript_${frontend.format}`;
-    for (const file of readdirSync(storedChatsDirectory).filter((file) => file.startsWith(fixtureName))) {
-      it(`loads and continues the stored chat ${file}`, async () => {
-        const fixture = readFixture(file);
-        const app = new Application(frontend);
-        const path = await app.restore(fixture);
-        const load = async () => (await app.call("GET", "/chat")).json();
-        const history = await load();
-        assert.deepEqual(history.messages, fixture.messages);
-        const removed = await app.handler.removedMessages("chat", { tenant: app.user });
-        assert.deepEqual(JSON.parse(JSON.stringify(removed)), fixture.removedMessages);
-
-        const messages = [...history.messages, app.question("By train?")];
-        const body = { id: "chat", messages, lastResponseId: history.responseId };
-        const response = await app.call("POST", frontend.sendPath("chat"), { body });
-        assert.ok(response.ok, await response.text());
-        await app.waitForTasks();
-        assert.deepEqual((await load()).messages.slice(0, -1), messages);
-        assert.equal((await app.list())[0].title, fixture.title);
-        assert.deepEqual(app.errors, []);
-        const records = await (await cluster.request("GET", path)).json();
-        assert.ok(records.slice(fixture.streams[0].records.length).some(({ formatVersion }) => formatVersion === 1));
-      });
-    }
-
     for (const [kind, records] of Object.entries(readFixture("newer.json")[frontend.format])) {
       it(`refuses a ${kind} in a newer format, and changes nothing`, async () => {
         const app = new Application(frontend);

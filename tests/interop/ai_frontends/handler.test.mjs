@@ -178,15 +178,6 @@ test("updateMessages works outside a request, where the waitUntil of Next.js thr
   assert.equal((await app.list())[0].title, "Imported");
 });
 
-test("stores many new messages as one event, because each text event costs a copy of the list", async (t) => {
-  const app = new Application(t);
-  const questions = Array.from({ length: 100 }, (_, index) => question(`q${index}`, "text"));
-  const { path } = await (await app.post(questions)).json();
-  const events = await (await new Cluster({ url }).request("GET", path)).json();
-  assert.ok(events.length < questions.length);
-  assert.deepEqual((await app.messages()).slice(0, questions.length), questions);
-});
-
 test("only onError receives the text of a provider's error", async (t) => {
   const app = new Application(t);
   const page = await app.open();

@@ -49,7 +49,7 @@ async function converse(provider, cause, limit) {
   }
   /** Store the events, and return those that end the response. */
   async function write(events) {
-    const encoder = new ResponseEncoder({ threadId: "chat", runId: "first" }, []);
+    const encoder = new ResponseEncoder({ threadId: "chat", runId: "first" }, { clientTools: [] });
     store(encoder.start());
     for await (const event of events) {
       if (cause === "stop" && counts.stop === limit) return encoder.interrupt(STOPPED);

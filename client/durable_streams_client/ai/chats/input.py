@@ -8,6 +8,8 @@ from typing import Any
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.errors import RequestError
 
+DENIAL_PREFIX = "The tool call was denied, so the tool did not run. The reason given: "
+"""The label of a page's reason, which frameworks make the whole result of a denied call."""
 _MAX_MESSAGES = 10_000
 _MAX_QUESTION_VALUES = 250_000
 """The maximum number of JSON values in all versions of a chat's user messages."""

@@ -33,9 +33,10 @@ from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import Meter, MeteredResponse
 from durable_streams_client.ai.tanstack.events import RESPONSE_ENDED, marker, start_marker
+from durable_streams_client.ai.tanstack.input import resolve_resume
 from durable_streams_client.ai.tanstack.log import ChatLog
 from durable_streams_client.ai.tanstack.messages import Message
-from durable_streams_client.ai.tanstack.polls import EventPoller
+from durable_streams_client.ai.tanstack.polls import RELOAD_EVENTS, EventPoller, encode_page
 from durable_streams_client.ai.tanstack.prompt import to_prompt
 from durable_streams_client.ai.tanstack.requests import find_new_messages, parse_request, plan_request, plan_update
 from durable_streams_client.ai.tanstack.responses import AgUiSink, mark_generating
@@ -44,8 +45,9 @@ from durable_streams_client.errors import (
     BadRequestError,
     ProducerFencedError,
     RetentionGoneError,
-    StreamNotFoundError,
 )
+
+_INVALID_OFFSET_TEXT = '"offset" must be the offset of the history, or the Stream-Next-Offset of the previous poll'
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -221,6 +223,9 @@ class TanStackChats(ChatBackend):
 
         async def plan() -> list[Chunk]:
             events = await meter.to_thread(plan_request, log.transcript, parsed, hooks.client_tools)
+            if "resume" in body:  # `generate` passes this field to the agent.
+                resume = await meter.to_thread(resolve_resume, log.transcript.find_interrupts(), body["resume"])
+                origin["body"] = {**body, "resume": resume}
             await check.run(log.transcript, events)
             return events
 
@@ -249,8 +254,9 @@ class TanStackChats(ChatBackend):
         response_id = sink.producer.id
 
         async def plan_start() -> list[Chunk]:
-            # Only chatConnection sends `runId`.
-            return [*await plan(), {**start_marker(response_id), "requestId": get_text(origin["body"], "runId")}]
+            # Only chatConnection sends `runId`. TypeScript finds the start of the response by `appendOffset`.
+            fields = {"requestId": get_text(origin["body"], "runId"), "appendOffset": transcript.tail}
+            return [*await plan(), {**start_marker(response_id), **fields}]
 
         try:
             await sink.acquire_lease()
@@ -290,17 +296,16 @@ class TanStackChats(ChatBackend):
     async def _serve_events(self, context: RouteContext) -> Response:
         """Serve a long poll for events. With ``idle``, the page says that no response is in flight at its offset."""
         stream = self._open_chat(context).stream
+        if not context.query("offset"):
+            raise RequestError(_INVALID_OFFSET_TEXT)
         wait = self._poller.wait_for_commit if context.query("idle") == "true" else self._poller.wait_for_append
         async with self._long_poll():
             try:
                 page = await wait(stream, context.query("offset"), context.meter)
             except BadRequestError as error:
-                text = '"offset" must be the offset of the history, or the Stream-Next-Offset of the previous poll'
-                raise RequestError(text) from error
-            except StreamNotFoundError as error:
-                raise RequestError("The chat was deleted.", HTTPStatus.NOT_FOUND) from error
-            except RetentionGoneError as error:
-                raise RequestError("The offset is no longer retained. Load the history.", HTTPStatus.GONE) from error
+                raise RequestError(_INVALID_OFFSET_TEXT) from error
+            except RetentionGoneError:  # The chat was compacted or created again.
+                return Response(RELOAD_EVENTS, HTTPStatus.OK, NO_STORE, JSON_TYPE)
             headers = {
                 **NO_STORE,
                 "Stream-Next-Offset": page.next_offset,
@@ -308,7 +313,8 @@ class TanStackChats(ChatBackend):
             }
             if page.closed:
                 headers["Stream-Closed"] = "true"
-            return MeteredResponse(context.meter, page.data, HTTPStatus.OK, headers, JSON_TYPE)
+            data = await encode_page(page, context.meter)
+            return MeteredResponse(context.meter, data, HTTPStatus.OK, headers, JSON_TYPE)
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
     async def _stop(self, context: RouteContext) -> Response:

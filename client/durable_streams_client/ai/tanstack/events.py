@@ -11,13 +11,15 @@ from durable_streams_client.ai.chats.fields import get_object, get_objects, get_
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION, require_supported_format
 from durable_streams_client.ai.chats.json import MAX_DEPTH, exceeds_depth
 
+RESERVED_PREFIX = "durable-streams."
 RESPONSE_STARTED = "durable-streams.response-started"
 RESPONSE_ENDED = "durable-streams.response-ended"
 MESSAGES_REPLACED = "durable-streams.messages-replaced"
 """The event that keeps the first ``keep`` messages of a chat, and replaces the others with the list ``add``.
 
 An item of that list is a message, or an ID that stands for the latest stored version of a message. ``byBackend`` is
-true if the change comes from ``update_messages``.
+true if the change comes from ``update_messages``. ``approvals`` has the user's decisions, as pairs of an ID and a
+boolean. ``keep`` does not count activities, which only TypeScript has in its conversation.
 """
 COMPACTED = "durable-streams.compacted"
 """The event whose value is a copy of all retained events before it. The stream is later trimmed up to this event."""
@@ -77,9 +79,9 @@ def is_compaction(event: Chunk) -> bool:
 
 def validate_event(event: Chunk) -> None:
     """Raise ``ValueError`` if an application's event would disturb the readers of the chat."""
-    name = event.get("name")
-    if event.get("type") == "CUSTOM" and name in (RESPONSE_STARTED, RESPONSE_ENDED, MESSAGES_REPLACED, COMPACTED):
-        raise ValueError(f"the event name {name!r} is reserved for TanStackChats; choose another name")
+    name = get_text(event, "name")
+    if event.get("type") == "CUSTOM" and name.startswith(RESERVED_PREFIX):
+        raise ValueError(f'the event name "{name}" is reserved for the chat handler; choose another name')
     if exceeds_depth(event, MAX_EVENT_DEPTH):
         raise ValueError(f"an event must not be nested more than {MAX_EVENT_DEPTH} levels deep")
 
@@ -87,9 +89,11 @@ def validate_event(event: Chunk) -> None:
 def sanitize_event(event: Chunk) -> Chunk:
     """Remove fields that browsers must not see, or that would make the stream grow quadratically.
 
-    ``rawEvent`` can contain the whole prompt, and some models repeat the entire text so far in ``content`` with each
-    token.
+    ``rawEvent`` and the ``input`` of a run can contain the whole prompt, and some models repeat the entire text so far
+    in ``content`` with each token.
     """
+    if event.get("type") == "RUN_STARTED":
+        return {key: event[key] for key in ("type", "threadId", "runId") if key in event}
     has_delta = event.get("type") == "TEXT_MESSAGE_CONTENT" and "delta" in event
     dropped = ("rawEvent", "content") if has_delta else ("rawEvent",)
     return {key: value for key, value in event.items() if key not in dropped}
@@ -227,8 +231,6 @@ class OpenItems:
     def finish_events(self, terminal: Chunk | None) -> list[Chunk]:
         """Return the events that end everything, after a source whose last event was ``terminal``."""
         terminal = terminal or {"type": "RUN_FINISHED"}
-        if terminal["type"] == "RUN_ERROR":
-            return self._end_with_message(_with_error_metadata(terminal))
         tanstack_metadata = get_object(terminal, "metadata", "tanstack")
         if terminal.get("finishReason", tanstack_metadata.get("finishReason")) == "tool_calls":
             # This reason tells TanStack AI that the backend continues with another run, so the page would wait forever.
@@ -241,8 +243,8 @@ class OpenItems:
         return [*self.missing_run_start(), *self._end(terminal)]
 
     def error_events(self, text: str) -> list[Chunk]:
-        """Return the events that end everything with an error message."""
-        return self._end_with_message(_with_error_metadata({"type": "RUN_ERROR", "message": text}))
+        """Return the events that end everything with an error. The failed message keeps its text in the metadata."""
+        return self._end_with_message({"type": "RUN_ERROR", "message": text, "metadata": {"error": text}})
 
     def stop_events(self) -> list[Chunk]:
         """Return the events that end everything as cancelled. Pages do not execute the tool calls of such a run."""
@@ -305,8 +307,3 @@ def _creates_unnamed_message(event: Chunk) -> bool:
     if event.get("type") == "CUSTOM" and event.get("name") in ("structured-output.start", "structured-output.complete"):
         return not get_object(event, "value").get("messageId")
     return str(event.get("type")).startswith(_UNNAMED_TYPES)
-
-
-def _with_error_metadata(error: Chunk) -> Chunk:
-    """Copy the text of a ``RUN_ERROR`` to its metadata, which the failed message keeps across reloads."""
-    return {**error, "metadata": {"error": error.get("message"), **get_object(error, "metadata")}}

@@ -1,13 +1,19 @@
-"""The allow lists for the questions and tool results of a TanStack AI page."""
+"""The allow lists for the questions, tool results and interrupt answers of a TanStack AI page."""
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
-from durable_streams_client.ai.chats.input import count_values, pick_allowed, pick_metadata, validate_file_url
+from durable_streams_client.ai.chats.input import (
+    DENIAL_PREFIX,
+    count_values,
+    pick_allowed,
+    pick_metadata,
+    validate_file_url,
+)
 from durable_streams_client.ai.chats.json import count_text_values, is_same, validate_value_count
 from durable_streams_client.ai.tanstack.events import is_replacement
 from durable_streams_client.ai.tanstack.messages import Message, Part, is_content_part, is_content_parts
@@ -27,7 +33,7 @@ def resolve_question(sent: Message, versions: Sequence[Message]) -> Message:
         RequestError: The question has the ID of an answer, or a part that only the backend may supply.
     """
     if versions and versions[0]["role"] != "user":
-        raise RequestError(f"the role of message {sent['id']!r} must be {versions[0]['role']!r}")
+        raise RequestError(f'the role of message "{sent["id"]}" must be "{versions[0]["role"]}"')
     parts = list(map(_to_allowed_part, sent["parts"]))
     question: Message = {"id": sent["id"], "role": "user", "parts": parts, **pick_metadata(sent)}
     for version in versions:
@@ -52,8 +58,26 @@ def to_allowed_result(result: Chunk) -> dict[str, Any]:
         return {"content": text}
     if not is_content_parts(output):
         return {"content": text}
-    _require_allowed_types(output)
-    return {"content": to_text(list(map(_to_allowed_part, output)))}
+    return {"content": to_text(_to_allowed_content(output))}
+
+
+def resolve_resume(interrupts: Mapping[str, Chunk], resume: Sequence[Chunk]) -> list[Chunk]:
+    """Return the answers to interrupts as an agent may receive them, after ``plan_request`` has accepted them."""
+    resolutions: list[Chunk] = []
+    for entry in resume:
+        resolution = pick_allowed(entry, ("interruptId", "status"), ("payload",))
+        interrupt = interrupts[entry["interruptId"]]
+        is_approval = "toolCallId" in interrupt and get_object(interrupt, "metadata").get("kind") != "client_tool"
+        match entry.get("payload"):
+            case list(parts) if is_content_parts(parts):
+                resolution["payload"] = _to_allowed_content(parts)
+            case {"approved": False, "reason": str(reason)} if is_approval:
+                # pydantic-ai makes the reason the tool's whole result.
+                resolution["payload"] = {**entry["payload"], "reason": DENIAL_PREFIX + reason}
+            case _:
+                pass
+        resolutions.append(resolution)
+    return resolutions
 
 
 def count_event_values(event: Chunk) -> int:
@@ -76,6 +100,11 @@ def count_output_values(output: object) -> int:
     if isinstance(output, str) and output.lstrip().startswith(("[", "{")):
         return count_text_values(output)
     return count_values(output)
+
+
+def _to_allowed_content(parts: list[Part]) -> list[Part]:
+    _require_allowed_types(parts)
+    return list(map(_to_allowed_part, parts))
 
 
 def _require_allowed_types(parts: Iterable[Part]) -> None:

@@ -3,16 +3,27 @@
 import asyncio
 from contextlib import suppress
 
+from durable_streams_client.ai.chats.chunks import encode_chunks
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
+from durable_streams_client.ai.tanstack.events import (
+    MESSAGES_REPLACED,
+    RESERVED_PREFIX,
+    is_compaction,
+    is_replacement,
+    require_supported_events,
+)
 from durable_streams_client.ai.tanstack.live_tails import LiveTails
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset, Page
 
+RELOAD_EVENTS = encode_chunks([{"type": "CUSTOM", "name": MESSAGES_REPLACED, "value": {}}])
+"""The body of a poll after which the page loads the history."""
+
 
 class EventPoller:
-    """The polls of one backend. Each returns one page of the stream, and does not parse it."""
+    """The polls of one backend. Each returns one page of the stream."""
 
     def __init__(self, watcher: ChatWatcher, ttl_s: int | None) -> None:
         self._watcher = watcher
@@ -50,6 +61,22 @@ class EventPoller:
     async def close(self) -> None:
         """End the live reads."""
         await self._tails.close()
+
+
+async def encode_page(page: Page, meter: RequestMeter) -> bytes:
+    """Return the body of a poll. After a replacement, a page loads the history instead, so it gets no other events."""
+    data = page.data
+    if RESERVED_PREFIX.encode() not in data:  # Parsing the tokens for each poll would be too slow.
+        return data
+
+    def encode() -> bytes:
+        events = page.json()
+        require_supported_events(events)
+        if any(map(is_replacement, events)):
+            return RELOAD_EVENTS
+        return encode_chunks([event for event in events if not is_compaction(event)])
+
+    return await meter.to_thread(encode)
 
 
 def _ends_poll(page: Page) -> bool:

@@ -1,6 +1,5 @@
 """The events with which a page or the backend changes a chat. ``docs/reference/tanstack-ai.md`` has the rules."""
 
-import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from itertools import chain, takewhile
@@ -8,7 +7,7 @@ from typing import Any
 
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
+from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
 from durable_streams_client.ai.chats.input import require_capacity, validate_chat_value_count
 from durable_streams_client.ai.chats.json import validate_messages
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
@@ -37,6 +36,8 @@ _UNPROVEN_TEXT = (
     "the request lacks or changes stored messages; reload the page, or use chatConnection to remove messages"
 )
 _MAX_REQUEST_ID_LENGTH = 128
+_MAX_APPENDED_MESSAGES = 10
+"""TanStack AI copies its list for each text event, so it would take quadratic time in this number."""
 
 
 def parse_request(body: Chunk) -> Chunk:
@@ -215,14 +216,30 @@ def _encode_change(
 ) -> list[Chunk]:
     versions = transcript.builder.index_versions()
     added = messages[len(stored) :]
-    is_append = messages[: len(stored)] == stored and all(
-        message["id"] not in versions and _is_plain_text(message) for message in added
+    approvals = list(_find_decisions(transcript.find_interrupts(), get_objects(body, "resume")))
+    is_append = (
+        not approvals
+        and len(added) <= _MAX_APPENDED_MESSAGES
+        and messages[: len(stored)] == stored
+        and all(message["id"] not in versions and _is_plain_text(message) for message in added)
     )
-    if needs_snapshot(body, messages, is_append=is_append):
+    if not approvals and needs_snapshot(body, messages, is_append=is_append):
         return [encode_snapshot(messages)]
     if is_append:
         return [event for message in added for event in _encode_text(message)]
-    return [_encode_replacement(transcript, stored, messages)]
+    return [_encode_replacement(transcript, stored, messages, approvals=approvals)]
+
+
+def _find_decisions(interrupts: Mapping[str, Chunk], resume: Sequence[Chunk]) -> Iterator[list[object]]:
+    """Yield the ID and the decision of each approval that TanStack AI shows in its tool call."""
+    for entry in resume:
+        if get_object(interrupts[entry["interruptId"]], "metadata").get("kind") != "approval":
+            continue
+        match entry:
+            case {"status": "resolved", "payload": bool(is_approved) | {"approved": bool(is_approved)}}:
+                yield [entry["interruptId"], is_approved]
+            case _:
+                pass
 
 
 def _encode_replacement(
@@ -264,15 +281,14 @@ def _accept_results(
         for part in results
         if part["toolCallId"] in client_call_ids or not (resume and part.get("state") == "error")
     ]
-    answered_ids = [part["toolCallId"] for part in results]
+    names = [unanswered[part["toolCallId"]].get("name") for part in results]
     for entry in resume:
         interrupt = interrupts[entry["interruptId"]]
         if _is_result(interrupt, get_object(entry, "payload")):
-            answered_ids.append(get_text(interrupt, "toolCallId"))
-    for call_id in answered_ids:
-        if call_id not in client_call_ids:
-            name = unanswered.get(call_id, {}).get("name")
-            text = f"a page cannot supply the result of the tool {name!r}, which is not in client_tools"
+            names.append(interrupt["metadata"].get("toolName"))
+    for name in names:
+        if name not in client_tools:
+            text = f'a page cannot supply the result of the tool "{name}", which is not in client_tools'
             raise RequestError(text, HTTPStatus.FORBIDDEN)
     return results
 
@@ -295,15 +311,9 @@ def _is_resolution(value: object) -> bool:
 def _is_result(interrupt: Chunk, answer: Chunk) -> bool:
     """Return whether the answer to an interrupt supplies the result of its tool call."""
     kind = get_object(interrupt, "metadata").get("kind")
-    # TanStack AI makes the payload of a denial the tool's result, even if the tool has no schema for it.
-    if kind == "approval" and answer.get("approved") is False and answer.get("payload") is not None:
-        return not _declares_denial_payload(get_object(interrupt, "responseSchema"))
-    return kind == "client_tool"
-
-
-def _declares_denial_payload(response_schema: Chunk) -> bool:
-    decisions = [get_object(decision, "properties") for decision in get_objects(response_schema, "oneOf")]
-    return any(get_object(fields, "approved").get("const") is False and "payload" in fields for fields in decisions)
+    # TanStack AI makes the payload of a denial the tool's result, including the fields that its schema lacks.
+    has_denial_payload = kind == "approval" and answer.get("approved") is False and answer.get("payload") is not None
+    return kind == "client_tool" or has_denial_payload
 
 
 def _require_same_last_turn(stored: Sequence[Message], messages: Sequence[Message]) -> None:
@@ -426,5 +436,5 @@ def _encode_result(part: Chunk) -> Chunk:
     call_id = part["toolCallId"]
     event = {"type": "TOOL_CALL_RESULT", "messageId": f"{call_id}-result", "toolCallId": call_id, "role": "tool"}
     if part.get("state") == "error":
-        return {**event, "state": "output-error", "content": json.dumps({"error": part.get("error")})}
+        return {**event, "state": "output-error", "content": to_text({"error": part.get("error")})}
     return {**event, **to_allowed_result(part)}

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from copy import copy
 from functools import partial
 from uuid import uuid4
@@ -10,11 +10,13 @@ from uuid import uuid4
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.chats.fields import get_text, to_text
+from durable_streams_client.ai.chats.input import pick_allowed
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.ai.tanstack.compaction import is_discardable
+from durable_streams_client.ai.tanstack.encrypted_values import EncryptedValueEncoder
 from durable_streams_client.ai.tanstack.events import (
     RESPONSE_ENDED,
-    TERMINAL_TYPES,
     OpenItems,
     WhitespaceBuffer,
     confine_snapshot,
@@ -39,13 +41,13 @@ async def mark_generating(writer: ResponseWriter, chat: Chat, response_id: str, 
     lease = WriterLease(writer.lease_duration_s)
     with suppress(DurableStreamError):  # Only the list of chats depends on the stream.
         ttl_s = child_ttl_s((await chat.stream.head()).ttl_s)
-        await chat.retry_write(lambda: marker_stream.create(ttl_s=ttl_s, lease=lease))
-        producer = marker_stream.producer()  # It renews the lease.
-        try:
+        async with AsyncExitStack() as cleanup:
+            # A creation that fails or is cancelled may still have been committed.
+            cleanup.push_async_callback(marker_stream.delete, timeout_s=OPTIONAL_TIMEOUT_S)
+            await chat.retry_write(lambda: marker_stream.create(ttl_s=ttl_s, lease=lease))
+            producer = marker_stream.producer()  # It renews the lease.
+            cleanup.callback(producer.abort)
             await ended.wait()
-        finally:
-            producer.abort()
-        await marker_stream.delete(timeout_s=OPTIONAL_TIMEOUT_S)
 
 
 class AgUiSink:
@@ -57,13 +59,18 @@ class AgUiSink:
         self._open_items.observe(start_marker(response_id))
         self.has_discardable_events = False
         self._whitespace = WhitespaceBuffer()
+        self._encrypted_values = EncryptedValueEncoder()
         self._earlier_messages: Sequence[Chunk] = ()
         self._load_size = LoadSize()
         self._expiry_text = writer.format_expiry()
         self._report_failure = partial(writer.report_failure, chat.stream.path)
         self._timeout_s = chat.timeout_s
+        self._subagent_call_ids: dict[str, str] = {}
+        """The tool call that has started each subagent."""
+        self._error_texts: dict[str, str] = {}
+        """The error text of each tool call whose subagent has failed."""
         self._terminal: Chunk | None = None
-        """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
+        """A ``RUN_FINISHED``, held back so that it can release the lease if it turns out to be the last event."""
         # Until the response has started, the final message must not disturb another response.
         final_event = {**marker(RESPONSE_ENDED, response_id), "error": self._expiry_text}
         lease = WriterLease(writer.lease_duration_s, encode_chunks([final_event]))
@@ -87,27 +94,32 @@ class AgUiSink:
 
     async def update_final_message(self) -> None:
         """Make the expiry of the lease end all open items with an error."""
-        await self.producer.set_final_message(encode_chunks(self._open_items.error_events(self._expiry_text)))
+        message = encode_chunks(self._open_items.error_events(self._expiry_text))
+        # If the quota is exhausted, a stop has only the space of this message. Whitespace makes that large enough.
+        stop_bytes = len(encode_chunks(self._open_items.stop_events()))
+        padding = b" " * (stop_bytes - len(message))
+        await self.producer.set_final_message(message.removesuffix(b"}]") + padding + b"}]")
 
     async def append(self, chunk: Chunk) -> None:
         """Write a chunk of the source."""
         if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
             return
-        chunk = sanitize_event(chunk)
+        chunk = self._hide_subagent_error(sanitize_event(chunk))
+        chunk = self._encrypted_values.apply(chunk)
         validate_event(chunk)
         self.has_discardable_events |= is_discardable(chunk)
         if chunk.get("type") == "MESSAGES_SNAPSHOT":
             chunk = confine_snapshot(chunk, self._earlier_messages)
             self._charge_snapshot(chunk)
-        elif chunk.get("type") in ("RUN_ERROR", "SUBAGENT_ERROR"):  # Agent frameworks put an exception's text here.
-            chunk = {**chunk, "message": self._report_failure(ModelError(str(chunk.get("message"))))}
+        elif chunk.get("type") == "RUN_ERROR":  # Agent frameworks put an exception's text here.
+            raise ModelError(str(chunk.get("message")))
         if self._terminal is not None:
             await self._write(self._terminal)
             self._terminal = None
         if chunk.get("type") != "RUN_STARTED":
             for event in self._open_items.missing_run_start():
                 await self._write(event)
-        if chunk.get("type") in TERMINAL_TYPES:
+        if chunk.get("type") == "RUN_FINISHED":
             self._terminal = chunk
         else:
             await self._write(self._whitespace.apply(chunk))
@@ -123,6 +135,25 @@ class AgUiSink:
     async def stop(self) -> Offset:
         """End the response as cancelled."""
         return await self._release(self._open_items.stop_events())
+
+    def _hide_subagent_error(self, event: Chunk) -> Chunk:
+        """Replace the text of a subagent's error, which can contain secrets. The result of its call repeats it."""
+        match event:
+            case {"type": "SUBAGENT_STARTED", "subagentRunId": str(run_id), "parentToolCallId": str(call_id)}:
+                self._subagent_call_ids[run_id] = call_id
+                return event
+            case {"type": "SUBAGENT_ERROR"}:
+                text = self._report_failure(ModelError(str(event.get("message"))))
+                run_id = get_text(event, "subagentRunId")
+                if run_id in self._subagent_call_ids:
+                    self._error_texts[self._subagent_call_ids[run_id]] = text
+                return {"type": "SUBAGENT_ERROR", "subagentRunId": run_id, "message": text}
+            case {"type": "TOOL_CALL_RESULT", "toolCallId": str(call_id)} if call_id in self._error_texts:
+                fields = pick_allowed(event, ("type", "subagentRunId", "toolCallId", "messageId"))
+                content = to_text({"error": self._error_texts.pop(call_id)})
+                return {**fields, "state": "output-error", "content": content}
+            case _:
+                return event
 
     def _charge_snapshot(self, snapshot: Chunk) -> None:
         """Fail the response if the chat is full. Each snapshot stores another copy of all that pages have sent."""

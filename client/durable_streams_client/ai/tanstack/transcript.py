@@ -206,7 +206,7 @@ class Transcript:
 
     def find_replay(self, checkpoint: Checkpoint) -> list[Chunk]:
         """Return the events that a page must replay after a checkpoint, unless it can read them from the stream."""
-        if self.may_have_official_pages:
+        if self.may_have_official_pages and not self._compacted_count:  # TypeScript compacts every chat.
             return []
         ended_count = self._latest_start.event_count if self.open_items.response_id else len(self._events)
         ended = self._events[checkpoint.event_count : ended_count]

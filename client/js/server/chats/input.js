@@ -2,6 +2,8 @@
 import { RequestError } from "./errors.js";
 import { isObject } from "./json.js";
 
+/** The label of a page's reason, which frameworks make the whole result of a denied call. */
+export const DENIAL_PREFIX = "The tool call was denied, so the tool did not run. The reason given: ";
 const MAX_MESSAGES = 10_000;
 /** The maximum number of JSON values in all versions of a chat's user messages. */
 const MAX_QUESTION_VALUES = 250_000;

@@ -1,17 +1,20 @@
 // The AG-UI events that are stored for one response. Performs no I/O.
 //
 // A response is one run, whose ID is the response ID. Each model call in it is a turn, and the first message of a turn
-// has a fixed ID. Any process can therefore end the response, and all pages give its messages the same IDs.
+// has a fixed ID. The final message of its lease can therefore end it, and all pages give its messages the same IDs.
+import { TERMINAL_TYPES } from "../../tanstack/events.js";
 import { requireSupportedFormat } from "../chats/format-version.js";
 import { exceedsDepth, MAX_DEPTH } from "../chats/json.js";
 
 /** @typedef {{type: string, [field: string]: any}} Event */
+/** @typedef {{threadId: string, runId: string}} Run */
 
 export const RESPONSE_STARTED = "durable-streams.response-started";
 export const RESPONSE_ENDED = "durable-streams.response-ended";
 /**
  * The event that keeps the first `keep` messages, and replaces the others with the list `add`. An item of that list is
  * a message, or the ID of a stored one. `approvals` has the user's decisions, and `byBackend` marks an update.
+ * `keep` does not count activities, because Python's conversation has none.
  */
 export const MESSAGES_REPLACED = "durable-streams.messages-replaced";
 /** The event whose value is a copy of all retained events before it. The stream is later trimmed up to this event. */
@@ -19,7 +22,12 @@ export const COMPACTED = "durable-streams.compacted";
 
 const ERROR_TEXT = "The answer was interrupted.";
 /** The end of a failed run. Its message keeps the metadata across reloads. */
-export const FAILED = { type: "RUN_ERROR", message: ERROR_TEXT, metadata: { error: ERROR_TEXT } };
+export const FAILED = {
+  type: "RUN_ERROR",
+  message: ERROR_TEXT,
+  // The reason also makes this event larger than that of a stop, which can thus use the space of its lease.
+  metadata: { error: ERROR_TEXT, tanstack: { stopReason: "error" } },
+};
 /** The end of a stopped run. Pages do not execute its tool calls, and `toPrompt` recognizes its messages. */
 export const STOPPED = {
   type: "RUN_FINISHED",
@@ -64,14 +72,49 @@ export function requireSupportedEvents(events) {
 /**
  * Return the events that end a response in any state. Pages ignore the start of a run or a message that they have.
  * Without a message, they would attach an error to the question, and would stay in the status "streaming".
- * @param {{threadId: string, runId: string}} run
- * @param {number} turn
+ * @param {string} responseId
+ * @param {Run[]} runs The open runs, innermost first.
+ * @param {string} messageId
  * @param {Event} terminal
  * @returns {Event[]}
  */
-export function interruptionEvents(run, turn, terminal) {
-  const start = { type: "RUN_STARTED", ...run };
-  return [start, messageStart(run.runId, turn), { ...terminal, ...run }, customEvent(RESPONSE_ENDED, run.runId)];
+function interruptionEvents(responseId, runs, messageId, terminal) {
+  const start = { type: "RUN_STARTED", ...runs[0] };
+  const ends = runs.map((run) => ({ ...terminal, ...run }));
+  return [start, messageStart(messageId), ...ends, customEvent(RESPONSE_ENDED, responseId)];
+}
+
+/** The runs of a stored response that have not ended. Python keeps the agent's IDs of runs and messages. */
+export class OpenRuns {
+  /** @type {string | undefined} The message in progress. */
+  messageId;
+  /** @type {Run[]} Innermost first. */
+  #runs = [];
+  #turn = 0;
+
+  /** @param {Event} event */
+  observe({ type, threadId, runId, messageId, parentMessageId, subagentRunId }) {
+    if (type === "RUN_STARTED") {
+      this.#runs.unshift({ threadId, runId });
+      this.messageId = undefined;
+    } else if (TERMINAL_TYPES.includes(type)) {
+      this.#runs = this.#runs.filter((run) => run.runId !== runId);
+      this.#turn++;
+    } else if (!subagentRunId) {
+      this.messageId ??= String(type).startsWith("TEXT_MESSAGE_") ? messageId : parentMessageId;
+    }
+  }
+
+  /**
+   * Return the events that end the response.
+   * @param {string} threadId
+   * @param {string} responseId
+   * @param {Event} terminal
+   */
+  interrupt(threadId, responseId, terminal) {
+    const runs = this.#runs.length > 0 ? this.#runs : [{ threadId, runId: responseId }];
+    return interruptionEvents(responseId, runs, this.messageId ?? toMessageId(responseId, this.#turn), terminal);
+  }
 }
 
 /**
@@ -94,6 +137,7 @@ export class ResponseEncoder {
   turn = 0;
   #run;
   #clientTools;
+  #onError;
   /** @type {Event | undefined} A `RUN_FINISHED`, which ends only a turn if another event follows it. */
   #finish;
   /** The latest turn whose first message has started. */
@@ -102,15 +146,20 @@ export class ResponseEncoder {
   #sourceMessageId;
   /** @type {Set<string>} The calls of this turn that have no result. */
   #openCallIds = new Set();
+  /** @type {Map<string, string>} The tool call that has started each subagent. */
+  #subagentCallIds = new Map();
+  /** @type {Set<string | undefined>} The calls whose subagents have failed. */
+  #failedCallIds = new Set();
   #whitespace = new WhitespaceBuffer();
 
   /**
-   * @param {{threadId: string, runId: string}} run
-   * @param {string[]} clientTools
+   * @param {Run} run
+   * @param {{clientTools: string[], onError: (error: unknown) => void}} backend
    */
-  constructor(run, clientTools) {
+  constructor(run, { clientTools, onError }) {
     this.#run = run;
     this.#clientTools = clientTools;
+    this.#onError = onError;
   }
 
   /** @returns {Event[]} */
@@ -125,7 +174,7 @@ export class ResponseEncoder {
    */
   encode(source) {
     if (DROPPED_TYPES.includes(source?.type)) return [];
-    const event = sanitize(source);
+    const event = this.#hideSubagentError(sanitize(source));
     const events = this.#finish ? this.#startNextTurn(this.#finish) : [];
     if (event.type === "RUN_FINISHED") {
       this.#finish = event;
@@ -133,7 +182,7 @@ export class ResponseEncoder {
     }
     if (needsMessage(event) && this.#startedTurn < this.turn) {
       this.#startedTurn = this.turn;
-      events.push(messageStart(this.#run.runId, this.turn));
+      events.push(messageStart(toMessageId(this.#run.runId, this.turn)));
     }
     if (event.subagentRunId) return [...events, event];
     if (event.type === "TOOL_CALL_START" && !event.metadata?.providerExecuted) this.#openCallIds.add(event.toolCallId);
@@ -161,7 +210,26 @@ export class ResponseEncoder {
 
   /** @param {Event} terminal */
   interrupt(terminal) {
-    return interruptionEvents(this.#run, this.turn, terminal);
+    const { runId } = this.#run;
+    return interruptionEvents(runId, [this.#run], toMessageId(runId, this.turn), terminal);
+  }
+
+  /**
+   * Replace the text of a subagent's error, which can contain secrets. The result of its tool call repeats the text.
+   * @param {Event} event
+   * @returns {Event}
+   */
+  #hideSubagentError(event) {
+    const { type, subagentRunId, toolCallId } = event;
+    if (type === "SUBAGENT_STARTED") this.#subagentCallIds.set(subagentRunId, event.parentToolCallId);
+    if (type === "SUBAGENT_ERROR") {
+      this.#onError(new Error(event.message, { cause: event }));
+      this.#failedCallIds.add(this.#subagentCallIds.get(subagentRunId));
+      return { type, subagentRunId, message: FAILED.message };
+    }
+    if (type !== "TOOL_CALL_RESULT" || !this.#failedCallIds.delete(toolCallId)) return event;
+    const content = JSON.stringify({ error: FAILED.message });
+    return { type, subagentRunId, toolCallId, messageId: event.messageId, state: "output-error", content };
   }
 
   /**
@@ -260,12 +328,9 @@ function needsMessage(event) {
   return MESSAGE_TYPES.test(event.type) || String(customName(event)).startsWith("structured-output.");
 }
 
-/**
- * @param {string} responseId
- * @param {number} turn
- */
-function messageStart(responseId, turn) {
-  return { type: "TEXT_MESSAGE_START", messageId: toMessageId(responseId, turn), role: "assistant" };
+/** @param {string} messageId */
+function messageStart(messageId) {
+  return { type: "TEXT_MESSAGE_START", messageId, role: "assistant" };
 }
 
 /**

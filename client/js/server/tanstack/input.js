@@ -1,7 +1,7 @@
 // The allow lists for the questions, tool results and interrupt answers of a TanStack AI page.
 import { genericInterruptContinuationFromDescriptor, wrapGenericInterruptContinuation } from "@tanstack/ai/client";
 import { RequestError } from "../chats/errors.js";
-import { countValues, pickAllowed, pickMetadata, validateFileUrl } from "../chats/input.js";
+import { countValues, DENIAL_PREFIX, pickAllowed, pickMetadata, validateFileUrl } from "../chats/input.js";
 import { countTextValues, createMatcher, isSame, validateValueCount } from "../chats/json.js";
 import { customName, MESSAGES_REPLACED } from "./events.js";
 
@@ -63,6 +63,11 @@ export function resolveResume({ interrupts }, resume) {
     const resolution = { interruptId, status };
     if (payload !== undefined) resolution.payload = isContent(payload) ? toAllowedContent(payload) : payload;
     const interrupt = interrupts.get(interruptId);
+    // An AG-UI agent such as pydantic-ai makes the reason of a denial the tool's whole result.
+    const isApproval = interrupt.toolCallId && interrupt.metadata?.kind !== "client_tool";
+    if (isApproval && payload?.approved === false && typeof payload.reason === "string") {
+      resolution.payload = { ...payload, reason: DENIAL_PREFIX + payload.reason };
+    }
     const continuation = genericInterruptContinuationFromDescriptor(interrupt);
     if (continuation) {
       resolution.metadata = wrapGenericInterruptContinuation(continuation);

@@ -13,7 +13,6 @@ import {
   customEvent,
   customName,
   FAILED,
-  interruptionEvents,
   RESPONSE_ENDED,
   RESPONSE_STARTED,
   requireSupportedEvents,
@@ -40,7 +39,7 @@ const MIN_DISCARDED_BYTES = 64 * 1024;
  * again gives the same status, but starts at position 0.
  * @param {unknown} error
  */
-export function isTrimmed(error) {
+function isTrimmed(error) {
   if (!(error instanceof ClusterError && error.status === 410)) return false;
   return /_0*[1-9]/.test(error.headers.get("stream-first-offset") ?? "");
 }
@@ -138,9 +137,11 @@ export class ChatLog {
    * @param {string} after The `lastResponseId` of the history that the page already has.
    */
   async history(after) {
-    const { messages, activeId, latestId, interrupts, pendingCalls, error } = this.transcript;
-    if (activeId || interrupts.size > 0 || pendingCalls.size > 0) return this.historyBefore(latestId, after);
-    return { ...this.#describe(messages, latestId, after), offset: this.tail, isPending: false, error };
+    const { messages, activeId, latestId, interrupts, pendingCalls, error, hasSnapshot } = this.transcript;
+    const isPending = activeId !== "" || interrupts.size > 0 || pendingCalls.size > 0;
+    // A visitor must not replay what a snapshot has replaced.
+    if (isPending && !(hasSnapshot && this.#chat.isShared)) return this.historyBefore(latestId, after);
+    return { ...this.#describe(messages, latestId, after), offset: this.tail, isPending: activeId !== "", error };
   }
 
   /**
@@ -150,7 +151,7 @@ export class ChatLog {
    */
   async historyBefore(responseId, after) {
     const { messages, appendOffset } = this.findStart(responseId);
-    if (responseId === this.#compactedId) {
+    if (responseId === this.#compactedId || !appendOffset) {
       const retained = this.#retained.toArray();
       const index = retained.findIndex((event) => customName(event) === RESPONSE_STARTED && event.value === responseId);
       const events = retained.slice(index + 1);
@@ -239,17 +240,17 @@ export class ChatLog {
   async endResponse(responseId, terminal) {
     const { transcript } = this;
     if (!responseId || responseId !== transcript.activeId) return;
-    const run = { threadId: this.#chat.id, runId: responseId };
+    const interrupt = () => transcript.openRuns.interrupt(this.#chat.id, responseId, terminal);
     // Concurrent requests share this producer, so the cluster stores only one of their batches.
     const producer = producerHeaders(responseId, STOP_EPOCH);
     const lease = new LeaseKeeper(this.#backend.store.cluster, this.#chat.path, producer);
     try {
       await lease.renewDuring(async () => {
-        await this.#acquireLease(producer, interruptionEvents(run, transcript.turn, terminal));
+        await this.#acquireLease(producer, interrupt());
         // The writer could append until it was fenced.
         await this.#catchUp();
         const isInFlight = responseId === transcript.activeId;
-        await this.#releaseLease(producer, isInFlight ? interruptionEvents(run, transcript.turn, terminal) : undefined);
+        await this.#releaseLease(producer, isInFlight ? interrupt() : undefined);
       });
     } catch (error) {
       if (!hasEnded(error)) throw error;

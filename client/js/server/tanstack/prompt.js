@@ -1,5 +1,6 @@
 // The prompt of a TanStack AI chat. An interrupted step contributes only what any provider accepts.
 import { replaceLoneSurrogates } from "../chats/json.js";
+import { isHostedCall } from "./transcript.js";
 
 /** @import { Message, Part } from "./transcript.js" */
 
@@ -62,9 +63,4 @@ function endCalls(message) {
     const content = JSON.stringify(call.output);
     message.parts.push({ type: "tool-result", toolCallId: call.id, state: "error", content, ...call.output });
   }
-}
-
-/** @param {Part} part */
-function isHostedCall(part) {
-  return part.type === "tool-call" && Boolean(part.metadata?.providerExecuted);
 }

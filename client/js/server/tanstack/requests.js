@@ -6,7 +6,7 @@ import { isReference, resolveReferences, validateChange } from "../chats/referen
 import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
 import { countEventValues, countOutputValues, resolveQuestion, toAllowedResult } from "./input.js";
 import { UNANSWERED_CALL_ERROR } from "./prompt.js";
-import { findAnswerStart, findParts, findUnansweredCalls, indexById } from "./transcript.js";
+import { findAnswerStart, findParts, findUnansweredCalls, indexById, isActivity } from "./transcript.js";
 
 /** @import { Change } from "../chats/references.js" */
 /** @import { Event } from "./events.js" */
@@ -126,7 +126,10 @@ function encodeRequest(transcript, request, clientTools) {
   const results = acceptResults(transcript, messages, request, clientTools);
   requireSameLastTurn(transcript.messages, messages);
   requireCapacity(messages, allVersions);
-  const resolved = resume.filter(({ status }) => status === "resolved");
+  const resolved = resume.filter(
+    ({ interruptId, status }) =>
+      status === "resolved" && transcript.interrupts.get(interruptId).metadata?.kind === "approval",
+  );
   const decisions = resolved.filter(({ payload }) => typeof (payload?.approved ?? payload) === "boolean");
   const approvals = decisions.map(({ interruptId, payload }) => [interruptId, payload.approved ?? payload]);
   const interruptions = encodeInterruptions(messages, transcript.pendingCalls);
@@ -298,7 +301,7 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
   const results = sentResults.filter((part) => isClientCall(part.toolCallId) || !(resume[0] && part.state === "error"));
   const answered = results.map(({ toolCallId }) => ({ toolCallId, name: unanswered.get(toolCallId).name }));
   for (const { interruptId, payload } of resume) {
-    const { toolCallId, metadata, responseSchema } = interrupts.get(interruptId);
+    const { toolCallId, metadata } = interrupts.get(interruptId);
     // The backend would execute these arguments, while the chat shows the model's.
     if (payload?.editedArgs != null && !isClientCall(toolCallId)) {
       throw new RequestError(
@@ -306,10 +309,9 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
         403,
       );
     }
-    // TanStack AI makes the payload of a denial the tool's result, even if the tool has no schema for it.
+    // TanStack AI makes the payload of a denial the tool's result, including the fields that its schema lacks.
     const hasDenialPayload = metadata?.kind === "approval" && payload?.approved === false && payload.payload != null;
-    const isResult = metadata?.kind === "client_tool" || (hasDenialPayload && !declaresDenialPayload(responseSchema));
-    if (isResult) answered.push({ toolCallId, name: metadata.toolName });
+    if (metadata?.kind === "client_tool" || hasDenialPayload) answered.push({ toolCallId, name: metadata.toolName });
   }
   const forbidden = answered.find(({ name }) => !clientTools.includes(name));
   if (forbidden) {
@@ -317,12 +319,6 @@ function acceptResults({ pendingCalls, interrupts }, messages, { sent, resume },
     throw new RequestError(text, 403);
   }
   return results;
-}
-
-/** @param {{oneOf?: {properties?: {approved?: {const?: boolean}, payload?: object}}[]}} [responseSchema] */
-function declaresDenialPayload(responseSchema) {
-  const decisions = responseSchema?.oneOf ?? [];
-  return decisions.some(({ properties }) => properties?.approved?.const === false && "payload" in properties);
 }
 
 /**
@@ -355,9 +351,11 @@ function encodeChange(transcript, messages, approvals) {
  * @param {object} fields
  */
 function encodeReplacement({ messages: stored, versions }, messages, fields) {
-  let keep = 0;
-  while (keep < stored.length && stored[keep] === messages[keep]) keep++;
-  const add = messages.slice(keep).map((message) => (versions.get(message.id) === message ? message.id : message));
+  let end = 0;
+  while (end < stored.length && stored[end] === messages[end]) end++;
+  while (end > 0 && isActivity(stored[end - 1])) end--;
+  const keep = stored.slice(0, end).filter((message) => !isActivity(message)).length;
+  const add = messages.slice(end).map((message) => (versions.get(message.id) === message ? message.id : message));
   return customEvent(MESSAGES_REPLACED, { keep, add, ...fields });
 }
 

@@ -83,7 +83,7 @@ export class ResponseWriter {
     this.#backend = backend;
     this.#chat = chat;
     this.#responseId = responseId;
-    this.#encoder = new ResponseEncoder({ threadId: chat.id, runId: responseId }, backend.clientTools);
+    this.#encoder = new ResponseEncoder({ threadId: chat.id, runId: responseId }, backend);
     this.lease = new LeaseKeeper(backend.store.cluster, chat.path, producerHeaders(responseId));
   }
 

@@ -1,8 +1,9 @@
 // The state of a TanStack AI chat, built from its events by TanStack AI's own processor. Performs no I/O.
 import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
+import { TERMINAL_TYPES } from "../../tanstack/events.js";
 import { isSame } from "../chats/json.js";
 import { selectRemoved } from "../chats/versions.js";
-import { customName, MESSAGES_REPLACED, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
+import { customName, MESSAGES_REPLACED, OpenRuns, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
 import { countEventValues } from "./input.js";
 
 /** @import { UIMessage } from "@tanstack/ai" */
@@ -15,7 +16,7 @@ import { countEventValues } from "./input.js";
  * The start of a response. An update by the backend counts as an empty response.
  * @typedef {object} Start
  * @property {Message[]} messages The conversation at that point.
- * @property {string} appendOffset The offset of the append that ends with the start event.
+ * @property {string} [appendOffset] The offset of the append that ends with the start event.
  * @property {string} requestId The page's ID for its request, or an empty string.
  */
 
@@ -28,6 +29,7 @@ import { countEventValues } from "./input.js";
  * @property {Message} message
  * @property {Link | undefined} previous
  * @property {number} length
+ * @property {number} keep The number of messages other than activities, by which a replacement names this position.
  * @property {number} answerStart The index after the last question, or 0 if there is none.
  */
 
@@ -59,8 +61,10 @@ export class Transcript {
   latestId = "";
   /** The ID of the response in flight, or an empty string. */
   activeId = "";
-  /** The number of turns that the latest response has completed. */
-  turn = 0;
+  /** The runs of the latest response. */
+  openRuns = new OpenRuns();
+  /** Whether an agent has replaced its answer during the latest response. */
+  hasSnapshot = false;
   /** The number of JSON values that count against the chat's limit. */
   valueCount = 0;
   /** @type {Event | undefined} The latest end of a run in the latest response. */
@@ -75,7 +79,7 @@ export class Transcript {
 
   /** @param {Event[]} events */
   extend(events) {
-    for (const event of events) this.#apply(event);
+    for (const event of moveEndsAfterRuns(events)) this.#apply(event);
     this.#applyResults();
     this.messages = toArray(this.#collect());
   }
@@ -173,7 +177,8 @@ export class Transcript {
       });
       this.latestId = event.value;
       this.activeId = event.value;
-      this.turn = 0;
+      this.openRuns = new OpenRuns();
+      this.hasSnapshot = false;
       this.#terminal = undefined;
       this.#loadLastTurn(end);
     } else if (name === RESPONSE_ENDED) {
@@ -185,18 +190,39 @@ export class Transcript {
       this.#loadLastTurn(end);
     } else if (name === MESSAGES_REPLACED) {
       this.#replace(event.value);
+    } else if (event.type === "MESSAGES_SNAPSHOT") {
+      this.#applySnapshot(event);
     } else {
-      if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") this.#terminal = event;
-      if (event.type === "RUN_FINISHED") this.turn++;
+      if (TERMINAL_TYPES.includes(event.type)) this.#terminal = event;
+      this.openRuns.observe(event);
       for (const id of listReferences(event)) this.#loadOwner(id);
       processEvent(this.#processor, event);
     }
   }
 
+  /**
+   * Apply a snapshot of all messages, which Python stores for an agent or for the official transport.
+   * @param {Event} event
+   */
+  #applySnapshot(event) {
+    const old = toArray(this.#collect());
+    this.#earlier = undefined;
+    this.#processor.setMessages(/** @type {UIMessage[]} */ (old));
+    processEvent(this.#processor, event);
+    const messages = toArray(this.#collect());
+    const current = indexById(messages);
+    for (const message of old) {
+      if (!isSame(message, current.get(message.id))) this.#trackRemoval(message);
+    }
+    this.hasSnapshot = true;
+    const answers = messages.slice(findAnswerStart(messages)).filter(({ role }) => role === "assistant");
+    this.openRuns.messageId = answers.at(-1)?.id;
+  }
+
   /** @param {{keep: number, add: (Message | string)[], approvals?: [string, boolean][], byBackend?: boolean}} change */
   #replace({ keep, add, approvals = [], byBackend }) {
     const end = this.#collect();
-    const kept = findLink(end, ({ length }) => length <= keep);
+    const kept = findLink(end, (link) => link.keep <= keep && !isActivity(link.message));
     const old = toArray(end, kept);
     const replaced = indexById(old);
     const added = add.flatMap((item) => {
@@ -291,10 +317,40 @@ export class Transcript {
       const index = link?.length ?? 0;
       const answerStart = message.role === "user" ? index + 1 : (link?.answerStart ?? 0);
       for (const id of listIds(message)) this.#indexes.set(id, index);
-      link = { message, previous: link, length: index + 1, answerStart };
+      const keep = (link?.keep ?? 0) + (isActivity(message) ? 0 : 1);
+      link = { message, previous: link, length: index + 1, keep, answerStart };
     }
     return link;
   }
+}
+
+/**
+ * Yield the end of each response after the ends of its runs. Python stores them in the opposite order, in one append.
+ * @param {Event[]} events
+ */
+function* moveEndsAfterRuns(events) {
+  /** @type {Event[]} */
+  const ends = [];
+  for (const event of events) {
+    if (!TERMINAL_TYPES.includes(event.type)) yield* ends.splice(0);
+    if (customName(event) === RESPONSE_ENDED) ends.push(event);
+    else yield event;
+  }
+  yield* ends;
+}
+
+/** @param {Message} message */
+export function isActivity({ role }) {
+  return role === "activity";
+}
+
+/**
+ * Return whether a part is a tool call that the provider executes. pydantic-ai marks one only in its ID.
+ * @param {Part} part
+ */
+export function isHostedCall(part) {
+  if (part.type !== "tool-call") return false;
+  return Boolean(part.metadata?.providerExecuted) || String(part.id).startsWith("pyd_ai_builtin|");
 }
 
 /** @param {Message[]} messages */
@@ -410,7 +466,7 @@ export function findParts(messages, type) {
  */
 export function findUnansweredCalls(messages) {
   const calls = [...indexById(findParts(messages, "tool-call")).values()];
-  return indexById(calls.filter((call) => call.output === undefined && !call.metadata?.providerExecuted));
+  return indexById(calls.filter((call) => call.output === undefined && !isHostedCall(call)));
 }
 
 /**

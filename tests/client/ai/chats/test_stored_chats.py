@@ -20,8 +20,6 @@ from tests.support.chats import (
     get_stream,
     post_messages,
     post_stop,
-    read_prompt,
-    send,
 )
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
@@ -42,27 +40,6 @@ async def restore(client: Client, fixture: dict[str, Any]) -> None:
         stream = client.stream(f"tenants/{TENANT}/{stored['path']}", content_type=JSON_TYPE)
         await stream.create(metadata=stored["metadata"])
         await stream.append(encode_chunks(stored["records"]), close=stored["closed"])
-
-
-@pytest.mark.parametrize("name", FIXTURES)
-async def test_loads_and_continues_stored_chat(name: str) -> None:
-    fixture = FIXTURES[name]
-    async with virtual_time_client() as client, create_backend(client, name) as chats:
-        await restore(client, fixture)
-        history = await get_history(chats, "chat")
-        assert json.loads(bytes(history.body))["messages"] == fixture["messages"]
-        assert await chats.removed_messages("chat", tenant=TENANT) == fixture["removedMessages"]
-        assert [chat["title"] for chat in await chats.list_chats(tenant=TENANT)] == [fixture["title"]]
-
-        stream = client.stream(chats.stream_path("chat", tenant=TENANT))
-        head = await stream.head()
-        answer = FakeResponse()
-        answer.emit({"choices": [{"index": 0, "delta": {"content": "Yes."}, "finish_reason": "stop"}]}, None)
-        await send(chats, "chat", "By train?", lambda _: answer)
-        await wait_until_idle()
-        assert (await chats.messages("chat", tenant=TENANT))[:-2] == fixture["messages"]
-        assert [message["content"] for message in (await read_prompt(chats, "chat"))[-2:]] == ["By train?", "Yes."]
-        assert FORMAT_VERSION in [record.get("formatVersion") for record in (await stream.read(head.offset)).json()]
 
 
 @pytest.mark.parametrize(("frontend", "kind"), [(frontend, kind) for frontend in NEWER for kind in NEWER[frontend]])

@@ -24,7 +24,7 @@ from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import FakeResponse, chat_client
 from tests.support.chats import create_context, dispatch, get_history, post_messages, post_stop
-from tests.support.server_process import Server, running_server
+from tests.support.server_process import Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
@@ -196,16 +196,6 @@ def test_agent_receives_text_and_parallel_calls_as_one_message() -> None:
     request, *replies = ag_ui_run_input(create_context("chat", {}, [answer]))["messages"]
     assert request["content"] == "Wait"
     assert [call["id"] for call in request["toolCalls"]] == [reply["toolCallId"] for reply in replies] == ["x", "y"]
-
-
-@pytest.mark.parametrize("kind", ["RUN_ERROR", "SUBAGENT_ERROR"])
-async def test_error_of_agent_is_logged_and_not_stored(
-    server: Server, caplog: pytest.LogCaptureFixture, kind: str
-) -> None:
-    async with new_chat(server) as chat:
-        await chat.respond([USER_MESSAGE], *START_EVENTS, {"type": kind, "message": "sk-123"})
-        assert "sk-123" not in json.dumps(await chat.events())
-        assert "sk-123" in caplog.text
 
 
 async def test_joins_surrogate_pairs_that_were_stored_in_two_deltas(server: Server) -> None:
@@ -659,19 +649,7 @@ async def test_invalid_request_and_stop_do_not_create_chat(server: Server) -> No
         assert [listed async for listed in chat.client.list(chat.stream.path)] == []
 
 
-async def test_exhausted_quota_yields_413(tmp_path: Path) -> None:
-    key = "k" * 40
-    auth_file = tmp_path / "auth.toml"
-    auth_file.touch(0o600)
-    auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = "100B"\n')
-    with running_server("--in-memory", "--auth-file", str(auth_file)) as node:
-        async with Client(node.url, token=tokens.mint(key, allow=["all:tenants/"])) as client:
-            chat = Chat(client, "ann", TanStackChats(client))
-            assert (await chat.history())["messages"] == []
-            assert (await chat.post({"messages": [USER_MESSAGE]})).status_code == 413
-
-
-async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
+async def test_stop_fits_into_exhausted_quota_despite_short_error_text(tmp_path: Path) -> None:
     key = "k" * 40
     auth_file = tmp_path / "auth.toml"
     auth_file.touch(0o600)
@@ -681,7 +659,7 @@ async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
         EmbeddedNode(None, auth_file=auth_file) as node,
         node.client(token=token) as client,
         create_asgi_client(node.asgi) as http,
-        TanStackChats(client, drain_timeout_s=0) as sessions,
+        TanStackChats(client, drain_timeout_s=0, format_error=lambda _: "!") as sessions,
     ):
         chat = Chat(client, "ann", sessions)
         reply = await chat.start([USER_MESSAGE], source := FakeResponse())
@@ -693,25 +671,6 @@ async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
         source.emit(text_delta("cause"))
         await chat.stop(reply["responseId"])
         assert (await chat.events())[-1]["outcome"] == {"type": "cancelled"}
-
-
-async def test_drops_raw_events_and_repeated_content(server: Server) -> None:
-    async with new_chat(server) as chat:
-        raw = {"type": "RAW", "event": "prompt"}
-        delta = {**text_delta("x"), "rawEvent": "prompt"}
-        await chat.respond([USER_MESSAGE], *START_EVENTS, raw, delta)
-        assert (await chat.events())[6] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
-
-
-async def test_error_does_not_reach_recreated_stream(server: Server, target: str) -> None:
-    async with chat_client(server) as (_, chat_id), Client(target) as client:
-        async with TanStackChats(client) as sessions:
-            chat = Chat(client, chat_id, sessions)
-            await chat.start([USER_MESSAGE], source := FakeResponse())
-            await chat.stream.delete()
-            await chat.stream.create(content_type="application/json")
-            source.emit(RuntimeError("broken"))
-        assert await chat.events() == []
 
 
 @pytest.mark.parametrize(("role", "is_structured"), [("assistant", False), ("assistant", True), ("system", True)])

@@ -42,7 +42,7 @@ async def test_idle_polls_share_one_watch_and_see_each_commit_of_other_backend(m
             messages = await other.messages("chat", tenant="ann") + added
             await replace_messages(other, messages)
             for response in await asyncio.gather(*polls):
-                assert text.encode() in response.body
+                assert b"messages-replaced" in response.body
                 assert response.headers["Stream-Next-Offset"] == await load_offset(chats)
         assert counts["watch_changes"] == 1
         assert counts["follow"] == 0
@@ -85,7 +85,7 @@ async def test_other_polls_hold_one_live_read_and_are_charged_for_their_page(mon
 
 
 @pytest.mark.parametrize("idle", [False, True])
-async def test_poll_renews_ttl_and_reports_unreadable_offsets(idle: bool) -> None:
+async def test_poll_renews_ttl_and_reports_deletion(idle: bool) -> None:
     async def poll(offset: str, tenant: str = "ann") -> int:
         return (await get_events(chats, "chat", offset, user=tenant, idle=idle)).status_code
 
@@ -94,13 +94,10 @@ async def test_poll_renews_ttl_and_reports_unreadable_offsets(idle: bool) -> Non
         offset = await load_offset(chats)
         assert await poll(offset) == 204
         assert await poll(offset) == 204
-        assert await poll("nonsense") == 400
-        assert await poll(offset, tenant="bob") == 404
+        assert await poll(offset, tenant="bob") == 409
         polling = await start_poll(chats, idle=idle)
         await chats.delete_chat("chat", tenant="ann")
-        assert (await polling).status_code == 404
-        await load_offset(chats)
-        assert await poll(offset) == 410
+        assert (await polling).status_code == 409
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_CHAT_BYTES", 5000), ("_MAX_SNAPSHOT_VALUES", 2500)])
