@@ -1,6 +1,7 @@
 """``dispatch_request`` in a FastAPI application. tests/contract has the behaviour that TypeScript shares."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
 from urllib.parse import quote
@@ -14,7 +15,7 @@ from durable_streams_client.ai import AiSdkChats, GenerateContext, TanStackChats
 from tests.client.ai.apps import browser_for, wait_until_idle
 from tests.client.ai.chats.test_user_limits import each_backend, open_backend, question
 from tests.client.integrations.embedded import virtual_time_client
-from tests.support.chats import TENANT, Helper, post_messages, read_prompt
+from tests.support.chats import TENANT, Helper, dispatch, post_messages, read_prompt
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 
@@ -166,3 +167,13 @@ async def test_request_that_is_cancelled_during_its_commit_gets_its_answer(
                 await sending
         assert [context.status for context in finished] == ["finished"]
         assert await read_texts(chats, "chat") == ["Hi", "Hello"]
+
+
+@each_backend
+async def test_poll_that_web_server_cancels_ends_as_at_its_timeout(backend: type[Helper]) -> None:
+    async with open_backend(backend) as chats:
+        version = json.loads(bytes((await dispatch(chats, "GET")).body))["version"]
+        polling = asyncio.create_task(dispatch(chats, "GET", query={"after": version}))
+        await wait_until_idle()
+        assert polling.cancel()
+        assert (await polling).status_code == 204
