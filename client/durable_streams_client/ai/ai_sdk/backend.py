@@ -39,7 +39,7 @@ from durable_streams_client.ai.ai_sdk.responses import (
     read_to_end,
     stop_response,
 )
-from durable_streams_client.ai.chats.answer_writer import resolve
+from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT, resolve
 from durable_streams_client.ai.chats.backend import ChatBackend, OwnTenant
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, to_refusal
@@ -397,7 +397,7 @@ class AiSdkChats(ChatBackend):
         terminal = log.terminal
         if terminal is None and message["metadata"]["responseStatus"] == "failed":
             # After a backend update, only the status of the message is known.
-            terminal = error_chunk("The answer was interrupted.")
+            terminal = error_chunk(DEFAULT_ERROR_TEXT)
         replay = [*replay_chunks(message, sdk_version), terminal or {"type": "finish"}]
         events = await meter.to_thread(encode_events, replay)
         if read_url is None:

@@ -130,7 +130,7 @@ class ChatLog:
                 await self.tidy()
                 return
             await self.refresh()
-        raise RequestError(f"cannot update chat {self.chat.id!r}: it keeps changing; try again", HTTPStatus.CONFLICT)
+        raise RequestError(f'cannot update chat "{self.chat.id}": it keeps changing; try again', HTTPStatus.CONFLICT)
 
     async def tidy(self) -> None:
         """Update the title, and delete the responses whose messages are in the log. Each commit repeats this."""

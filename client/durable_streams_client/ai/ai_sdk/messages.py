@@ -42,6 +42,32 @@ _APPROVAL_FIELDS = {
     "signature": "signature",
 }
 """The name in a part's ``approval`` of each field of an approval request."""
+_REQUIRED_TEXT_FIELDS = {
+    **dict.fromkeys(("start", "finish", "abort", "message-metadata", "start-step", "finish-step", "reset-step"), ()),
+    **dict.fromkeys(("text-start", "text-end", "reasoning-start", "reasoning-end", "steering-message"), ("id",)),
+    **dict.fromkeys(("text-delta", "reasoning-delta"), ("id", "delta")),
+    **dict.fromkeys(("file", "reasoning-file"), ("url", "mediaType")),
+    **dict.fromkeys(("tool-input-start", "tool-input-available"), ("toolCallId", "toolName")),
+    **dict.fromkeys(("tool-output-available", "tool-output-denied"), ("toolCallId",)),
+    "tool-input-delta": ("toolCallId", "inputTextDelta"),
+    "tool-input-error": ("toolCallId", "toolName", "errorText"),
+    "tool-output-error": ("toolCallId", "errorText"),
+    "tool-approval-request": ("toolCallId", "approvalId"),
+    "tool-approval-response": ("approvalId",),
+    "source-url": ("sourceId", "url"),
+    "source-document": ("sourceId", "mediaType", "title"),
+    "custom": ("kind",),
+    "error": ("errorText",),
+}
+"""The fields that must be strings, for each type of chunk other than ``data-*``."""
+
+
+def validate_chunk(chunk: Chunk) -> None:
+    """Raise ``ValueError`` for a chunk of an unknown type, or without a required field. A page would fail at it."""
+    kind = str(chunk.get("type"))
+    names = () if kind.startswith("data-") else _REQUIRED_TEXT_FIELDS.get(kind)
+    if names is None or not all(isinstance(chunk.get(name), str) for name in names):
+        raise ValueError(f"generate must return UI message chunks, as ui_message_chunks does; got {chunk!r:.200}")
 
 
 def pick(source: Chunk, *names: str) -> dict[str, Any]:

@@ -25,8 +25,9 @@ from durable_streams_client.ai.ai_sdk.messages import TERMINAL_STATUSES, pick, t
 from durable_streams_client.ai.ai_sdk.transcript import Transcript
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.fields import get_text
+from durable_streams_client.ai.chats.fields import get_object, get_text
 from durable_streams_client.ai.chats.input import (
+    DENIAL_PREFIX,
     pick_allowed,
     pick_metadata,
     require_capacity,
@@ -187,12 +188,11 @@ def apply_update(transcript: Transcript, updated: list[Message], update_id: str)
 
 def _validate_assistant_message(message: Message) -> None:
     if not isinstance(message.get("metadata"), dict | None):
-        raise RequestError(f"the metadata of assistant message {message['id']!r} must be an object")
+        raise RequestError(f'the metadata of assistant message "{message["id"]}" must be an object')
     for part in message["parts"]:
         if not _is_replayable(part):
-            raise ValueError(
-                f"a {part['type']!r} part of message {message['id']!r} lacks a field that the AI SDK needs"
-            )
+            text = f'a "{part["type"]}" part of message "{message["id"]}" lacks a field that the AI SDK needs'
+            raise RequestError(text)
 
 
 def _is_replayable(part: Part) -> bool:
@@ -204,7 +204,7 @@ def _is_replayable(part: Part) -> bool:
     if not all(isinstance(part.get(name), str) for name in required):
         return False
     if "approval" in part or part["state"].startswith("approval-"):
-        return isinstance(part.get("approval"), dict) and "id" in part["approval"]
+        return isinstance(get_object(part, "approval").get("id"), str)
     return True
 
 
@@ -215,7 +215,7 @@ def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]
     if transcript.is_revoked(question or sent):
         raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
     if stored is not None and stored["role"] != sent["role"]:
-        raise RequestError(f"the role of message {sent['id']!r} must be {stored['role']!r}")
+        raise RequestError(f'the role of message "{sent["id"]}" must be "{stored["role"]}"')
     if question is not None:
         return question
     if stored is None and _response_id(sent) is not None:  # The chat has been deleted or has expired.
@@ -333,7 +333,8 @@ def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Co
     _require_current(stored["metadata"]["responseStatus"] != "streaming")
     for part, answer in _pending_calls(stored, sent):
         if answer.get("state") in ("output-available", "output-error") and tool_name(part) not in client_tools:
-            raise RequestError(f"a page cannot supply the result of {tool_name(part)!r}, which is not in client_tools")
+            text = f'a page cannot supply the result of the tool "{tool_name(part)}", which is not in client_tools'
+            raise RequestError(text, HTTPStatus.FORBIDDEN)
 
 
 def _choose_answer_id(transcript: Transcript, body: Chunk) -> str:
@@ -375,7 +376,20 @@ def copy_messages(messages: list[Message]) -> list[Message]:
 
 def model_messages(messages: list[Message]) -> list[Message]:
     """Return the messages for the model."""
-    return repair_messages(copy_messages(messages))
+    copies = copy_messages(messages)
+    for message in copies:
+        for call in filter(is_tool, message["parts"]):
+            _label_reason(call)
+    return repair_messages(copies)
+
+
+def _label_reason(call: Part) -> None:
+    """Keep a page's reason from passing for a result. Frameworks make it the whole result of a denied call."""
+    approval = call.get("approval", {})
+    # The backend can still deny a call that the page has approved.
+    reason = approval.pop("reason", None)
+    if reason is not None and not approval.get("approved"):
+        approval["reason"] = f"{DENIAL_PREFIX}{reason}"
 
 
 def _response_id(message: Message) -> Any:

@@ -19,6 +19,7 @@ from durable_streams_client.ai.ai_sdk.messages import (
     end_chunks,
     error_chunk,
     start_chunk,
+    validate_chunk,
 )
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter
@@ -72,11 +73,12 @@ async def create_response(
 async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) -> None:
     """Close the stream of a response, unless the response has ended."""
     response = chat.child(response_id)
+    timeout_s = min(OPTIONAL_TIMEOUT_S, chat.timeout_s)
 
     async def close() -> None:
         with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
             try:
-                await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=OPTIONAL_TIMEOUT_S)
+                await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=timeout_s)
             except (OverloadedError, QuotaExceededError, StreamFullError):
                 # A stop must work even if nothing more can be stored.
                 await response.close()
@@ -158,10 +160,11 @@ class UIMessageSink:
         if kind == "done" or self._terminal["type"] != "finish":
             return
         if not self._is_copy:
+            validate_chunk(chunk)
             self._check_limits(chunk)
             chunk = _protect_metadata(chunk)
             if kind == "error":  # Agent frameworks put an exception's text here.
-                chunk = {**chunk, "errorText": self._report_failure(ModelError(str(chunk.get("errorText"))))}
+                chunk = {**chunk, "errorText": self._report_failure(ModelError(chunk["errorText"]))}
         if kind in TERMINAL_STATUSES:
             self._terminal = {name: value for name, value in chunk.items() if name != "messageMetadata"}
         elif kind != "start":  # The stream already has a start chunk, with the ID of the stored message.
@@ -190,7 +193,7 @@ class UIMessageSink:
         if chunk.keys() == {"type", "id", "delta"} and isinstance(delta := chunk["delta"], str):
             self.meter.add(chunk, len(delta))  # Serializing each token would be too slow.
         elif exceeds_depth(dict(chunk), MAX_CHUNK_DEPTH):
-            raise ValueError(f"a {chunk.get('type')!r} chunk is nested more than {MAX_CHUNK_DEPTH} levels deep")
+            raise ValueError(f'a "{chunk["type"]}" chunk is nested more than {MAX_CHUNK_DEPTH} levels deep')
         else:
             self.meter.add(chunk, len(encode_chunk(chunk)))
 

@@ -41,7 +41,7 @@ CHUNKS_PER_TURN = 8
 
 A source with a backlog never suspends, so it would otherwise block the appends and heartbeats of all responses.
 """
-DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
+DEFAULT_ERROR_TEXT = "The answer was interrupted."
 """The default error text for readers. It is generic because an exception can contain secrets."""
 
 T = TypeVar("T")

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from http import HTTPStatus
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 
 from durable_streams_client.ai.chats.answer_writer import (
     DRAIN_TIMEOUT_S,
@@ -19,11 +19,11 @@ from durable_streams_client.ai.chats.answer_writer import (
     ResponseWriter,
     format_default_error,
 )
-from durable_streams_client.ai.chats.chunks import encode_chunks, repair_surrogates
+from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunks, repair_surrogates
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, UserLimitError, to_error_response
 from durable_streams_client.ai.chats.routes import RouteContext, Routes, find_route
 from durable_streams_client.ai.chats.store import Chat, ChatStore, ChatSummary
-from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits
+from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits, MeteredResponse
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
@@ -167,6 +167,11 @@ class ChatBackend:
                 self._polls.add(poll)
                 try:
                     yield
+                except asyncio.CancelledError:
+                    # uvicorn cancels the polls of open pages before the application's shutdown begins.
+                    # It would log a traceback for each one, and respond with status 500.
+                    if poll.expired():
+                        raise
                 finally:
                     self._polls.remove(poll)
 
@@ -176,30 +181,36 @@ class ChatBackend:
 
     async def _serve_list(self, context: RouteContext) -> Response:
         """Respond with a tenant's chats. With ``after``, first wait until the list has another version."""
-        if not context.query("after"):
-            return JSONResponse(await self._read_list(context.tenant), headers=NO_STORE)
+        if not context.query("after") and (response := await self._read_changed_list(context)):
+            return response
         async with self._long_poll():
             with self._watcher.register(self._store.prefix_of(context.tenant)) as waiter:
                 while True:
-                    chat_list = await self._read_list(context.tenant)
-                    if chat_list["version"] != context.query("after"):
-                        return JSONResponse(chat_list, headers=NO_STORE)
+                    if response := await self._read_changed_list(context):
+                        return response
+                    await context.meter.unload()
                     with context.meter.idle():
                         await waiter.wait()
                     await context.meter.charge_read()
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
-    async def _read_list(self, tenant: str) -> dict[str, Any]:
-        chats = [
+    async def _read_changed_list(self, context: RouteContext) -> Response | None:
+        """Return the response with a tenant's chats, or None if the page has this version of the list."""
+        chats = encode_chunks(
             {
                 "id": chat["id"],
                 "title": repair_surrogates(chat["title"]),
                 "isGenerating": chat["is_generating"],
                 "updatedAtMs": chat["updated_at_ms"],
             }
-            for chat in await self._store.list_chats(tenant)
-        ]
-        return {"chats": chats, "version": hashlib.sha256(encode_chunks(chats)).hexdigest()}
+            for chat in await self._store.list_chats(context.tenant)
+        )
+        await context.meter.charge_memory(chats)
+        version = hashlib.sha256(chats).hexdigest()
+        if version == context.query("after"):
+            return None
+        body = b'{"chats":%b,"version":"%b"}' % (chats, version.encode())
+        return MeteredResponse(context.meter, body, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
 
 def _validate_login(tenant: str | OwnTenant, user: str | None) -> tuple[str, str]:

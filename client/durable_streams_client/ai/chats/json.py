@@ -45,7 +45,7 @@ async def read_json_object(request: Request, meter: RequestMeter) -> dict[str, A
 
 
 def _parse_object(data: bytearray) -> dict[str, Any]:
-    text = data.decode(errors="replace")
+    text = data.decode("utf-8-sig", errors="replace")
     validate_value_count(count_text_values(text))
     try:
         body = json.loads(text)

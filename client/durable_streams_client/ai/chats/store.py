@@ -6,7 +6,7 @@ lease, so the cluster closes it after a crash of the backend.
 """
 
 import contextlib
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from typing import TypedDict
 
 from durable_streams_client._internal.retry import RequestKind
@@ -47,12 +47,6 @@ class ChatSummary(TypedDict):
     """Whether a response is in flight. It also becomes false after a crash of the backend."""
     updated_at_ms: int
     """The time of the last change, in Unix milliseconds."""
-
-
-def validate_client_tools(client_tools: Collection[str]) -> None:
-    """Raise ``TypeError`` for a string, in which every substring would count as the name of a tool."""
-    if isinstance(client_tools, str):
-        raise TypeError(f"client_tools must be a collection of names, such as [{client_tools!r}], not a string")
 
 
 class Chat:

@@ -163,6 +163,10 @@ class RequestMeter(Meter):
         """Wait until the request may parse its body. Raises UserLimitError."""
         await self._grow(0)
 
+    async def charge_memory(self, data: bytes) -> None:
+        """Charge JSON that the request holds, but has not read with ``read``. Raises UserLimitError."""
+        await self._grow(estimate_json_bytes(data))
+
     async def read(
         self, stream: Stream, offset: Offset = START, *, tail: int | None = None, limit: int | None = None
     ) -> Page:
@@ -252,7 +256,7 @@ class RequestMeter(Meter):
 
     def _require_memory(self) -> None:
         if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
-            raise UserLimitError("Your open chats are too large together. Close one, or try again later.")
+            raise UserLimitError("Too many large chats are in use at once. Try again.")
 
     @contextmanager
     def _exclude_from_work(self) -> Iterator[None]:
@@ -299,7 +303,7 @@ class ChatLimits:
         """Run the block as the handler of a page's request, once the user's rate allows it. Raises UserLimitError."""
         usage = self._usages.setdefault((tenant, user), ChatUsage())
         if usage.request_count >= MAX_OPEN_REQUESTS:
-            raise UserLimitError(f"You have {MAX_OPEN_REQUESTS} open requests. Try again later.")
+            raise UserLimitError(f"There are too many open requests; the limit is {MAX_OPEN_REQUESTS}. Try again.")
         meter = RequestMeter(usage, self._permits)
         with meter.hold_request():
             try:

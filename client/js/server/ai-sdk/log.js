@@ -94,7 +94,8 @@ export class ChatLog {
       }
       await this.#refresh();
     }
-    throw new RequestError(STALE_TEXT, 409);
+    const text = response ? STALE_TEXT : `cannot update chat "${this.#chat.id}": it keeps changing; try again`;
+    throw new RequestError(text, 409);
   }
 
   /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */

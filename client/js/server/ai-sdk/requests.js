@@ -5,7 +5,14 @@
 // remove the messages in its `removedIds` if its `lastResponseId` proves that the page has shown the whole chat. Without
 // that proof, it may remove only the message that it edits or regenerates, and the later ones.
 import { RequestError } from "../chats/errors.js";
-import { pickAllowed, pickMetadata, requireCapacity, validateChatValueCount, validateFileUrl } from "../chats/input.js";
+import {
+  DENIAL_PREFIX,
+  pickAllowed,
+  pickMetadata,
+  requireCapacity,
+  validateChatValueCount,
+  validateFileUrl,
+} from "../chats/input.js";
 import {
   copyJson,
   createMatcher,
@@ -327,7 +334,8 @@ function validateContinuation(transcript, request, clientTools) {
   for (const part of stored.parts.filter(isPendingTool)) {
     const hasResult = ["output-available", "output-error"].includes(answers.get(part.toolCallId)?.state);
     if (hasResult && !clientTools.includes(toolNameOf(part))) {
-      throw new RequestError(`a page cannot supply the result of "${toolNameOf(part)}", which is not in clientTools`);
+      const text = `a page cannot supply the result of the tool "${toolNameOf(part)}", which is not in clientTools`;
+      throw new RequestError(text, 403);
     }
   }
 }
@@ -386,7 +394,20 @@ function isReplayable(part) {
  * @param {Message[]} conversation
  */
 export function toPrompt(conversation) {
-  return repairUIMessages(replaceLoneSurrogates(conversation));
+  const copies = replaceLoneSurrogates(conversation);
+  for (const call of copies.flatMap(({ parts }) => parts.filter(isTool))) labelReason(call);
+  return repairUIMessages(copies);
+}
+
+/**
+ * Keep a page's reason from passing for a result. The AI SDK makes it the whole result of a denied call.
+ * @param {Part} call
+ */
+function labelReason({ approval }) {
+  if (typeof approval?.reason !== "string") return;
+  // The backend can still deny a call that the page has approved.
+  if (approval.approved) delete approval.reason;
+  else approval.reason = DENIAL_PREFIX + approval.reason;
 }
 
 /** @param {Message} message */

@@ -222,7 +222,7 @@ export class RequestMeter {
    */
   reserveAnswer() {
     if (this.#usage.answers >= MAX_ANSWERS) {
-      throw new RequestError(`There are already ${MAX_ANSWERS} answers in progress. Wait for one, or stop one.`, 429);
+      throw new RequestError(`You have ${MAX_ANSWERS} answers in progress. Stop one, or wait for it to end.`, 429);
     }
     this.#usage.answers++;
     this.#answer = "reserved";

@@ -183,6 +183,17 @@ async def test_limits_answers_in_flight(backend: type[Helper], monkeypatch: Any)
 
 
 @each_backend
+async def test_memory_of_list_is_charged_while_it_is_sent(backend: type[Helper], monkeypatch: Any) -> None:
+    async with open_backend(backend) as chats:
+        await chats.update_messages("c", lambda _: [question(chats, "Hi")], tenant="ann")
+        monkeypatch.setattr(user_limits, "MAX_USER_BYTES", 100)
+        monkeypatch.setattr(user_limits, "LARGE_REQUEST_BYTES", 100)
+        async with stall_download(await dispatch(chats, "GET", user="ann")):
+            assert (await dispatch(chats, "GET", user="ann")).status_code == 429
+        assert (await dispatch(chats, "GET", user="ann")).status_code == 200
+
+
+@each_backend
 async def test_memory_is_charged_until_answer_and_response_end(backend: type[Helper], monkeypatch: Any) -> None:
     monkeypatch.setattr(user_limits, "MAX_USER_BYTES", user_limits.LARGE_REQUEST_BYTES)
     source = FakeResponse()
