@@ -48,7 +48,7 @@ function getHandler(frontend, request) {
     const { url, timeoutSeconds } = JSON.parse(request.headers.get("x-cluster"));
     class ClusterWithTimeout extends Cluster {
       send(method, target, options) {
-        return super.send(method, target, { timeoutMs: 1000 * timeoutSeconds, ...options });
+        return super.send(method, target, { ...options, timeoutMs: options?.timeoutMs ?? 1000 * timeoutSeconds });
       }
     }
     const handler = MODULES[frontend].createChatHandler({
@@ -56,6 +56,7 @@ function getHandler(frontend, request) {
       api: `/${frontend}/chat`,
       authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
       clientTools: ["locate"],
+      shareSecret: "s".repeat(32),
       generate,
       beforeSend,
       onFinish,

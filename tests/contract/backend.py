@@ -87,8 +87,10 @@ async def call_method(request: Request) -> Response:
     arguments = call["arguments"]
     if call["method"] == "updateMessages":
         arguments = [arguments[0], lambda _: call["arguments"][1]]
-    method = getattr(await get_handler(request), to_snake(call["method"]))
-    return JSONResponse(await method(*arguments, tenant=call["tenant"]))
+    chats = await get_handler(request)
+    if call["method"] == "close":
+        return JSONResponse(await chats.__aexit__(None, None, None))
+    return JSONResponse(await getattr(chats, to_snake(call["method"]))(*arguments, tenant=call["tenant"]))
 
 
 async def report_exception(request: Request, error: Exception) -> Response:

@@ -89,6 +89,14 @@ def new_id() -> str:
     return uuid4().hex
 
 
+def assert_error(response: httpx.Response, status: int, text: str, *, retry_after: str | None = None) -> None:
+    assert (response.status_code, response.text) == (status, text), f"{response.status_code} {response.text}"
+    assert response.headers["Content-Type"].startswith("text/plain")
+    assert response.headers["Cache-Control"] == "no-store"
+    assert response.headers["X-Content-Type-Options"] == "nosniff"
+    assert response.headers.get("Retry-After") == retry_after
+
+
 def parse_events(response: httpx.Response) -> list[Json]:
     """Return the chunks of a UI message stream."""
     assert response.status_code == 200, response.text
@@ -178,6 +186,12 @@ class Page:
         assert response.is_success, response.text
         return self.wait_for("onFinish", count + 1)[-1]
 
+    def stop(self, chat_id: str, response_id: str | None = None) -> httpx.Response:
+        """Stop a response, by default the newest one."""
+        response_id = response_id or self.request("GET", f"/{chat_id}").json()["responseId"]
+        separator = "?response_id=" if self.frontend == "ai-sdk" else "/"
+        return self.request("POST", f"/{chat_id}/stop{separator}{response_id}")
+
     def calls(self, name: str) -> list[Json]:
         """Return the contexts with which the backend has called a function for this tenant."""
         calls = self.backend.read_calls()
@@ -190,6 +204,10 @@ class Page:
     def errors(self) -> list[str]:
         """Return the errors that the backend has reported since this page was created."""
         return self._read_errors()[self._earlier_errors :]
+
+    def wait_for_errors(self) -> list[str]:
+        wait_until(lambda: bool(self.errors()), "the backend reported no error")
+        return self.errors()
 
     def _read_errors(self) -> list[str]:
         return [call["text"] for call in self.backend.read_calls() if call["name"] == "onError"]

@@ -118,14 +118,6 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     assert.deepEqual(await app.listPaths(), []);
   });
 
-  it("stores nothing if the result of beforeSend is ambiguous", async () => {
-    for (const result of [false, true, { rowCount: 1 }]) {
-      const app = new Application({ beforeSend: () => result });
-      await assert.rejects(app.start("c"), /must return a Response/);
-      assert.deepEqual(await app.listPaths(), []);
-    }
-  });
-
   it("continues an answer through the next URL when a node becomes unreachable", async () => {
     const first = "http://first.invalid/v1/stream/";
     let isReachable = true;
@@ -335,32 +327,6 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     for (const text of ["\ud800", "2"]) await app.send("c", text);
     assert.deepEqual(prompt.map(textOf), ["\ufffd", "😀\ufffd", "2"]);
   });
-
-  it("keeps the metadata of the source, except for the reserved fields", async () => {
-    const start = { type: "start", messageId: "own", messageMetadata: { model: "m", responseId: "own" } };
-    const finish = { type: "finish", messageMetadata: { tokens: 1, responseStatus: "stopped" } };
-    const app = new Application({ generate: () => ReadableStream.from([start, finish]) });
-    await app.send("c");
-    const { messages, responseId } = await (await app.call("GET", "/c")).json();
-    assert.deepEqual(messages[1].metadata, { model: "m", tokens: 1, responseId, responseStatus: "finished" });
-  });
-
-  it("accepts a tool's result from a page only for a client tool, and never its input", async () => {
-    const prompts = [];
-    function generate({ messages }) {
-      prompts.push(messages);
-      const call = { type: "tool-input-available", toolCallId: "1", toolName: "pay", input: 1 };
-      return ReadableStream.from(messages.length === 1 ? [call] : []);
-    }
-    const app = new Application({ generate });
-    await app.send("c");
-    const [, answer] = await app.messages("c");
-    const parts = [{ ...answer.parts[0], state: "output-available", input: 2, output: 3 }];
-    const body = { id: "c", message: { ...answer, parts } };
-    assert.equal((await app.call("POST", "", { body })).status, 400);
-    await (await new Application({ user: app.user, generate, clientTools: ["pay"] }).call("POST", "", { body })).text();
-    assert.deepEqual(prompts[1][1].parts, [{ ...parts[0], input: 1 }]);
-  });
 });
 
 // These tests run separately, because they block the event loop long enough for short leases and TTLs to expire.
@@ -392,58 +358,13 @@ describe("createChatHandler with large or invalid input", { timeout: 240_000 }, 
     }
   });
 
-  it("rejects invalid requests, and lists no chat for them", async () => {
-    const app = new Application();
-    const message = question("Hi");
-    const bodies = [
-      ["{", 400],
-      ["[]", 400],
-      [{ message }, 400],
-      [{ id: "x".repeat(257), message }, 400],
-      [{ id: "c", messages: [] }, 400],
-      [{ id: "c", messages: [message, message] }, 400],
-      [{ id: "c", message: { ...message, parts: [{ type: "tool-pay" }] } }, 400],
-      [{ id: "c", message, lastResponseId: 1 }, 400],
-      [`{"id":"c","deep":${"[".repeat(5000)}${"]".repeat(5000)}}`, 400],
-      [{ id: "c", message: question("x".repeat(2 * 2 ** 20)) }, 413],
-      [" ".repeat(65 * 2 ** 20), 413],
-    ];
-    for (const [body, status] of bodies) assert.equal((await app.call("POST", "", { body })).status, status);
-    const headers = { "content-type": "text/plain" };
-    assert.equal((await app.call("POST", "", { body: { id: "c", message }, headers })).status, 415);
-    assert.equal((await app.call("POST", "/c/share", { headers })).status, 415);
-    assert.equal((await app.call("POST", "/c/stop?response_id=..")).status, 400);
-    assert.equal((await app.call("GET", "/%ff")).status, 400);
-    assert.equal((await app.call("GET", "/c/unknown")).status, 404);
-    assert.deepEqual(await app.handler.listChats({ tenant: app.user }), []);
+  it("rejects a body that exceeds the size of a chat", async () => {
+    const response = await new Application().call("POST", "", { body: " ".repeat(65 * 2 ** 20) });
+    assert.equal(response.status, 413);
   });
 });
 
 describe("the hooks of createChatHandler", { timeout: 240_000 }, () => {
-  it("refuse a request before anything is stored or stopped", async () => {
-    const checked = [];
-    const refusal = new Response("Refused", { status: 422 });
-    const gate = createGate();
-    const app = new Application({
-      generate: answerWith("Hello", gate.opened),
-      async beforeSend({ newMessages }) {
-        checked.push(newMessages.map(textOf));
-        if (checked.at(-1).includes("bad")) return refusal;
-      },
-    });
-    const post = (...messages) => app.call("POST", "", { body: { id: "c", messages, trigger: "submit-message" } });
-    const first = question("a");
-    assert.equal(await post(question("bad"), first), refusal);
-    assert.deepEqual(await app.listPaths(), []);
-    const running = await post(first);
-    assert.equal(await post({ ...question("bad"), id: first.id }), refusal);
-    assert.equal((await post(question("conflict"))).status, 409);
-    gate.open();
-    assert.match(await running.text(), /"finished"/);
-    await (await post(first)).text();
-    assert.deepEqual(checked, [["bad", "a"], ["a"], ["bad"], []]);
-  });
-
   for (const status of ["finished", "stopped", "failed"]) {
     it(`receive the stored message of a ${status} answer before a shutdown ends`, async () => {
       const calls = [];

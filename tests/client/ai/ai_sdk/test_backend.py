@@ -7,12 +7,10 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from datetime import date
-from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
 import pytest
-from starlette.responses import Response
 
 from durable_streams_client import (
     Client,
@@ -21,16 +19,15 @@ from durable_streams_client import (
     QuotaExceededError,
     Stream,
     tenant_prefix,
-    tokens,
 )
-from durable_streams_client.ai import AiSdkChats, AiSdkFinishContext, GenerateContext, SendContext
+from durable_streams_client.ai import AiSdkChats, AiSdkFinishContext, GenerateContext
 from durable_streams_client.ai.ai_sdk import backend, compaction, direct_reads, log, progress, responses
 from durable_streams_client.ai.ai_sdk.log import ChatLog
 from durable_streams_client.ai.chats.chunks import SseParser
 from durable_streams_client.streams import lease
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
 from tests.support.chats import dispatch, get_changes, get_history, get_stream, post_messages, post_stop
-from tests.support.server_process import LOOPBACK, Server, running_server
+from tests.support.server_process import Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
@@ -226,7 +223,7 @@ async def test_page_supplies_results_only_of_client_tools(server: Server) -> Non
         pay.update(state="output-available", output={"paid": True}, approval={"id": "approval", "approved": True})
         locate.update(state="output-available", output=None)
         rejected = await chat.send(page)
-        assert (rejected.status_code, b"client_tools" in rejected.body) == (400, True)
+        assert (rejected.status_code, b"client_tools" in rejected.body) == (403, True)
         await chat.complete([*page, user("b")])
         assert [part["state"] for part in chat.prompt[1]["parts"]] == ["output-error", "output-available"]
         assert "paid" not in json.dumps(await chat.messages())
@@ -464,17 +461,6 @@ async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, 
         assert await chat.texts() == ["a", "A"]
 
 
-async def test_tenant_over_quota_gets_413(tmp_path: Path) -> None:
-    key = "ab" * 32
-    auth_file = tmp_path / "auth.toml"
-    auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = 20000\n')
-    auth_file.chmod(0o600)
-    with running_server("--in-memory", auth_file=str(auth_file)) as node:
-        async with Client(f"{LOOPBACK}:{node.ports['grpc']}", token=tokens.mint(key, allow=["all:*"])) as client:
-            sent = await Chat(client, AiSdkChats(client), "alice").send([user("a", "x" * 30_000)])
-    assert sent.status_code == 413
-
-
 async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeypatch: Any) -> None:
     async def reject(*_arguments: Any, **_options: Any) -> None:
         raise QuotaExceededError("over quota")
@@ -527,18 +513,6 @@ async def test_rejects_invalid_ids(server: Server, invalid_id: Any) -> None:
         assert (await post_stop(chat.helper, chat.id, invalid_id, user=chat.tenant)).status_code == 400
         if invalid_id:  # A path cannot have the other IDs.
             assert (await get_history(chat.helper, invalid_id, user=chat.tenant)).status_code == 400
-
-
-async def test_lists_only_chats_of_tenant(server: Server) -> None:
-    ids = ["a", ":ä %41?#", "a/b", "..", "-", "\n", "hex~61"]
-    async with open_chat(server) as chat, open_chat(server, f"{chat.tenant}/chats") as other:
-        await other.complete([user("secret")])
-        for chat_id in ids:
-            chat.id = chat_id
-            await chat.complete([user("a", f"About {chat_id}")])
-        listed = await chat.helper.list_chats(tenant=chat.tenant)
-        assert {entry["id"]: entry["title"] for entry in listed} == {name: f"About {name}" for name in ids}
-        assert await chat.helper.messages(other.id, tenant=chat.tenant) == []
 
 
 async def test_history_has_only_changes_after_cursor(server: Server) -> None:
@@ -789,26 +763,6 @@ async def test_disconnect_of_slow_page_ends_its_read(server: Server) -> None:
         sent = await chat.send([user("a")])
         await sent({"type": "http"}, incoming.get, send)
         assert sent.body_iterator.ag_frame is None
-
-
-async def test_refused_request_neither_stops_nor_stores_anything(server: Server) -> None:
-    checked = []
-    refusal = Response("Refused", 422)
-
-    async def before_send(context: SendContext) -> Response | None:
-        checked.append(texts_of(context.new_messages))
-        return refusal if "bad" in checked[-1] else None
-
-    async with open_chat(server) as chat:
-        chat.hooks = {"before_send": before_send}
-        assert await chat.send([user("bad"), user("a")]) is refusal
-        assert await chat.stream_sizes() == []
-        await chat.send([user("a")])
-        assert await chat.send([user("a", "bad")]) is refusal
-        assert (await chat.send([user("conflict")])).status_code == 409
-        assert await chat.newest("responseStatus") == "streaming"
-        await chat.complete([user("a")], trigger="regenerate-message")
-        assert checked == [["bad", "a"], ["a"], ["bad"], []]
 
 
 @pytest.mark.parametrize("status", ["finished", "stopped", "failed"])

@@ -1,0 +1,63 @@
+"""The list of a tenant's chats, and its long poll."""
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.contract.harness import Backend, Page, new_id
+
+pytestmark = pytest.mark.integration
+
+
+def follow_list(page: Page, expected: list[tuple[str, str, bool]]) -> dict[str, Any]:
+    """Poll until the list has these IDs, titles and values of ``isGenerating``. No poll may time out."""
+    version = ""
+    while True:
+        response = page.request("GET", params={"after": version})
+        assert response.status_code == 200
+        assert response.headers["Cache-Control"] == "no-store"
+        body: dict[str, Any] = response.json()
+        assert body["version"] != version
+        version = body["version"]
+        if [(chat["id"], chat["title"], chat["isGenerating"]) for chat in body["chats"]] == expected:
+            return body
+
+
+def test_poll_reports_start_end_and_deletion(page: Page) -> None:
+    gate = new_id()
+    with ThreadPoolExecutor() as pool:
+        following = pool.submit(follow_list, page, [("a/b", "Hi", True)])
+        page.start("a/b", [page.question("Hi")], script=page.answer("Hello", gate=gate))
+        following.result()
+        following = pool.submit(follow_list, page, [("a/b", "Hi", False)])
+        page.backend.open_gate(gate)
+        following.result()
+        following = pool.submit(follow_list, page, [])
+        assert page.request("DELETE", "/a%2Fb").status_code == 204
+        following.result()
+
+
+def test_lists_chats_with_messages_by_last_change(page: Page) -> None:
+    assert page.request("GET", "/empty").status_code == 200
+    for chat_id, text in [("a", "First"), ("b", "😀" * 101), ("a", "Edited")]:
+        page.call("updateMessages", chat_id, [page.question(text)])
+    body = follow_list(page, [("a", "Edited", False), ("b", "😀" * 100, False)])
+    assert list(body["chats"][0]) == ["id", "title", "isGenerating", "updatedAtMs"]
+
+
+def test_lists_chats_with_unusual_ids(page: Page) -> None:
+    chat_ids = ["a", ":ä %41?#", "a/b", "..", "-", "\n", "hex~61"]
+    for chat_id in chat_ids:
+        page.call("updateMessages", chat_id, [page.question(f"About {chat_id}")])
+    replace(page, login=f"{page.tenant}/chats").call("updateMessages", "c", [page.question("secret")])
+    titles = {chat["id"]: chat["title"] for chat in page.call("listChats")}
+    assert titles == {chat_id: f"About {chat_id}" for chat_id in chat_ids}
+
+
+def test_languages_agree_on_version(backends: dict[str, Backend], frontend: str) -> None:
+    """Otherwise, a page whose polls alternate between the languages would never wait."""
+    page = Page(backends["python"], frontend)
+    page.call("updateMessages", "é/1", [page.question('"é"\n\u2028\x7f😀')])
+    assert replace(page, backend=backends["typescript"]).request("GET").json() == page.request("GET").json()
