@@ -166,6 +166,7 @@ def test_page_supplies_only_result_of_client_tool(page: Page) -> None:
 @pytest.mark.parametrize(
     ("fields", "status", "text"),
     [
+        ({"id": "a\nb"}, 400, "the chat ID must not contain a line feed"),
         ({"id": None}, 400, "the chat ID must be a string of 1 to 256 bytes"),
         ({"answerId": 1}, 400, '"answerId" must be a string'),
         ({"lastResponseId": ""}, 409, "The chat was changed in another tab. Reload the page and try again."),

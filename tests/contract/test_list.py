@@ -48,7 +48,7 @@ def test_lists_chats_with_messages_by_last_change(page: Page) -> None:
 
 
 def test_lists_chats_with_unusual_ids(page: Page) -> None:
-    chat_ids = ["a", ":ä %41?#", "a/b", "..", "-", "\n", "hex~61"]
+    chat_ids = ["a", ":ä %41?#", "a/b", "..", "-", "\t", "hex~61"]
     for chat_id in chat_ids:
         page.call("updateMessages", chat_id, [page.question(f"About {chat_id}")])
     replace(page, login=f"{page.tenant}/chats").call("updateMessages", "c", [page.question("secret")])

@@ -17,7 +17,7 @@ from starlette.responses import Response
 from durable_streams_client import Client
 from durable_streams_client.ai import GenerateContext, TanStackChats, ag_ui_events
 from tests.client.ai.corpus import STREAMS
-from tests.support import npm
+from tests.support import encrypted_values, npm
 from tests.support.chats import TENANT, post_stop
 from tests.support.server_process import LOOPBACK, Server, running_server
 
@@ -120,6 +120,7 @@ AGENT_EVENTS = {
         event("SUBAGENT_FINISHED", subagentRunId="s"),
     ],
     "activity": [*AGENT_STEP, event("ACTIVITY_SNAPSHOT", messageId="a", activityType="plan", content={"step": 1})],
+    **encrypted_values.ANSWERS,
 }
 """AG-UI events as agent frameworks emit them, without a converter."""
 IMAGE_MESSAGE = {
@@ -151,7 +152,8 @@ def make_cases(package: str) -> list[dict[str, Any]]:
         *(
             {"name": name, "fails": name == "reported_error", "comparesStore": name != "activity"}
             for name in AGENT_EVENTS
-            if package != "tanstack-0" or name not in ("shorthand", "approval", "subagent")  # These need 1.x.
+            # These need 1.x.
+            if package != "tanstack-0" or name not in ("shorthand", "approval", "subagent", *encrypted_values.ANSWERS)
         ),
     ]
     return [{"action": "continue", "fails": False, **case} for case in cases]

@@ -87,8 +87,10 @@ export class Multiplexer {
     const id = String(this.#nextId++);
     this.#reads.set(id, read);
     this.#bodyBytes += read.entryBytes;
+    // The first read has no request to replace, so it is not debounced.
+    const delayMs = id === "0" ? 0 : DEBOUNCE_MS;
     // On a slow network, a series of new reads would otherwise abort every request before its response.
-    if (!this.#isConnecting) this.#reopenSoon();
+    if (!this.#isConnecting) this.#reopenSoon(delayMs);
     return () => {
       this.#reads.delete(id);
       this.#bodyBytes -= read.entryBytes;

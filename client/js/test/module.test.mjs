@@ -160,6 +160,13 @@ test("200 readers that arrive over a second cause few requests", async () => {
   assert.equal(offsets(requests.at(-1))[7], "s7@0");
 });
 
+test("the first read opens its request at once", async () => {
+  open().read("a?live=sse");
+  await advance();
+  await advance(1);
+  assert.equal(requests.length, 1);
+});
+
 test("a new read waits for the pending response instead of aborting it", async () => {
   const { read } = open();
   read("a?live=sse");

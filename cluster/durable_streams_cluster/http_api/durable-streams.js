@@ -999,7 +999,8 @@ var Multiplexer = class {
     const id = String(this.#nextId++);
     this.#reads.set(id, read);
     this.#bodyBytes += read.entryBytes;
-    if (!this.#isConnecting) this.#reopenSoon();
+    const delayMs = id === "0" ? 0 : DEBOUNCE_MS;
+    if (!this.#isConnecting) this.#reopenSoon(delayMs);
     return () => {
       this.#reads.delete(id);
       this.#bodyBytes -= read.entryBytes;

@@ -42,6 +42,11 @@ function authenticateMember(request) {
   return { tenant, user };
 }
 
+/** Return whether a request is the watch that all polls share. It is a read, although its method is POST. */
+function isWatch(target, { body }) {
+  return String(target).includes("live=sse") && String(body).includes("changes");
+}
+
 /** A handler, and the requests of one new user. */
 class Application {
   errors = [];
@@ -119,7 +124,7 @@ class Application {
   recordRequests() {
     const methods = [];
     this.fetch = (target, init) => {
-      methods.push(init.method);
+      if (!isWatch(target, init)) methods.push(init.method);
       return fetch(target, init);
     };
     return methods;
@@ -229,7 +234,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       const shareId = await app.share("c");
       const chargedUsers = new Set();
       app.fetch = (target, init) => {
-        chargedUsers.add(init.headers.get("stream-user"));
+        if (!isWatch(target, init)) chargedUsers.add(init.headers.get("stream-user"));
         return fetch(target, init);
       };
       await app.assertRefused(revokedId);

@@ -140,10 +140,10 @@ for (const [scriptName, script] of Object.entries(SCRIPTS)) {
     for (const [index, interruption] of cases.entries()) {
       const prompts = {
         createChatHandler: await promptOfHandler(interruption),
-        UIMessageStreams: pythonPrompts[index],
+        AiSdkChats: pythonPrompts[index],
         protectAnswer: await promptOfProtectedAnswer(interruption),
       };
-      assert.deepEqual(prompts.UIMessageStreams, prompts.createChatHandler);
+      assert.deepEqual(prompts.AiSdkChats, prompts.createChatHandler);
       for (const [backend, prompt] of Object.entries(prompts)) {
         const label = `${backend}, ${interruption.name}`;
         const key = JSON.stringify(await convertToModelMessages(prompt));

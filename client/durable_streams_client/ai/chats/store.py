@@ -130,6 +130,8 @@ class ChatStore:
         """
         if not (isinstance(chat_id, str) and 0 < len(chat_id.encode(errors="surrogatepass")) <= MAX_CHAT_ID_BYTES):
             raise RequestError(f"the chat ID must be a string of 1 to {MAX_CHAT_ID_BYTES} bytes")
+        if "\n" in chat_id:  # The path parameters of Starlette's routes do not match it.
+            raise RequestError("the chat ID must not contain a line feed")
         path = self.prefix_of(tenant) + escape_segment(chat_id)
         return Chat(self._client, chat_id, path, self._ttl_s, meter or Meter())
 

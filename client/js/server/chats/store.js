@@ -98,6 +98,8 @@ export class ChatStore {
     if (typeof id !== "string" || id === "" || encodeUtf8(id).length > MAX_CHAT_ID_BYTES) {
       throw new RequestError(`the chat ID must be a string of 1 to ${MAX_CHAT_ID_BYTES} bytes`);
     }
+    // A Python backend could not serve such a chat.
+    if (id.includes("\n")) throw new RequestError("the chat ID must not contain a line feed");
     return { tenant, id, path: this.prefixOf(tenant) + escapeSegment(id), isShared: false };
   }
 

@@ -1,6 +1,6 @@
 // The prompt of a TanStack AI chat. An interrupted step contributes only what any provider accepts.
+// This module must not import `@tanstack/ai`, because `protectChatRun` uses it.
 import { replaceLoneSurrogates } from "../chats/json.js";
-import { isHostedCall } from "./transcript.js";
 
 /** @import { Message, Part } from "./transcript.js" */
 
@@ -63,4 +63,13 @@ function endCalls(message) {
     const content = JSON.stringify(call.output);
     message.parts.push({ type: "tool-result", toolCallId: call.id, state: "error", content, ...call.output });
   }
+}
+
+/**
+ * Return whether a part is a tool call that the provider executes. pydantic-ai marks one only in its ID.
+ * @param {Part} part
+ */
+export function isHostedCall(part) {
+  if (part.type !== "tool-call") return false;
+  return Boolean(part.metadata?.providerExecuted) || String(part.id).startsWith("pyd_ai_builtin|");
 }

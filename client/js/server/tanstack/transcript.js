@@ -5,6 +5,7 @@ import { isSame } from "../chats/json.js";
 import { selectRemoved } from "../chats/versions.js";
 import { customName, MESSAGES_REPLACED, OpenRuns, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
 import { countEventValues } from "./input.js";
+import { isHostedCall } from "./prompt.js";
 
 /** @import { UIMessage } from "@tanstack/ai" */
 /** @import { Event } from "./events.js" */
@@ -342,15 +343,6 @@ function* moveEndsAfterRuns(events) {
 /** @param {Message} message */
 export function isActivity({ role }) {
   return role === "activity";
-}
-
-/**
- * Return whether a part is a tool call that the provider executes. pydantic-ai marks one only in its ID.
- * @param {Part} part
- */
-export function isHostedCall(part) {
-  if (part.type !== "tool-call") return false;
-  return Boolean(part.metadata?.providerExecuted) || String(part.id).startsWith("pyd_ai_builtin|");
 }
 
 /** @param {Message[]} messages */

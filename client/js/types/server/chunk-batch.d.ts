@@ -7,8 +7,9 @@ export declare class ChunkBatch {
     /**
      * Add a chunk. It is serialized at once, because its source may change it later.
      * @param {Chunk} chunk
+     * @returns {boolean} Whether the chunk has the first text of a part.
      */
-    add(chunk: Chunk): void;
+    add(chunk: Chunk): boolean;
     /** Remove all chunks, and return the JSON of each. */
     take(): string[];
 }

@@ -133,11 +133,6 @@ export type MessageMethods = {
     }) => Promise<void>;
 };
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
-/** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
-/** @import { ChatContext } from "./chats/backend.js" */
-/** @import { Event } from "./tanstack/events.js" */
-/** @import { EventPage } from "./tanstack/live-tails.js" */
-/** @import { Message } from "./tanstack/transcript.js" */
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
 /** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */

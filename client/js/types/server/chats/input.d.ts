@@ -1,3 +1,5 @@
+/** The label of a page's reason, which frameworks make the whole result of a denied call. */
+export declare const DENIAL_PREFIX = "The tool call was denied, so the tool did not run. The reason given: ";
 /**
  * Throw a `RequestError` if a request or a conversation has too many messages.
  * @param {unknown[]} messages

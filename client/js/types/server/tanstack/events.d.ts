@@ -2,12 +2,18 @@ export type Event = {
     type: string;
     [field: string]: any;
 };
+export type Run = {
+    threadId: string;
+    runId: string;
+};
 /** @typedef {{type: string, [field: string]: any}} Event */
+/** @typedef {{threadId: string, runId: string}} Run */
 export declare const RESPONSE_STARTED = "durable-streams.response-started";
 export declare const RESPONSE_ENDED = "durable-streams.response-ended";
 /**
  * The event that keeps the first `keep` messages, and replaces the others with the list `add`. An item of that list is
  * a message, or the ID of a stored one. `approvals` has the user's decisions, and `byBackend` marks an update.
+ * `keep` does not count activities, because Python's conversation has none.
  */
 export declare const MESSAGES_REPLACED = "durable-streams.messages-replaced";
 /** The event whose value is a copy of all retained events before it. The stream is later trimmed up to this event. */
@@ -18,6 +24,9 @@ export declare const FAILED: {
     message: string;
     metadata: {
         error: string;
+        tanstack: {
+            stopReason: string;
+        };
     };
 };
 /** The end of a stopped run. Pages do not execute its tool calls, and `toPrompt` recognizes its messages. */
@@ -47,18 +56,21 @@ export declare function customName(event: Event): any;
  * @param {Event[]} events
  */
 export declare function requireSupportedEvents(events: Event[]): void;
-/**
- * Return the events that end a response in any state. Pages ignore the start of a run or a message that they have.
- * Without a message, they would attach an error to the question, and would stay in the status "streaming".
- * @param {{threadId: string, runId: string}} run
- * @param {number} turn
- * @param {Event} terminal
- * @returns {Event[]}
- */
-export declare function interruptionEvents(run: {
-    threadId: string;
-    runId: string;
-}, turn: number, terminal: Event): Event[];
+/** The runs of a stored response that have not ended. Python keeps the agent's IDs of runs and messages. */
+export declare class OpenRuns {
+    #private;
+    /** @type {string | undefined} The message in progress. */
+    messageId: string | undefined;
+    /** @param {Event} event */
+    observe({ type, threadId, runId, messageId, parentMessageId, subagentRunId }: Event): void;
+    /**
+     * Return the events that end the response.
+     * @param {string} threadId
+     * @param {string} responseId
+     * @param {Event} terminal
+     */
+    interrupt(threadId: string, responseId: string, terminal: Event): Event[];
+}
 /**
  * Mark a tool's result as text if its JSON is too deeply nested to be part of a request.
  * @param {Event} event A `TOOL_CALL_RESULT`.
@@ -70,13 +82,13 @@ export declare class ResponseEncoder {
     /** The number of completed turns. */
     turn: number;
     /**
-     * @param {{threadId: string, runId: string}} run
-     * @param {string[]} clientTools
+     * @param {Run} run
+     * @param {{clientTools: string[], onError: (error: unknown) => void}} backend
      */
-    constructor(run: {
-        threadId: string;
-        runId: string;
-    }, clientTools: string[]);
+    constructor(run: Run, { clientTools, onError }: {
+        clientTools: string[];
+        onError: (error: unknown) => void;
+    });
     /** @returns {Event[]} */
     start(): Event[];
     /**

@@ -4,12 +4,6 @@ import type { Chat } from "../chats/store.js";
 import type { Event } from "./events.js";
 import type { Message } from "./transcript.js";
 /**
- * Return whether a read has failed because a compaction has removed its offset. A chat that was deleted and created
- * again gives the same status, but starts at position 0.
- * @param {unknown} error
- */
-export declare function isTrimmed(error: unknown): boolean;
-/**
  * @param {string} responseId
  * @param {number} [epoch]
  */

@@ -1,3 +1,4 @@
+import { OpenRuns } from "./events.js";
 import type { Event } from "./events.js";
 export type Part = {
     type: string;
@@ -18,7 +19,7 @@ export type Start = {
     /**
      * The offset of the append that ends with the start event.
      */
-    appendOffset: string;
+    appendOffset?: string;
     /**
      * The page's ID for its request, or an empty string.
      */
@@ -32,6 +33,10 @@ export type Link = {
     message: Message;
     previous: Link | undefined;
     length: number;
+    /**
+     * The number of messages other than activities, by which a replacement names this position.
+     */
+    keep: number;
     /**
      * The index after the last question, or 0 if there is none.
      */
@@ -62,8 +67,10 @@ export declare class Transcript {
     latestId: string;
     /** The ID of the response in flight, or an empty string. */
     activeId: string;
-    /** The number of turns that the latest response has completed. */
-    turn: number;
+    /** The runs of the latest response. */
+    openRuns: OpenRuns;
+    /** Whether an agent has replaced its answer during the latest response. */
+    hasSnapshot: boolean;
     /** The number of JSON values that count against the chat's limit. */
     valueCount: number;
     /** @param {Event[]} events */
@@ -98,6 +105,8 @@ export declare class Transcript {
      */
     findAnswer(responseId: string): Ending | undefined;
 }
+/** @param {Message} message */
+export declare function isActivity({ role }: Message): boolean;
 /**
  * Return the index after the last question, or 0 if there is none.
  * @param {Message[]} messages
