@@ -14,6 +14,7 @@ Requires the ``[ai]`` extra.
 from durable_streams_client.ai.ai_sdk.backend import AiSdkChats, AiSdkFinishContext
 from durable_streams_client.ai.chats.hooks import GenerateContext, SendContext
 from durable_streams_client.ai.chats.store import ChatSummary
+from durable_streams_client.ai.chats.user_limits import ChatLimits
 from durable_streams_client.ai.providers import ag_ui_events, chat_completions_prompt, ui_message_chunks
 from durable_streams_client.ai.proxies.httpx_transport import DurableTransport
 from durable_streams_client.ai.proxies.read_proxy import ReadProxy
@@ -24,6 +25,7 @@ from durable_streams_client.paths import tenant_prefix
 __all__ = [
     "AiSdkChats",
     "AiSdkFinishContext",
+    "ChatLimits",
     "ChatSummary",
     "DurableTransport",
     "GenerateContext",

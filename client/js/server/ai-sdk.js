@@ -23,6 +23,7 @@ import { encodePath } from "./paths.js";
 /** @import { LeaseKeeper } from "./lease-keeper.js" */
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/user-limits.js").ChatLimits} ChatLimits */
 /** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
@@ -111,20 +112,26 @@ export function createChatHandler(options) {
     const chat = { ...store.open(tenant, body.id), meter };
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);
-    meter.finishLoading();
     if (beforeSend) {
+      await meter.takeTurn();
       const conversation = applyRequest(log.transcript, parsed, createId(), clientTools);
       const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
       const refusal = toRefusal(await beforeSend({ newMessages, tenant, user, chatId: chat.id, body, request }));
       if (refusal) return refusal;
     }
-    const { messages: stored, lease } = await log.commit(
-      (id) => applyRequest(log.transcript, parsed, id, clientTools),
-      { leaseSeconds },
-    );
+    /** @type {Message[]} */
+    let prompt = [];
+    /** @param {string} responseId */
+    async function change(responseId) {
+      await meter.takeTurn();
+      const conversation = applyRequest(log.transcript, parsed, responseId, clientTools);
+      prompt = toPrompt(conversation);
+      return conversation;
+    }
+    const { messages: stored, lease } = await log.commit(change, { leaseSeconds });
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
-    const context = { messages: toUIMessages(toPrompt(stored)), tenant, user, chatId: chat.id, body, request };
+    const context = { messages: toUIMessages(prompt), tenant, user, chatId: chat.id, body, request };
     const responseMeter = new ResponseMeter();
     const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter };
     const writing = writeResponse(cluster, path, resources, (signal) => generate({ ...context, signal }));

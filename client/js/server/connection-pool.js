@@ -10,7 +10,7 @@ const { process, Buffer } = /** @type {any} */ (globalThis);
  * The limit on concurrent handshakes. Without it, a short delay makes every new request open a connection, and their
  * TLS handshakes prolong the delay. The number of connections has no limit, so slow requests do not block others.
  */
-const MAX_HANDSHAKES = 2;
+export const MAX_HANDSHAKES = 2;
 /** It is below the idle timeouts of nodes and of common load balancers. */
 const IDLE_TIMEOUT_MS = 50_000;
 

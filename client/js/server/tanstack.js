@@ -30,6 +30,7 @@ import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tansta
 const RELOAD_EVENTS = [customEvent(MESSAGES_REPLACED, {})];
 
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/user-limits.js").ChatLimits} ChatLimits */
 /** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
@@ -168,11 +169,11 @@ export function createChatHandler(options) {
     const body = await readJsonObject(request, meter);
     const parsed = parseRequest(body);
     const log = await ChatLog.read(backend, chat);
-    meter.finishLoading();
     const check = createCheck({ tenant, user, chatId: chat.id, body, request });
     /** @type {RunAgentResumeItem[]} */
     let resume = [];
     async function plan() {
+      await meter.takeTurn();
       const events = planRequest(log.transcript, parsed, clientTools);
       resume = resolveResume(log.transcript, parsed.resume);
       await check(findNewMessages(events));
@@ -189,14 +190,14 @@ export function createChatHandler(options) {
         log.historyBefore(runId, parsed.after),
         writer.prepare().catch(retryIfExpired),
       ]);
+      await meter.takeTurn();
       return { history, previousResponseId };
     });
 
-    const start = log.findStart(runId);
+    const messages = toUIMessages(toPrompt(log.findStart(runId).messages));
     const writing = writer.write((signal) => {
       const abortController = new AbortController();
       signal.addEventListener("abort", () => abortController.abort());
-      const messages = toUIMessages(toPrompt(start.messages));
       const continuation = resume.length > 0 ? { resume, parentRunId: previousResponseId } : {};
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
       return options.generate({ params, tenant, user, chatId: chat.id, body, request });

@@ -83,9 +83,14 @@ function buildQuestions(prefix, { messageCount, valueCount }) {
   return Array.from({ length: messageCount }, (_, index) => ({ id: `${prefix}${index}`, role: "user", parts }));
 }
 
-function readBody(value) {
+async function readBody(value) {
   const init = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(value) };
-  return readJsonObject(new Request("http://app.test/", init), new UserLimits().admit("user"));
+  let body;
+  await new UserLimits().serve("user", false, async (meter) => {
+    body = await readJsonObject(new Request("http://app.test/", init), meter);
+    return new Response();
+  });
+  return body;
 }
 
 for (const [frontend, apply] of Object.entries(APPLY)) {

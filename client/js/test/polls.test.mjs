@@ -9,7 +9,11 @@ import { UserLimits } from "../server/chats/user-limits.js";
 import { Cluster } from "../server/cluster.js";
 import { LiveTails } from "../server/tanstack/live-tails.js";
 
-const CHAT = { path: "chat", meter: new UserLimits().admit("ann") };
+const CHAT = { path: "chat" };
+await new UserLimits().serve("ann", false, async (meter) => {
+  CHAT.meter = meter;
+  return new Response();
+});
 
 /** One stream, whose offsets are the numbers of its events. */
 class Store {

@@ -4,162 +4,186 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { setImmediate as settle } from "node:timers/promises";
 import { trackDownload } from "../server/chats/download.js";
-import {
-  estimateMemory,
-  RateLimiter,
-  READ_COST_MS,
-  STORED_BYTES_PER_MS,
-  UserLimits,
-  WRITE_COST_MS,
-} from "../server/chats/user-limits.js";
+import { estimateMemory, UserLimits } from "../server/chats/user-limits.js";
 
 const suite = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/user_limits.json", import.meta.url)));
-const SMALL = new Uint8Array(suite.largeRequestBytes);
-const LARGE = new Uint8Array(suite.largeRequestBytes + 1);
+const SMALL = new Uint8Array(suite.largeJsonBytes - 1);
+const LARGE = new Uint8Array(suite.largeJsonBytes);
+const NEVER = new Promise(() => {});
 
-/** Start a request that loads `body`, and return its state once it has finished or is waiting. */
-async function startLoad(limits, user, body) {
-  const request = { meter: limits.admit(user), state: "queued" };
-  async function read() {
-    request.state = "read";
-    return { body };
-  }
-  request.meter.load(read).then(
-    () => (request.state = "loaded"),
-    (error) => (request.state = error.status),
+function createDeferred() {
+  const deferred = {};
+  deferred.promise = new Promise((resolve, reject) => Object.assign(deferred, { resolve, reject }));
+  return deferred;
+}
+
+/** Let each request run until it waits. A turn passes to the next request in a task of its own. */
+async function settleTurns() {
+  for (let count = 0; count < 10; count++) await settle();
+}
+
+/** Start a request. Its `state` becomes "done", or the status of its error. */
+async function start(limits, user, work, isStop = false) {
+  const request = { state: "open" };
+  const serve = async (meter) => (await work(meter)) ?? new Response();
+  limits.serve(user, isStop, serve).then(
+    (response) => Object.assign(request, { state: "done", response }),
+    (error) => Object.assign(request, { state: error.status }),
   );
-  await settle();
+  await settleTurns();
   return request;
+}
+
+/** Return the state of a request that loads a body. */
+async function load(limits, user, body = SMALL, isStop = false) {
+  const work = async (meter) => void (await meter.load(async () => ({ body })));
+  return (await start(limits, user, work, isStop)).state;
+}
+
+/** Stop the clock, which only the returned function advances. */
+function mockClock(t) {
+  let nowMs = 0;
+  t.mock.method(performance, "now", () => nowMs);
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  return (durationMs) => {
+    nowMs += durationMs;
+    t.mock.timers.tick(durationMs);
+    return settleTurns();
+  };
 }
 
 test("estimates the memory of JSON", () => {
   for (const { json, bytes } of suite.memory) assert.equal(estimateMemory(Buffer.from(json)), bytes);
 });
 
-for (const { name, steps, lastDelayMs } of suite.rate) {
-  test(name, () => {
-    const limiter = new RateLimiter();
-    let nowMs = 0;
-    let delayMs;
-    for (const { reads = 0, writes = 0, storedBytes, pauseMs = 0 } of steps) {
-      nowMs += pauseMs;
-      for (let count = 0; count < reads; count++) delayMs = limiter.charge(READ_COST_MS, nowMs);
-      for (let count = 0; count < writes; count++) delayMs = limiter.charge(WRITE_COST_MS, nowMs);
-      if (storedBytes) delayMs = limiter.charge(storedBytes / STORED_BYTES_PER_MS, nowMs);
-    }
-    assert.equal(delayMs, lastDelayMs);
-  });
-}
-
-test("limits the open requests of each user, except for idle polls", () => {
-  const limits = new UserLimits();
-  const meters = Array.from({ length: suite.maxOpenRequests }, () => limits.admit("eve"));
-  assert.throws(() => limits.admit("eve"), { status: 429 });
-  limits.admit("ann");
-  meters[0].close();
-  meters[0].close();
-  meters[1].waitIdle(new Promise(() => {}));
-  limits.admit("eve");
-  limits.admit("eve");
-  assert.throws(() => limits.admit("eve"), { status: 429 });
-});
-
-test("counts an answer until it has ended, and not if its request has failed", async () => {
-  const limits = new UserLimits();
-  let end;
-  const writing = new Promise((resolve) => (end = resolve));
-  for (let count = 0; count < 2 * suite.maxAnswers; count++) {
-    const meter = limits.admit("eve");
-    meter.reserveAnswer();
-    if (count % 2 === 1) meter.startAnswer(writing);
-    meter.close();
-  }
-  assert.throws(() => limits.admit("eve").reserveAnswer(), { status: 429 });
-  end();
-  await settle();
-  limits.admit("eve").reserveAnswer();
-});
-
-test("further answers of a user append less often", () => {
-  const limits = new UserLimits();
-  for (const expected of suite.ticksPerAppend) {
-    const meter = limits.admit("eve");
-    meter.reserveAnswer();
-    assert.equal(meter.ticksPerAppend, expected);
+test("rejects unknown and invalid limits", () => {
+  for (const limits of [{ maxAnswer: 1 }, { maxAnswers: 0 }, { maxBytes: undefined }]) {
+    assert.throws(() => new UserLimits(limits), /"limits" can set maxOpenRequests,maxAnswers,maxBytes/);
   }
 });
 
-test("a user's large loads run one at a time, and few of the waiting ones hold a page", async () => {
-  const limits = new UserLimits();
-  const requests = [];
-  for (let count = 0; count < suite.maxUnparsedPages + 2; count++) requests.push(await startLoad(limits, "eve", LARGE));
-  const unparsed = Array(suite.maxUnparsedPages).fill("read");
-  const states = () => requests.map(({ state }) => state);
-  assert.deepEqual(states(), ["loaded", ...unparsed, "queued"]);
-  assert.equal((await startLoad(limits, "ann", LARGE)).state, "loaded");
-  requests[0].meter.finishLoading();
-  await settle();
-  assert.deepEqual(states(), ["loaded", "loaded", ...unparsed]);
-});
-
-test("all users share a few large loads, which neither uploads nor small loads need", async () => {
-  const limits = new UserLimits();
-  limits.admit("0").addUpload(LARGE);
-  const requests = [];
-  for (let user = 0; user <= suite.maxLargeLoads; user++) requests.push(await startLoad(limits, `${user}`, LARGE));
-  assert.deepEqual([requests.at(-2).state, requests.at(-1).state], ["loaded", "read"]);
-  assert.equal((await startLoad(limits, "ann", SMALL)).state, "loaded");
-  requests[0].meter.waitIdle(new Promise(() => {}));
-  await settle();
-  assert.equal(requests.at(-1).state, "loaded");
-});
-
-test("refuses a large load while the user's unsent responses hold too much memory", async () => {
-  const limits = new UserLimits();
-  const holder = await startLoad(limits, "eve", Buffer.alloc(suite.maxUserBytes / 32, ","));
-  holder.meter.finishLoading();
-  const refused = await startLoad(limits, "eve", LARGE);
-  assert.equal(refused.state, 429);
-  refused.meter.close();
-  holder.meter.close();
-  assert.equal((await startLoad(limits, "eve", LARGE)).state, "loaded");
-});
-
-for (const { name, durationsMs, delayMs } of suite.loads) {
+for (const { name, steps, delayMs } of suite.rate) {
   test(name, async (t) => {
-    let nowMs = 0;
-    t.mock.method(performance, "now", () => nowMs);
-    t.mock.timers.enable({ apis: ["setTimeout"] });
+    const advance = mockClock(t);
     const limits = new UserLimits();
-    for (const durationMs of durationsMs) {
-      const { meter } = await startLoad(limits, "eve", LARGE);
-      nowMs += durationMs;
-      meter.close();
+    let last;
+    for (const { requests, storedBytes = 0, pauseMs = 0 } of steps) {
+      await advance(pauseMs);
+      for (let count = 1; count < requests; count++) await limits.serve("eve", false, async () => new Response());
+      last = await start(limits, "eve", (meter) => meter.beginWrite(storedBytes));
     }
-    await limits.admit("eve").charge(READ_COST_MS); // A small request never waits for large ones.
-    const next = await startLoad(limits, "eve", LARGE);
+    assert.equal(await load(limits, "ann"), "done");
     let waitedMs = 0;
-    for (; next.state !== "loaded"; waitedMs += 1000) {
-      t.mock.timers.tick(1000);
-      await settle();
-    }
+    for (; last.state !== "done"; waitedMs += 20) await advance(20);
     assert.equal(waitedMs, delayMs);
   });
 }
 
-test("does not charge the time in which a load waits for the cluster", async (t) => {
-  let nowMs = 0;
-  t.mock.method(performance, "now", () => nowMs);
+test("a user's requests take turns until a read is slow, and neither stops nor other users wait", async (t) => {
+  const advance = mockClock(t);
   const limits = new UserLimits();
-  for (let count = 0; count < 5; count++) {
-    const { meter, state } = await startLoad(limits, "ann", LARGE);
-    assert.equal(state, "loaded");
-    await meter.load(async () => {
-      nowMs += 2000;
-      return { body: SMALL };
-    });
-    meter.close();
+  const started = [];
+  for (const name of ["first", "second", "third"]) {
+    await start(limits, "eve", (meter) => meter.load(() => started.push(name) && NEVER));
   }
+  assert.equal(await load(limits, "eve", SMALL, true), "done");
+  assert.equal(await load(limits, "ann"), "done");
+  assert.deepEqual(started, ["first"]);
+  await advance(20);
+  assert.deepEqual(started, ["first", "second"]);
+});
+
+test("a request keeps its turn from a read to the next computation, and not while it waits", async (t) => {
+  mockClock(t);
+  const limits = new UserLimits();
+  const steps = [];
+  const reading = createDeferred();
+  await start(limits, "eve", async (meter) => {
+    await meter.load(() => reading.promise);
+    await meter.takeTurn();
+    steps.push("first");
+    await NEVER;
+  });
+  await start(limits, "eve", async (meter) => {
+    await meter.takeTurn();
+    steps.push("second");
+  });
+  reading.resolve({ body: SMALL });
+  await settleTurns();
+  assert.deepEqual(steps, ["first", "second"]);
+});
+
+test("limits the open requests of each user, including stops, except for waiting polls", async () => {
+  const limits = new UserLimits();
+  await start(limits, "eve", (meter) => meter.waitForChange(NEVER));
+  const last = createDeferred();
+  for (let count = 1; count < suite.defaults.maxOpenRequests; count++) await start(limits, "eve", () => NEVER);
+  await start(limits, "eve", () => last.promise);
+  assert.equal(await load(limits, "eve"), 429);
+  assert.equal(await load(limits, "eve", SMALL, true), 429);
+  assert.equal(await load(limits, "ann"), "done");
+  last.reject(new Error("the request failed"));
+  await settleTurns();
+  assert.equal(await load(limits, "eve"), "done");
+});
+
+test("counts an answer until it has ended, and not if its request has failed", async () => {
+  const limits = new UserLimits({ maxAnswers: 1 });
+  const writing = createDeferred();
+  const reserve = async () => (await start(limits, "eve", (meter) => meter.reserveAnswer())).state;
+  assert.equal(await reserve(), "done");
+  await start(limits, "eve", (meter) => {
+    meter.reserveAnswer();
+    meter.startAnswer(writing.promise);
+  });
+  assert.equal(await reserve(), 429);
+  writing.reject(new Error("the answer failed"));
+  await settleTurns();
+  assert.equal(await reserve(), "done");
+});
+
+test("further answers of a user append less often", async () => {
+  const limits = new UserLimits();
+  const ticks = [];
+  for (const _ of suite.ticksPerAppend) {
+    await start(limits, "eve", (meter) => {
+      meter.reserveAnswer();
+      ticks.push(meter.ticksPerAppend);
+      return NEVER;
+    });
+  }
+  assert.deepEqual(ticks, suite.ticksPerAppend);
+});
+
+test("all users share a few large loads, which small loads do not need", async (t) => {
+  const advance = mockClock(t);
+  const limits = new UserLimits();
+  for (let user = 0; user < suite.maxLargeLoads; user++) {
+    await start(limits, `${user}`, (meter) => {
+      meter.addMemory(LARGE);
+      return meter.load(() => NEVER);
+    });
+  }
+  const large = await start(limits, "ann", async (meter) => void (await meter.load(async () => ({ body: LARGE }))));
+  assert.equal(large.state, "open");
+  assert.equal(await load(limits, "bob"), "done");
+  await advance(20);
+  assert.equal(large.state, "done");
+});
+
+test("refuses a large load, but no stop or write, while an unsent response holds too much memory", async () => {
+  const limits = new UserLimits({ maxBytes: 1 });
+  const holder = await start(limits, "eve", (meter) => {
+    meter.addMemory(LARGE);
+    return new Response(LARGE);
+  });
+  assert.equal(await load(limits, "eve", LARGE), 429);
+  assert.equal(await load(limits, "eve", SMALL), "done");
+  assert.equal(await load(limits, "eve", LARGE, true), "done");
+  const writer = await start(limits, "eve", (meter) => meter.beginWrite(1).then(() => meter.addMemory(LARGE)));
+  assert.equal(writer.state, "done");
+  await holder.response.arrayBuffer();
+  assert.equal(await load(limits, "eve", LARGE), "done");
 });
 
 const ENDS_OF_DOWNLOADS = {
@@ -173,11 +197,11 @@ const ENDS_OF_DOWNLOADS = {
 for (const [name, end] of Object.entries(ENDS_OF_DOWNLOADS)) {
   test(`a download ends when it is ${name}`, async (t) => {
     t.mock.timers.enable({ apis: ["setTimeout"] });
-    let hasEnded = false;
-    const response = trackDownload(new Response(LARGE), () => (hasEnded = true));
+    const onEnd = t.mock.fn();
+    const response = trackDownload(new Response(LARGE), onEnd);
     await settle();
-    assert.ok(!hasEnded);
+    assert.equal(onEnd.mock.callCount(), 0);
     await end(response, t.mock.timers);
-    assert.ok(hasEnded);
+    assert.equal(onEnd.mock.callCount(), 1);
   });
 }

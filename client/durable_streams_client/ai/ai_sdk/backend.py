@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from http import HTTPStatus
@@ -274,7 +274,6 @@ class AiSdkChats(ChatBackend):
         chat = self._store.open(context.tenant, body.get("id"), meter)
         parsed = await meter.to_thread(parse_request, body)
         log = await self._read_log(chat)
-        await meter.finish_loading()
 
         async def change(response_id: str) -> list[Message]:
             return await meter.to_thread(apply_request, log.transcript, parsed, response_id, hooks.client_tools)
@@ -343,19 +342,25 @@ class AiSdkChats(ChatBackend):
     ) -> tuple[Message, "asyncio.Task[Offset]"]:
         """Store a request. Return the message that its response extends, and the task that writes the response."""
         chat = log.chat
-        messages, producer, ttl_s = await log.start_response(change)
+        prompt: list[Message] = []
+
+        async def plan(response_id: str) -> list[Message]:
+            nonlocal prompt
+            conversation = await change(response_id)
+            prompt = await chat.meter.to_thread(model_messages, conversation)
+            return conversation
+
+        messages, producer, ttl_s = await log.start_response(plan)
         message = messages[-1]
         response_id = message["metadata"]["responseId"]
         path = chat.child(response_id).path
-
-        async def call_model() -> AsyncIterable[Any]:
-            prompt = await chat.meter.to_thread(model_messages, messages)
-            return await resolve(hooks.generate(GenerateContext(messages=prompt, **origin)))
-
+        call_model = partial(hooks.generate, GenerateContext(messages=prompt, **origin))
         sink = UIMessageSink(producer, partial(self._writer.report_failure, path))
-        finalize = partial(self._finalize, chat, message, sink.meter, hooks.on_finish, origin)
+        finalize = partial(
+            self._finalize, self._store.open(origin["tenant"], chat.id), message, sink.meter, hooks.on_finish, origin
+        )
         writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
-        chat.meter.hold_until_done(writing)
+        chat.meter.start_answer(writing)
         if ttl_s:
             _renew_while_writing(log, ttl_s, writing)
         await log.tidy()

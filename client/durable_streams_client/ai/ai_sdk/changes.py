@@ -1,6 +1,5 @@
 """The long polls with which idle pages of Vercel's AI SDK wait for the next record of their chats."""
 
-import asyncio
 from collections import OrderedDict
 from contextlib import suppress
 from typing import NamedTuple
@@ -43,22 +42,19 @@ class ChangePoller:
                 newest_id, renewal_interval_s = await self._check(chat, meter)
                 if newest_id != after:
                     return newest_id
-                with meter.idle(), suppress(TimeoutError):
-                    async with asyncio.timeout(renewal_interval_s):
-                        await waiter.wait()
-                await meter.charge_read()
+                await meter.wait_for_change(waiter.wait(renewal_interval_s))
+                await meter.throttle()
 
     async def _check(self, chat: Chat, meter: RequestMeter) -> tuple[str, float | None]:
         """Renew a chat's TTL. Return the ID of its newest record, and the seconds until the next renewal, if any."""
         try:
             head = await chat.stream.head()  # The TTL setting may have changed since the chat was created.
             tail = await self._find_tail(chat.stream, head.offset, meter)
-            await meter.unload()
             if not head.ttl_s:
                 return tail.newest_id, None
             # The log must not outlive its responses.
             for response_id in filter(None, (tail.newest_id, *tail.retained_ids)):
-                await meter.charge_read()
+                await meter.throttle()
                 with suppress(StreamNotFoundError):  # An update has no response.
                     await chat.child(response_id).read(NOW)
             await chat.stream.read(NOW)

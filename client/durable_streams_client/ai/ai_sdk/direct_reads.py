@@ -53,7 +53,7 @@ async def start_copy(writer: ResponseWriter, chat: Chat, message: Message, open_
         cleanup.pop_all()
     sink = UIMessageSink(producer, partial(writer.report_failure, copy.path), is_copy=True)
     writing = writer.start_writing(copy.path, copy_id, open_source, sink)
-    chat.meter.hold_until_done(writing)
+    chat.meter.start_answer(writing)
     return copy
 
 

@@ -11,7 +11,7 @@ A response has a stream of its own because the official transport reads a stream
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
 from typing import NamedTuple
 from uuid import uuid4
@@ -34,7 +34,8 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
 )
 from durable_streams_client.streams.producer import Producer
-from durable_streams_client.types import START, Page
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import START, Offset, Page
 
 MAX_COPIED_BYTES = 256 * 1024
 """The size of the largest result that is copied to the log. A larger one might not fit into an append."""
@@ -202,11 +203,19 @@ class ChatLog:
         with contextlib.suppress(DurableStreamError):
             await self.chat.child(response_id).delete(timeout_s=OPTIONAL_TIMEOUT_S)
 
+    async def _read_pages(self, stream: Stream, offset: Offset) -> AsyncIterator[Page]:
+        while True:
+            page = await self.chat.meter.read(stream, offset)
+            yield page
+            if page.up_to_date or page.closed:
+                return
+            offset = page.next_offset
+
     async def _read_records(self) -> bool:
         """Apply the new records, and return whether there were any."""
         previous_tail = self._tail
         with contextlib.suppress(StreamNotFoundError):
-            async for page in self.chat.meter.read_pages(self.chat.stream, self._tail):
+            async for page in self._read_pages(self.chat.stream, self._tail):
                 for record in await self.chat.meter.to_thread(page.json):
                     require_supported_format(record)
                     if self.transcript.retains_result(record):
@@ -227,7 +236,7 @@ class ChatLog:
 
         exists = True
         try:
-            async for page in self.chat.meter.read_pages(self.chat.child(self.transcript.response_ids[-1]), START):
+            async for page in self._read_pages(self.chat.child(self.transcript.response_ids[-1]), START):
                 await self.chat.meter.to_thread(feed, page)
         except StreamNotFoundError:
             builder.feed([], is_last=True)

@@ -23,7 +23,7 @@ from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunks, rep
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, UserLimitError, to_error_response
 from durable_streams_client.ai.chats.routes import RouteContext, Routes, find_route
 from durable_streams_client.ai.chats.store import Chat, ChatStore, ChatSummary
-from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits, MeteredResponse
+from durable_streams_client.ai.chats.user_limits import ChatLimits, Meter, MeteredResponse, UserLimits
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
@@ -51,6 +51,7 @@ class ChatBackend:
         *,
         prefix: str | None = None,
         ttl_s: int | None = None,
+        limits: ChatLimits | None = None,
         flush_interval_s: float = FLUSH_INTERVAL_S,
         drain_timeout_s: float = DRAIN_TIMEOUT_S,
         lease_duration_s: float = LEASE_DURATION_S,
@@ -63,6 +64,7 @@ class ChatBackend:
             prefix: A chat's stream is ``tenants/TENANT/PREFIX/CHAT_ID``. Defaults to ``chats`` for ``AiSdkChats``,
                 and to ``sessions`` for ``TanStackChats``, as in TypeScript.
             ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
+            limits: The limits of each user, if they differ from the defaults.
             flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
                 token and all chunks other than deltas are sent at once. With 0, every delta is.
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
@@ -75,7 +77,7 @@ class ChatBackend:
         self._writer = ResponseWriter(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
         self._store = ChatStore(client, prefix or self._default_prefix, ttl_s)
         self._ttl_s = ttl_s
-        self._limits = ChatLimits()
+        self._limits = UserLimits(limits or ChatLimits())
         self._watcher = ChatWatcher(client)
         self._polls: set[asyncio.Timeout] = set()
 
@@ -116,7 +118,7 @@ class ChatBackend:
         Raises:
             DurableStreamError: The streams could not be listed.
         """
-        return await self._store.list_chats(tenant)
+        return await self._store.list_chats(tenant, Meter())
 
     def stream_path(self, chat_id: str, *, tenant: str) -> str:
         """Return the path of a chat's stream, without percent-encoding.
@@ -143,11 +145,10 @@ class ChatBackend:
 
     async def _serve(self, request: Request, routes: Routes, user: str | None, tenant: str | OwnTenant) -> Response:
         try:
-            route, params = find_route(routes, request)
+            pattern, params = find_route(routes, request)
             tenant, user = _validate_login(tenant, user)
-            cost_s = READ_COST_S if request.method == "GET" else WRITE_COST_S
-            async with self._limits.admit(tenant, user, cost_s) as meter:
-                return await route(RouteContext(request, params, tenant, user, meter))
+            async with self._limits.admit(tenant, user, is_stop="/stop" in pattern) as meter:
+                return await routes[pattern](RouteContext(request, params, tenant, user, meter))
         except (RequestError, UserLimitError, DurableStreamError) as error:
             return to_error_response(error)
 
@@ -188,10 +189,8 @@ class ChatBackend:
                 while True:
                     if response := await self._read_changed_list(context):
                         return response
-                    await context.meter.unload()
-                    with context.meter.idle():
-                        await waiter.wait()
-                    await context.meter.charge_read()
+                    await context.meter.wait_for_change(waiter.wait())
+                    await context.meter.throttle()
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
     async def _read_changed_list(self, context: RouteContext) -> Response | None:
@@ -203,9 +202,8 @@ class ChatBackend:
                 "isGenerating": chat["is_generating"],
                 "updatedAtMs": chat["updated_at_ms"],
             }
-            for chat in await self._store.list_chats(context.tenant)
+            for chat in await self._store.list_chats(context.tenant, context.meter)
         )
-        await context.meter.charge_memory(chats)
         version = hashlib.sha256(chats).hexdigest()
         if version == context.query("after"):
             return None

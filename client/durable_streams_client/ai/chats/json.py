@@ -36,11 +36,10 @@ async def read_json_object(request: Request, meter: RequestMeter) -> dict[str, A
             if len(data) + len(piece) > MAX_CHAT_BYTES:
                 text = f"The request exceeds {MAX_CHAT_BYTES // 2**20} MiB."
                 raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            meter.add_upload(piece)
+            meter.add_memory(piece)
             data += piece
     except ClientDisconnect:
         raise RequestError("the connection was closed during the upload") from None
-    await meter.finish_upload()
     return await meter.to_thread(_parse_object, data)
 
 

@@ -32,22 +32,22 @@ Routes = Mapping[str, Route]
 """Routes by pattern, such as ``POST /:id/stop``."""
 
 
-def find_route(routes: Routes, request: Request) -> tuple[Route, dict[str, str]]:
-    """Return the route of a request, and its parameters.
+def find_route(routes: Routes, request: Request) -> tuple[str, dict[str, str]]:
+    """Return the pattern of a request's route, and its parameters.
 
     Raises:
         RequestError: No route matches.
         TypeError: The application's route has no parameter ``path``.
     """
     segments = _split_path(request)
-    for pattern, route in routes.items():
+    for pattern in routes:
         method, _, path = pattern.partition(" /")
         names = path.split("/") if path else []
         if method != request.method or len(names) != len(segments):
             continue
         pairs = list(zip(names, segments, strict=True))
         if all(segment == name or (name.startswith(":") and segment) for name, segment in pairs):
-            return route, {name[1:]: _decode_segment(segment) for name, segment in pairs if name.startswith(":")}
+            return pattern, {name[1:]: _decode_segment(segment) for name, segment in pairs if name.startswith(":")}
     text = f"the chat handler has no route {request.method} /{'/'.join(segments)}; it serves {', '.join(routes)}"
     raise RequestError(text, HTTPStatus.NOT_FOUND)
 

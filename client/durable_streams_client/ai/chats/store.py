@@ -135,10 +135,14 @@ class ChatStore:
         path = self.prefix_of(tenant) + escape_segment(chat_id)
         return Chat(self._client, chat_id, path, self._ttl_s, meter or Meter())
 
-    async def list_chats(self, tenant: str) -> list[ChatSummary]:
+    async def list_chats(self, tenant: str, meter: Meter) -> list[ChatSummary]:
         """Return the chats of a tenant that have messages, starting with the one that changed last."""
         prefix = self.prefix_of(tenant)
-        streams = {listed.path.removeprefix(prefix): listed async for listed in self._client.list(prefix)}
+
+        async def read() -> dict[str, ListedStream]:
+            return {listed.path.removeprefix(prefix): listed async for listed in self._client.list(prefix)}
+
+        streams = await meter.load(read, lambda result: (listed.metadata_json.encode() for listed in result.values()))
         started_at_ms = {
             name.partition("/-/")[0]: listed.created_at_ms
             for name, listed in streams.items()

@@ -1,13 +1,13 @@
-"""The limits on the requests of one user's pages to a chat backend, in one process.
+"""The limits on what one user's requests take from the backend's process, and from its allowance at the cluster.
 
-``docs/reference/limits.md`` has the rules, which the TypeScript backends share. In addition, a user occupies one thread
-at a time, because all users share the queue of the event loop's executor.
+A process works on one request of each user at a time. ``docs/reference/limits.md`` has the rules.
 """
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
@@ -16,6 +16,7 @@ from starlette.types import Receive, Scope, Send
 
 from durable_streams_client.ai.chats.download import send_in_parts
 from durable_streams_client.ai.chats.errors import UserLimitError
+from durable_streams_client.ai.chats.turn import SLOW_READ_S, Turn
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import START, Offset, Page
@@ -23,260 +24,193 @@ from durable_streams_client.types import START, Offset, Page
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MAX_OPEN_REQUESTS = 100
-MAX_ANSWERS = 32
+REQUEST_INTERVAL_S = 0.02
+BURST_S = 10.0
+STORED_UNIT_BYTES = 20_000
+"""Each started unit of this size that a request stores counts as a further request."""
 ANSWERS_PER_TICK = 4
 """This many answers of a user append at every flush tick, as many again at every second tick, and so on."""
-READ_COST_S = 0.02
-WRITE_COST_S = 0.05
-STORED_BYTE_COST_S = 1e-6
-LOAD_COST_FACTOR = 4
-"""A large request costs this multiple of its work, which limits a user to a quarter of the process's time."""
-BURST_S = 10.0
-VALUE_BYTES = 32
-"""The estimated memory of a parsed JSON value, in addition to its text."""
-LARGE_REQUEST_BYTES = 256 * 1024
-"""The estimated memory above which a request needs its user's permit, and one of the process's."""
+LARGE_REQUEST_BYTES = 1024 * 1024
 MAX_LARGE_LOADS = 4
-"""The number of the process's permits."""
-MAX_UNPARSED_PAGES = 16
-"""The number of one user's requests that may read a page, or hold one while they wait for the permits."""
-MAX_USER_BYTES = 256 * 1024 * 1024
-"""The estimated memory of a user's requests above which a further large request is rejected."""
+"""The number of large requests that can have their turns at once."""
+VALUE_BYTES = 32
+"""The memory of a parsed JSON value, in addition to its text."""
+COPY_COUNT = 4
+"""The number of copies of its JSON that a request holds."""
 
 
-def estimate_json_bytes(data: bytes) -> int:
-    """Estimate the memory that JSON text takes once it is parsed."""
-    return len(data) + VALUE_BYTES * sum(map(data.count, b",[{"))
+@dataclass(frozen=True, kw_only=True)
+class ChatLimits:
+    """The limits of each user in one process. A request that exceeds one gets status 429.
+
+    Attributes:
+        max_open_requests: Requests that are being served or sent, except waiting polls.
+        max_answers: Answers in flight.
+        max_bytes: The estimated memory of the requests and answers.
+    """
+
+    max_open_requests: int = 100
+    max_answers: int = 32
+    max_bytes: int = 512 * 1024 * 1024
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if a limit is below 1."""
+        if min(self.max_open_requests, self.max_answers, self.max_bytes) < 1:
+            raise ValueError(f"each limit must be at least 1, got {self}")
 
 
-class RateLimiter:
-    """A rate limit that delays excess requests, with the generic cell rate algorithm (ITU-T I.371)."""
-
-    def __init__(self) -> None:
-        self._paid_at_s = 0.0
-
-    @property
-    def debt_s(self) -> float:
-        """The time until the whole burst is available again."""
-        return max(0.0, self._paid_at_s - loop_time())
-
-    def charge(self, cost_s: float) -> None:
-        """Charge a cost, up to the burst, so that one request alone never waits."""
-        self._paid_at_s = max(self._paid_at_s, loop_time()) + min(cost_s, BURST_S)
-
-    async def throttle(self, cost_s: float) -> None:
-        """Charge a cost, and wait for the part of the debt that exceeds the burst."""
-        self.charge(cost_s)
-        if self.debt_s > BURST_S:
-            await asyncio.sleep(self.debt_s - BURST_S)
+def estimate_memory(data: bytes) -> int:
+    """Estimate the bytes that a request needs for JSON text."""
+    return COPY_COUNT * (len(data) + VALUE_BYTES * sum(map(data.count, b",[{")))
 
 
-class ChatUsage:
-    """The resources that one user's requests hold, and their rate."""
+class Usage:
+    """The resources that all requests of one user share."""
 
     def __init__(self) -> None:
         self.request_count = 0
         self.answer_count = 0
         self.size_bytes = 0
-        self.permit = asyncio.Lock()
-        self.thread_lock = asyncio.Lock()
-        self.unparsed_pages = asyncio.Semaphore(MAX_UNPARSED_PAGES)
-        self.rate = RateLimiter()
-        self.load_rate = RateLimiter()
-        """The limit on large requests. It is separate, so that a user can always open, stop and delete other chats."""
+        self.refilled_at_s = 0.0
+        """The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371)."""
+        self.queue = asyncio.Semaphore(1)
+        self.stop_queue = asyncio.Semaphore(1)
+        """A stop waits for no other request. It may have to read its chat, so stops take turns among themselves."""
 
 
 class Meter:
-    """The reads, writes and computations of one operation on a chat.
+    """The reads, writes and computations of one operation. This class, for the backend's own work, has no limits."""
 
-    This base class charges no user. The methods that the application calls for itself use it.
-    """
-
-    def __init__(self, thread_lock: asyncio.Lock | None = None) -> None:
-        self._thread_lock = thread_lock or asyncio.Lock()
-        self.ticks_per_append = 1
-        """The number of flush ticks between two appends of the operation's answer."""
-
-    def for_background(self) -> "Meter":
-        """Return a meter for work that outlasts the operation. It shares only the user's thread."""
-        return Meter(self._thread_lock)
+    ticks_per_append = 1
+    """The number of flush ticks between two appends of the operation's answer."""
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function in a thread, after the user's earlier calls."""
-        async with self._thread_lock:
-            return await asyncio.to_thread(function, *args, **kwargs)
+        """Call a function in a thread."""
+        return await asyncio.to_thread(function, *args, **kwargs)
 
-    async def read(
-        self, stream: Stream, offset: Offset = START, *, tail: int | None = None, limit: int | None = None
-    ) -> Page:
-        """Read a page that the caller will parse."""
-        return await stream.read(offset, tail=tail, limit=limit)
+    async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
+        """Read from the cluster. ``list_json`` returns the pieces of JSON text that the result holds."""
+        return await read()
 
-    async def read_pages(self, stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
-        """Call ``read`` for each page from ``offset`` to the tail."""
-        while True:
-            page = await self.read(stream, offset)
-            yield page
-            if page.up_to_date or page.closed:
-                return
-            offset = page.next_offset
+    async def read(self, stream: Stream, offset: Offset = START, **options: Any) -> Page:
+        """Read a page that the caller will parse, with the options of ``Stream.read``."""
+        return await self.load(lambda: stream.read(offset, **options), lambda page: page.bodies)
 
     async def begin_write(self, size_bytes: int) -> None:
         """Wait until the operation may store this many bytes."""
 
-    def hold_until_done(self, writing: "asyncio.Task[Any]") -> None:
-        """Keep the operation's resources charged until the task that writes its answer has ended."""
+    def start_answer(self, writing: "asyncio.Task[Any]") -> None:
+        """Count the reserved answer and the operation's memory until a task has ended."""
 
 
 class RequestMeter(Meter):
-    """The meter of a page's request, which charges the page's user."""
+    """The resources of a page's request, from its admission until both its response and its answer have ended."""
 
-    def __init__(self, usage: ChatUsage, process_permits: asyncio.Semaphore) -> None:
-        super().__init__(usage.thread_lock)
+    def __init__(self, usage: Usage, limits: ChatLimits, large_loads: asyncio.Semaphore | None) -> None:
+        """``large_loads`` is the queue that all users share. A stop has none, and is not refused for its size."""
         self._usage = usage
-        self._process_permits = process_permits
-        self._permits = AsyncExitStack()
-        self._needs_permits = True
-        self._needs_process_permit = False
-        self._work_started_at_s = 0.0
-        """The time at which the request got its user's permit, plus the time for which it has waited since."""
-        self._is_writing = False
+        self._limits = limits
+        self._large_loads = large_loads
+        self._turn = Turn()
+        self._is_queued = True
+        """Whether the request still takes turns. The sending of its response does not."""
+        self._may_reject = large_loads is not None
+        """Status 429 tells the page that its request had no effect."""
         self._answer = ExitStack()
         self._size_bytes = 0
         self._holder_count = 0
-        """The number of holders: the handler, the response and the answer. The memory is charged while any remains."""
+        """The number of holders: the handler, the response and the answer. The memory counts while any remains."""
 
-    async def charge_read(self) -> None:
-        """Wait until the user's rate allows one more read."""
-        await self._usage.rate.throttle(READ_COST_S)
+    @contextmanager
+    def run_handler(self) -> Iterator[None]:
+        """Count the request during its handler. Then release an answer that has not started."""
+        with self.hold_request(), self._answer:
+            try:
+                yield
+            finally:
+                self._is_queued = False
 
-    def add_upload(self, data: bytes) -> None:
-        """Charge a piece of the request's body. An upload holds no permit, because it can stall."""
-        size_bytes = estimate_json_bytes(data)
-        if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES:
-            self._require_memory()
-        self._size_bytes += size_bytes
-        self._usage.size_bytes += size_bytes
-
-    async def finish_upload(self) -> None:
-        """Wait until the request may parse its body. Raises UserLimitError."""
-        await self._grow(0)
-
-    async def charge_memory(self, data: bytes) -> None:
-        """Charge JSON that the request holds, but has not read with ``read``. Raises UserLimitError."""
-        await self._grow(estimate_json_bytes(data))
-
-    async def read(
-        self, stream: Stream, offset: Offset = START, *, tail: int | None = None, limit: int | None = None
-    ) -> Page:
-        """Read a page, and wait until the request may parse it. Raises UserLimitError."""
-        async with AsyncExitStack() as held:
-            if self._needs_permits:  # Otherwise, the holders of the semaphore may be waiting for this request.
-                await held.enter_async_context(self._usage.unparsed_pages)
-            with self._exclude_from_work():
-                page = await super().read(stream, offset, tail=tail, limit=limit)
-            await self._grow(sum(map(estimate_json_bytes, page.bodies)))
-            # Only now has the shard responded. An unavailable one must not delay other users.
-            if self._needs_process_permit:
-                self._needs_process_permit = False
-                with self._exclude_from_work():
-                    await self._permits.enter_async_context(self._process_permits)
-        return page
+    async def throttle(self, count: int = 1) -> None:
+        """Wait until the user's rate allows this many requests. One request alone never waits."""
+        usage = self._usage
+        usage.refilled_at_s = max(usage.refilled_at_s, loop_time()) + min(count * REQUEST_INTERVAL_S, BURST_S)
+        if (delay_s := usage.refilled_at_s - loop_time() - BURST_S) > 0:
+            await asyncio.sleep(delay_s)
 
     async def begin_write(self, size_bytes: int) -> None:
-        """Wait until the user's rate allows the request to store this many bytes. A retry is not charged again.
+        """Wait until the user's rate allows the request to store this many bytes."""
+        self._may_reject = False
+        await self.throttle(math.ceil(size_bytes / STORED_UNIT_BYTES))
 
-        No later read is rejected, because status 429 tells the page that its request had no effect.
-        """
-        if not self._is_writing:
-            self._is_writing = True
-            await self._usage.rate.throttle(size_bytes * STORED_BYTE_COST_S)
+    async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function in a thread, in the request's turn."""
+        async with self._turn.hold(self._list_queues()):
+            return await asyncio.to_thread(function, *args, **kwargs)
 
-    def reserve_answer(self) -> None:
-        """Count an answer until the handler returns, unless it calls ``hold_until_done``. Raises UserLimitError."""
-        if self._usage.answer_count >= MAX_ANSWERS:
-            raise UserLimitError(f"You have {MAX_ANSWERS} answers in progress. Stop one, or wait for it to end.")
-        self._answer.enter_context(self._hold_answer())
-        self.ticks_per_append = math.ceil(self._usage.answer_count / ANSWERS_PER_TICK)
+    async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
+        """Read from the cluster in the request's turn, and count the result's memory. Raises UserLimitError."""
+        async with self._turn.hold(self._list_queues(), SLOW_READ_S):
+            result = await read()
+        for data in list_json(result):
+            self.add_memory(data)
+        return result
 
-    def hold_until_done(self, writing: "asyncio.Task[Any]") -> None:
-        """Keep the reserved answer and the request's memory charged until a task has ended."""
-        answer = self._answer.pop_all()
-        writing.add_done_callback(lambda _: answer.close())
+    def add_memory(self, data: bytes) -> None:
+        """Count JSON that the request holds. Raise UserLimitError if it is large, and the user holds too much."""
+        other_bytes = self._usage.size_bytes - self._size_bytes
+        self._set_memory(self._size_bytes + estimate_memory(data))
+        if self._may_reject and self._size_bytes > LARGE_REQUEST_BYTES and other_bytes > self._limits.max_bytes:
+            raise UserLimitError("Too many large chats are in use at once. Try again.")
+
+    async def wait_for_change(self, change: Awaitable[T]) -> T:
+        """Wait without counting as an open request. The caller must have discarded what it has loaded."""
+        self._set_memory(0)
+        with self.count_as_open(-1):
+            return await change
+
+    @contextmanager
+    def count_as_open(self, count: int = 1) -> Iterator[None]:
+        """Add to the user's open requests during the block."""
+        self._usage.request_count += count
+        try:
+            yield
+        finally:
+            self._usage.request_count -= count
 
     @contextmanager
     def hold_request(self) -> Iterator[None]:
-        """Count the request as open, and charge its memory, during the block."""
-        self._usage.request_count += 1
-        try:
-            with self._hold_memory():
-                yield
-        finally:
-            self._usage.request_count -= 1
-
-    @contextmanager
-    def idle(self) -> Iterator[None]:
-        """Do not count a poll as open during the block, so that idle tabs cannot block loads. The rate bounds them."""
-        self._usage.request_count -= 1
-        try:
+        """Count the request as open, and count its memory, during the block."""
+        with self.count_as_open(), self._hold_memory():
             yield
-        finally:
-            self._usage.request_count += 1
 
-    async def unload(self) -> None:
-        """Release the memory and the permits of a request that has discarded what it has read."""
-        self._usage.size_bytes -= self._size_bytes
-        self._size_bytes = 0
-        self._needs_permits = True
-        await self._permits.aclose()
-
-    async def finish_loading(self) -> None:
-        """Release the permits, so that a slow callback or write delays no other load. The memory stays charged."""
-        self._needs_permits = False
-        self._needs_process_permit = False
-        await self._permits.aclose()
-
-    async def end_handler(self) -> None:
-        """Release the permits, and an answer that has not started."""
-        self._answer.close()
-        await self._permits.aclose()
-
-    async def _grow(self, size_bytes: int) -> None:
-        if self._size_bytes + size_bytes > LARGE_REQUEST_BYTES and self._needs_permits:
-            await self._permits.enter_async_context(self._usage.permit)
-            await self._usage.load_rate.throttle(0)
-            self._require_memory()
-            self._needs_process_permit = True
-            self._work_started_at_s = loop_time()
-            self._permits.callback(self._charge_work)
-            self._needs_permits = False
-        self._size_bytes += size_bytes
-        self._usage.size_bytes += size_bytes
-
-    def _require_memory(self) -> None:
-        if self._usage.size_bytes - self._size_bytes > MAX_USER_BYTES and not self._is_writing:
-            raise UserLimitError("Too many large chats are in use at once. Try again.")
-
-    @contextmanager
-    def _exclude_from_work(self) -> Iterator[None]:
-        started_at_s = loop_time()
-        try:
-            yield
-        finally:
-            self._work_started_at_s += loop_time() - started_at_s
-
-    def _charge_work(self) -> None:
-        self._usage.load_rate.charge(LOAD_COST_FACTOR * (loop_time() - self._work_started_at_s))
-
-    @contextmanager
-    def _hold_answer(self) -> Iterator[None]:
+    def reserve_answer(self) -> None:
+        """Count the answer that the request is about to start, or raise UserLimitError if the user has too many."""
+        max_answers = self._limits.max_answers
+        if self._usage.answer_count >= max_answers:
+            raise UserLimitError(f"You have {max_answers} answers in progress. Stop one, or wait for it to end.")
         self._usage.answer_count += 1
-        try:
-            with self._hold_memory():
-                yield
-        finally:
-            self._usage.answer_count -= 1
+        self._answer.callback(self._end_answer)
+        self._answer.enter_context(self._hold_memory())
+        self.ticks_per_append = math.ceil(self._usage.answer_count / ANSWERS_PER_TICK)
+
+    def start_answer(self, writing: "asyncio.Task[Any]") -> None:
+        """Count the reserved answer and the request's memory until a task has ended."""
+        answer = self._answer.pop_all()
+        writing.add_done_callback(lambda _: answer.close())
+
+    def _end_answer(self) -> None:
+        self._usage.answer_count -= 1
+
+    def _list_queues(self) -> list[asyncio.Semaphore]:
+        if not self._is_queued:
+            return []
+        if self._large_loads is None:
+            return [self._usage.stop_queue]
+        return [self._usage.queue, self._large_loads] if self._size_bytes > LARGE_REQUEST_BYTES else [self._usage.queue]
+
+    def _set_memory(self, size_bytes: int) -> None:
+        self._usage.size_bytes += size_bytes - self._size_bytes
+        self._size_bytes = size_bytes
 
     @contextmanager
     def _hold_memory(self) -> Iterator[None]:
@@ -291,33 +225,33 @@ class RequestMeter(Meter):
                 self._usage.size_bytes -= self._size_bytes
 
 
-class ChatLimits:
-    """The usage of each active user of a backend."""
+class UserLimits:
+    """The usage of each recent user of one backend."""
 
-    def __init__(self) -> None:
-        self._usages: WeakValueDictionary[tuple[str, str], ChatUsage] = WeakValueDictionary()
-        self._permits = asyncio.Semaphore(MAX_LARGE_LOADS)
+    def __init__(self, limits: ChatLimits) -> None:
+        self._limits = limits
+        self._usages: WeakValueDictionary[tuple[str, str], Usage] = WeakValueDictionary()
+        self._large_loads = asyncio.Semaphore(MAX_LARGE_LOADS)
 
     @asynccontextmanager
-    async def admit(self, tenant: str, user: str, cost_s: float) -> AsyncIterator[RequestMeter]:
+    async def admit(self, tenant: str, user: str, *, is_stop: bool) -> AsyncIterator[RequestMeter]:
         """Run the block as the handler of a page's request, once the user's rate allows it. Raises UserLimitError."""
-        usage = self._usages.setdefault((tenant, user), ChatUsage())
-        if usage.request_count >= MAX_OPEN_REQUESTS:
-            raise UserLimitError(f"There are too many open requests; the limit is {MAX_OPEN_REQUESTS}. Try again.")
-        meter = RequestMeter(usage, self._permits)
-        with meter.hold_request():
-            try:
-                await usage.rate.throttle(cost_s)
+        usage = self._usages.setdefault((tenant, user), Usage())
+        max_count = self._limits.max_open_requests
+        if usage.request_count >= max_count:
+            raise UserLimitError(f"There are too many open requests; the limit is {max_count}. Try again.")
+        meter = RequestMeter(usage, self._limits, None if is_stop else self._large_loads)
+        try:
+            with meter.run_handler():
+                await meter.throttle()
                 yield meter
-            finally:
-                await meter.end_handler()
-                # The dictionary has only a weak reference. The timer keeps the debt while the user has no request.
-                debt_s = max(usage.rate.debt_s, usage.load_rate.debt_s)
-                asyncio.get_running_loop().call_later(debt_s, lambda: usage)
+        finally:
+            # The dictionary has only a weak reference. The timer keeps the rate while the user has no request.
+            asyncio.get_running_loop().call_later(usage.refilled_at_s - loop_time(), lambda: usage)
 
 
 class MeteredResponse(Response):
-    """A response whose request is charged again while it is sent. One that is never sent therefore holds nothing."""
+    """A response whose request counts again while it is sent. One that is never sent therefore holds nothing."""
 
     def __init__(
         self, meter: RequestMeter, content: bytes, status: int, headers: Mapping[str, str], media_type: str

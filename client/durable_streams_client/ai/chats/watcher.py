@@ -7,7 +7,7 @@ chat's metadata. An event is only a hint to read the chat. If one is lost, the p
 import asyncio
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from random import SystemRandom
 
 from durable_streams_client._internal.retry import Backoff
@@ -38,9 +38,11 @@ class Waiter:
         self._error = error
         self.wake()
 
-    async def wait(self) -> None:
-        """Wait until the chat may have changed since the previous call. Raises DurableStreamError."""
-        await self._is_woken.wait()
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until the chat may have changed since the previous call, or for a timeout. Raises DurableStreamError."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._is_woken.wait()
         self._is_woken.clear()
         if isinstance(self._error, PermissionDeniedError):
             text = f"cannot watch the chats for changes: the backend's token needs the scope list:{TENANTS_PREFIX}"

@@ -217,7 +217,6 @@ class TanStackChats(ChatBackend):
         body = await read_json_object(context.request, meter)
         parsed = await meter.to_thread(parse_request, body)
         log = await self._read_log(chat)
-        await meter.finish_loading()
         origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)
         check = _SendCheck(hooks.before_send, origin, meter)
 
@@ -277,12 +276,12 @@ class TanStackChats(ChatBackend):
         async def finalize() -> None:
             ended.set()
             if hooks.on_finish is not None or has_discarded_events or sink.has_discardable_events:
-                background = self._store.open(origin["tenant"], chat.id, chat.meter.for_background())
+                background = self._store.open(origin["tenant"], chat.id)
                 await _finalize(ChatLog(background, self._writer), response_id, hooks.on_finish, origin)
 
         call_model = partial(hooks.generate, GenerateContext(messages=messages, **origin))
         writing = self._writer.start_writing(chat.stream.path, response_id, call_model, sink, finalize)
-        chat.meter.hold_until_done(writing)
+        chat.meter.start_answer(writing)
         self._writer.run_in_background(mark_generating(self._writer, chat, response_id, ended), "generating marker")
         return previous_id
 
@@ -318,7 +317,6 @@ class TanStackChats(ChatBackend):
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
     async def _stop(self, context: RouteContext) -> Response:
-        await context.meter.begin_write(0)  # A stop frees memory, so the memory limit must not reject it.
         log = await self._read_log(self._open_chat(context))
         await log.stop(context.params["responseId"])
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)

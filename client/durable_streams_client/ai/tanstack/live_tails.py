@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 
+from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset, Page
@@ -16,7 +17,7 @@ MAX_BUFFERED_BYTES = 32 * 1024
 class LiveTail:
     """One live read, and its recent pages."""
 
-    def __init__(self, stream: Stream, offset: Offset) -> None:
+    def __init__(self, stream: Stream, offset: Offset, meter: RequestMeter) -> None:
         self._next_offset = offset
         self._pages: dict[Offset, Page] = {}
         """By start offset, oldest first."""
@@ -25,7 +26,7 @@ class LiveTail:
         self._error: DurableStreamError | None = None
         self._waiter_count = 0
         self._linger: asyncio.TimerHandle | None = None
-        self.task = asyncio.create_task(self._follow(stream))
+        self.task = asyncio.create_task(self._follow(stream, meter))
         self.task.add_done_callback(lambda _: self._changed.set())
 
     def has(self, offset: Offset) -> bool:
@@ -54,12 +55,13 @@ class LiveTail:
             return None
         return replace(pages[-1], bodies=tuple(body for page in pages for body in page.bodies))
 
-    async def _follow(self, stream: Stream) -> None:
+    async def _follow(self, stream: Stream, meter: RequestMeter) -> None:
         try:
-            async with stream.consume(self._next_offset) as consumer:
-                async for page in consumer:
-                    if page.next_offset != self._next_offset:
-                        self._add(page)
+            with meter.count_as_open():  # A waiting poll does not count, so this bounds the user's live reads.
+                async with stream.consume(self._next_offset) as consumer:
+                    async for page in consumer:
+                        if page.next_offset != self._next_offset:
+                            self._add(page)
         except DurableStreamError as error:
             self._error = error
 
@@ -84,7 +86,7 @@ class LiveTails:
         """Return the oldest live read that has an offset. The others then lose their polls, and end."""
         return next((tail for tail in self._tails.get(stream.path, ()) if tail.has(offset)), None)
 
-    def open(self, stream: Stream, offset: Offset) -> LiveTail:
+    def open(self, stream: Stream, offset: Offset, meter: RequestMeter) -> LiveTail:
         """Start a live read. The caller must read from it at once."""
 
         def forget(_: object) -> None:
@@ -92,7 +94,7 @@ class LiveTails:
             if not self._tails[stream.path]:
                 del self._tails[stream.path]
 
-        tail = LiveTail(stream, offset)
+        tail = LiveTail(stream, offset, meter)
         tail.task.add_done_callback(forget)
         self._tails.setdefault(stream.path, []).append(tail)
         return tail

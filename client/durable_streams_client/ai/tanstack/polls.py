@@ -1,8 +1,5 @@
 """The long polls with which pages of TanStack AI read the events of their chats."""
 
-import asyncio
-from contextlib import suppress
-
 from durable_streams_client.ai.chats.chunks import encode_chunks
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
@@ -40,10 +37,8 @@ class EventPoller:
                 offset = page.next_offset
                 ttl_s = page.ttl_s or self._ttl_s  # Over HTTP, a page has no TTL.
                 renewal_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else None
-                with meter.idle(), suppress(TimeoutError):
-                    async with asyncio.timeout(renewal_interval_s):
-                        await waiter.wait()
-                await meter.charge_read()
+                await meter.wait_for_change(waiter.wait(renewal_interval_s))
+                await meter.throttle()
 
     async def wait_for_append(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
         """Return the events after any offset. The polls of a chat share one live read."""
@@ -53,10 +48,10 @@ class EventPoller:
                 if _ends_poll(page):
                     return page
                 offset = page.next_offset
-            tail = self._tails.find(stream, offset) or self._tails.open(stream, offset)
-            if (buffered := await tail.read(offset)) is not None:
+            tail = self._tails.find(stream, offset) or self._tails.open(stream, offset, meter)
+            if (buffered := await meter.wait_for_change(tail.read(offset))) is not None:
                 return buffered
-            await meter.charge_read()
+            await meter.throttle()
 
     async def close(self) -> None:
         """End the live reads."""

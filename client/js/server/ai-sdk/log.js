@@ -61,8 +61,8 @@ export class ChatLog {
 
   /**
    * Store a new conversation atomically, after stopping the response in flight.
-   * @param {(id: string) => Message[]} change Takes the ID of the record, and returns the conversation. It is called
-   *   again whenever the chat has changed.
+   * @param {(id: string) => Message[] | Promise<Message[]>} change Takes the ID of the record, and returns the
+   *   conversation. It is called again whenever the chat has changed.
    * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
    *   it, the change is an update by the backend.
    * @returns {Promise<{messages: Message[], lease?: LeaseKeeper}>} The conversation that was stored, and the lease of
@@ -72,7 +72,7 @@ export class ChatLog {
     for (let attempt = 0; attempt < MAX_COMMIT_ATTEMPTS; attempt++) {
       const id = createId();
       // This comes first, so that a rejected request stops and creates nothing.
-      const messages = change(id);
+      const messages = await change(id);
       if (!response && isSame(messages, this.transcript.messages)) return { messages };
       const record = this.#encode(messages, id, !response);
       if (this.#tail === undefined) {
@@ -80,7 +80,7 @@ export class ChatLog {
       } else if (this.isStreaming) {
         await stopResponse(this.#store.cluster, childPath(this.#chat, this.transcript.newestId));
       } else if (response) {
-        await this.#chat.meter?.chargeAppend(record.length);
+        await this.#chat.meter?.beginWrite(record.length);
         const lease = new LeaseKeeper(this.#store.cluster, childPath(this.#chat, id));
         const isStored = await lease.renewDuring(async () => {
           // The lease starts before the log refers to the response, so that no crash leaves it open forever.

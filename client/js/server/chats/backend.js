@@ -1,19 +1,18 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
 import { sleep } from "../cluster.js";
-import { trackDownload } from "./download.js";
 import { RequestError, toErrorResponse } from "./errors.js";
 import { requireJsonContentType, respond } from "./json.js";
 import { Notification } from "./notification.js";
 import { ShareAuthority } from "./sharing.js";
 import { ChatStore, digest } from "./store.js";
 import { watchTermination } from "./termination.js";
-import { READ_COST_MS, UserLimits, WRITE_COST_MS } from "./user-limits.js";
+import { UserLimits } from "./user-limits.js";
 import { ChatWatcher } from "./watcher.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { Cluster } from "../cluster.js" */
 /** @import { MeteredChat } from "./store.js" */
-/** @import { RequestMeter } from "./user-limits.js" */
+/** @import { ChatLimits, RequestMeter } from "./user-limits.js" */
 
 const DEFAULT_LEASE_SECONDS = 5;
 const MIN_LEASE_SECONDS = 3;
@@ -48,6 +47,7 @@ const STOP_TIMEOUT_MS = 5000;
  *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
+ * @property {ChatLimits} [limits] Changes the limits of each user.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
  * @property {string} [prefix] A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
  * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
@@ -90,7 +90,7 @@ export class ChatBackend {
   #api;
   /** @type {ShareAuthority | undefined} */
   #shares;
-  #limits = new UserLimits();
+  #limits;
   #watcher;
   #chatPollTimeoutMs;
   #isClosing = false;
@@ -120,6 +120,7 @@ export class ChatBackend {
       throw new TypeError(`leaseSeconds must be at least ${MIN_LEASE_SECONDS}, got ${leaseSeconds}`);
     }
     this.#options = options;
+    this.#limits = new UserLimits(options.limits);
     this.#api = api.replace(/\/$/, "");
     const prefix = options.prefix ?? defaultPrefix;
     this.store = new ChatStore(cluster, prefix, options.ttlSeconds);
@@ -241,8 +242,8 @@ export class ChatBackend {
         for (;;) {
           const response = await check(signal);
           if (response) return response;
-          await meter.waitIdle(notification.wait(signal));
-          await meter.charge(READ_COST_MS);
+          await meter.waitForChange(notification.wait(signal));
+          await meter.throttle();
         }
       } finally {
         unsubscribe();
@@ -282,47 +283,24 @@ export class ChatBackend {
     if (!`${pathname}/`.startsWith(`${this.#api}/`)) {
       throw new RequestError(`${pathname} is not under ${this.#api}; set the option "api" of the chat handler`, 404);
     }
-    const { route, params } = findRoute(routes, request.method, pathname.slice(this.#api.length));
+    const { pattern, route, params } = findRoute(routes, request.method, pathname.slice(this.#api.length));
     const shares = this.#shares;
     if (shares && "shareId" in params) {
       const share = await shares.verify(params.shareId);
       const { tenant } = share.chat;
       // The visitors of all of an owner's links count as one user, so that more links give no more resources.
-      return this.#serveMetered(JSON.stringify([tenant]), request, (meter) => {
+      return this.#limits.serve(JSON.stringify([tenant]), false, (meter) => {
         const chat = { ...share.chat, isShared: true, meter };
-        const read = () =>
-          route({ request, query, params, tenant, user: "", meter, chat }).finally(() => meter.finishLoading());
+        const read = () => route({ request, query, params, tenant, user: "", meter, chat });
         return shares.serve(params.shareId, { ...share, chat }, read);
       });
     }
     const { tenant, user } = parseLogin(await this.#options.authenticate(request));
-    return this.#serveMetered(JSON.stringify([tenant, user]), request, (meter) => {
+    return this.#limits.serve(JSON.stringify([tenant, user]), pattern.includes("/stop"), (meter) => {
       const context = { request, query, params, tenant, user, meter };
       if (!("id" in params)) return route(/** @type {ChatContext} */ (context));
       return route({ ...context, chat: { ...this.store.open(tenant, params.id), meter } });
     });
-  }
-
-  /**
-   * Serve a request within the limits of a user.
-   * @param {string} name
-   * @param {Request} request
-   * @param {(meter: RequestMeter) => Promise<Response>} serve
-   */
-  async #serveMetered(name, request, serve) {
-    const meter = this.#limits.admit(name);
-    try {
-      await meter.charge(request.method === "GET" ? READ_COST_MS : WRITE_COST_MS);
-      const response = await serve(meter);
-      meter.finishLoading();
-      const isEventStream = response.headers.get("content-type") === "text/event-stream";
-      if ((meter.isLarge || isEventStream) && response.body) return trackDownload(response, () => meter.close());
-      meter.close();
-      return response;
-    } catch (error) {
-      meter.close();
-      throw error;
-    }
   }
 
   /**
@@ -406,11 +384,11 @@ function compile(pattern) {
  * @throws {RequestError} No route matches.
  */
 function findRoute(routes, method, path) {
-  for (const { expression, route } of routes) {
+  for (const { pattern, expression, route } of routes) {
     const match = expression.exec(`${method} ${path}`);
     if (!match) continue;
     const params = Object.entries(match.groups ?? {}).map(([name, segment]) => [name, decodeSegment(segment)]);
-    return { route, params: /** @type {Record<string, string>} */ (Object.fromEntries(params)) };
+    return { pattern, route, params: /** @type {Record<string, string>} */ (Object.fromEntries(params)) };
   }
   const known = routes.map(({ pattern }) => pattern).join(", ");
   throw new RequestError(`the chat handler has no route ${method} ${path || "/"}; it serves ${known}`, 404);

@@ -8,7 +8,7 @@ const STALL_TIMEOUT_MS = 60_000;
  * Return a copy of a response, and call `onEnd` once its body has been read or discarded. If the page reads no data
  * for a minute, the body fails.
  * @param {Response} response It must have a body.
- * @param {() => void} onEnd It can be called more than once.
+ * @param {() => void} onEnd
  */
 export function trackDownload(response, onEnd) {
   const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
@@ -16,11 +16,13 @@ export function trackDownload(response, onEnd) {
   let unsent = new Uint8Array();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let stallTimer;
+  let hasEnded = false;
 
   function end() {
     clearTimeout(stallTimer);
     unsent = new Uint8Array();
-    onEnd();
+    if (!hasEnded) onEnd();
+    hasEnded = true;
     reader.cancel().catch(() => {});
   }
 

@@ -41,14 +41,14 @@ export async function readJsonObject(request, meter) {
       sizeBytes += chunk.byteLength;
       if (sizeBytes > MAX_CHAT_BYTES)
         throw new RequestError(`The request exceeds ${MAX_CHAT_BYTES / 2 ** 20} MiB.`, 413);
-      meter.addUpload(chunk);
+      meter.addMemory(chunk);
       controller.enqueue(chunk);
     },
   });
   let body;
   try {
     const text = await new Response(request.body?.pipeThrough(limit)).text();
-    await meter.finishUpload();
+    await meter.takeTurn();
     validateValueCount(text);
     body = JSON.parse(text);
   } catch (error) {

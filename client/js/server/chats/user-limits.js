@@ -1,107 +1,102 @@
 // The limits on what one user's requests take from the backend's process, and from its allowance at the cluster.
-// docs/reference/limits.md specifies them.
+// A process works on one request of each user at a time. docs/reference/limits.md has the rules.
 import { sleep } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
+import { trackDownload } from "./download.js";
 import { RequestError } from "./errors.js";
 import { Semaphore } from "./semaphore.js";
 import { digest } from "./store.js";
-
-export const READ_COST_MS = 20;
-export const WRITE_COST_MS = 50;
-export const STORED_BYTES_PER_MS = 1000;
-/** A large request costs this multiple of its work, which limits a user to a quarter of the process's time. */
-const LOAD_COST_FACTOR = 4;
-const BURST_MS = 10_000;
-const MAX_OPEN_REQUESTS = 100;
-const MAX_ANSWERS = 32;
-/** This many answers of a user append at every flush tick, as many again at every second tick, and so on. */
-const ANSWERS_PER_TICK = 4;
-/** The memory above which a request needs permits. */
-const LARGE_REQUEST_BYTES = 256 * 1024;
-const MAX_LARGE_LOADS = 4;
-const MAX_USER_BYTES = 256 * 2 ** 20;
-/** The limit on a user's concurrent reads without a permit. Each one can return an append of the maximum size. */
-const MAX_SMALL_READS = 16;
-/** The approximate memory of a parsed JSON value, in addition to its text. */
-const VALUE_BYTES = 32;
-const VALUE_STARTS = encodeUtf8(",[{");
+import { Turn } from "./turn.js";
 
 /**
- * Return the approximate memory of JSON once it is parsed, in bytes.
- * @param {Uint8Array} json
+ * @typedef {object} ChatLimits The limits of each user in one process. A request that exceeds one gets status 429.
+ * @property {number} [maxOpenRequests] Requests that are being served or sent, except waiting polls. The default is 100.
+ * @property {number} [maxAnswers] Answers in flight. The default is 32.
+ * @property {number} [maxBytes] The estimated memory of the requests and answers. The default is 512 MiB.
  */
+
+const DEFAULT_LIMITS = { maxOpenRequests: 100, maxAnswers: 32, maxBytes: 512 * 2 ** 20 };
+const REQUEST_INTERVAL_MS = 20;
+const BURST_MS = 10_000;
+/** Each started unit of this size that a request stores counts as a further request. */
+const STORED_UNIT_BYTES = 20_000;
+/** This many answers of a user append at every flush tick, as many again at every second tick, and so on. */
+const ANSWERS_PER_TICK = 4;
+const LARGE_REQUEST_BYTES = 2 ** 20;
+/** The number of large requests that can have their turns at once. */
+const MAX_LARGE_LOADS = 4;
+const VALUE_STARTS = encodeUtf8(",[{");
+/** A parsed JSON value takes this much memory in addition to its text, and a request holds several copies of it. */
+const VALUE_BYTES = 32;
+const COPY_COUNT = 4;
+
+/** @param {Uint8Array} json */
 export function estimateMemory(json) {
   let valueCount = 0;
   for (const byte of VALUE_STARTS) {
     for (let index = json.indexOf(byte); index >= 0; index = json.indexOf(byte, index + 1)) valueCount++;
   }
-  return json.length + valueCount * VALUE_BYTES;
-}
-
-/** A rate limit that delays excess requests, with the generic cell rate algorithm (ITU-T I.371). */
-export class RateLimiter {
-  /** The time at which the whole burst is available again. */
-  refilledAtMs = 0;
-
-  /**
-   * Charge a request, and return how long it must wait, in milliseconds. One request alone never waits.
-   * @param {number} costMs
-   * @param {number} nowMs
-   */
-  charge(costMs, nowMs) {
-    this.refilledAtMs = Math.max(this.refilledAtMs, nowMs) + Math.min(costMs, BURST_MS);
-    return Math.max(0, this.refilledAtMs - nowMs - BURST_MS);
-  }
+  return COPY_COUNT * (json.length + valueCount * VALUE_BYTES);
 }
 
 /** The resources that all requests of one user share. */
 class Usage {
+  meters = 0;
   openRequests = 0;
-  idlePolls = 0;
   answers = 0;
   memoryBytes = 0;
-  rate = new RateLimiter();
-  /** It delays only large requests, so that a user can always open, stop and delete other chats. */
-  loadRate = new RateLimiter();
-  smallReads = new Semaphore(MAX_SMALL_READS);
-  largeRequests = new Semaphore(1);
+  /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
+  refilledAtMs = 0;
+  queue = new Semaphore(1);
+  /** A stop does not wait for other requests. It may have to read its chat, so stops take turns among themselves. */
+  stopQueue = new Semaphore(1);
 
-  /** @param {string} name */
+  /** @param {string} name Its digest fits the length limit and the character set of `Stream-User`. */
   constructor(name) {
-    /** The value of `Stream-User`. A digest fits the header's length limit and its character set. */
     this.delegatedName = digest(name);
   }
 }
 
 /** The usage of each recent user of one handler. */
 export class UserLimits {
+  #limits;
   /** @type {Map<string, Usage>} */
   #usages = new Map();
   #largeLoads = new Semaphore(MAX_LARGE_LOADS);
   #nextEvictionMs = 0;
 
+  /** @param {ChatLimits} [limits] */
+  constructor(limits) {
+    this.#limits = { ...DEFAULT_LIMITS, ...limits };
+    for (const [name, value] of Object.entries(this.#limits)) {
+      if (name in DEFAULT_LIMITS && value >= 1) continue;
+      throw new TypeError(`"limits" can set ${Object.keys(DEFAULT_LIMITS)} to at least 1, got ${name}: ${value}`);
+    }
+  }
+
   /**
-   * Count a new request. The caller must close the result.
+   * Serve a request within the limits of a user. It is open until its page has received the response.
    * @param {string} name
-   * @throws {RequestError} The user has too many open requests.
+   * @param {boolean} isStop
+   * @param {(meter: RequestMeter) => Promise<Response>} serve
    */
-  admit(name) {
+  async serve(name, isStop, serve) {
     this.#evictUnused();
     const usage = this.#usages.get(name) ?? new Usage(name);
     this.#usages.set(name, usage);
-    if (usage.openRequests - usage.idlePolls >= MAX_OPEN_REQUESTS) {
-      throw new RequestError(`There are too many open requests; the limit is ${MAX_OPEN_REQUESTS}. Try again.`, 429);
+    const { maxOpenRequests } = this.#limits;
+    if (usage.openRequests >= maxOpenRequests) {
+      throw new RequestError(`There are too many open requests; the limit is ${maxOpenRequests}. Try again.`, 429);
     }
-    return new RequestMeter(usage, this.#largeLoads);
+    return new RequestMeter(usage, this.#limits, isStop ? undefined : this.#largeLoads).run(serve);
   }
 
   #evictUnused() {
     const nowMs = performance.now();
     if (nowMs < this.#nextEvictionMs) return;
     this.#nextEvictionMs = nowMs + BURST_MS;
-    for (const [name, { openRequests, answers, rate, loadRate }] of this.#usages) {
-      const isRefilled = Math.max(rate.refilledAtMs, loadRate.refilledAtMs) <= nowMs;
-      if (openRequests === 0 && answers === 0 && isRefilled) this.#usages.delete(name);
+    for (const [name, { meters, openRequests, refilledAtMs }] of this.#usages) {
+      if (meters === 0 && openRequests === 0 && refilledAtMs <= nowMs) this.#usages.delete(name);
     }
   }
 }
@@ -111,29 +106,46 @@ export class RequestMeter {
   /** The number of flush ticks between two appends of the request's answer. */
   ticksPerAppend = 1;
   #usage;
+  #limits;
   #largeLoads;
+  #turn = new Turn();
   #memoryBytes = 0;
-  /** @type {number | undefined} When a large request last stopped waiting for its page or for the cluster. */
-  #workStartedAtMs;
-  #hasUserPermit = false;
-  #hasSharedPermit = false;
-  /** @type {"loading" | "loaded" | "closed"} */
-  #state = "loading";
-  /** @type {"none" | "reserved" | "running"} */
-  #answer = "none";
+  /** Whether the request still takes turns. Its answer and the sending of its response do not. */
+  #isQueued = true;
+  /** Status 429 tells the page that its request had no effect. */
+  #mayReject;
+  #hasReservedAnswer = false;
+  /** @type {Promise<unknown> | undefined} */
+  #writing;
 
   /**
    * @param {Usage} usage
-   * @param {Semaphore} largeLoads The permits that all users share.
+   * @param {Required<ChatLimits>} limits
+   * @param {Semaphore} [largeLoads] The queue that all users share. A stop has none, and is not refused for its size.
    */
-  constructor(usage, largeLoads) {
+  constructor(usage, limits, largeLoads) {
     this.#usage = usage;
+    this.#limits = limits;
     this.#largeLoads = largeLoads;
-    usage.openRequests++;
+    this.#mayReject = Boolean(largeLoads);
   }
 
-  get isLarge() {
-    return this.#memoryBytes > LARGE_REQUEST_BYTES;
+  /** @param {(meter: RequestMeter) => Promise<Response>} serve */
+  async run(serve) {
+    this.#usage.meters++;
+    this.#usage.openRequests++;
+    let download;
+    try {
+      await this.throttle();
+      const response = await serve(this);
+      const isEventStream = response.headers.get("content-type") === "text/event-stream";
+      if (response.body && (this.#isLarge || isEventStream)) download = trackDownload(response, () => this.#close());
+      return download ?? response;
+    } finally {
+      this.#isQueued = false;
+      if (this.#hasReservedAnswer) this.#usage.answers--;
+      if (!download) this.#close();
+    }
   }
 
   /** Return the headers with which the cluster charges a read to the user instead of the backend. */
@@ -141,168 +153,101 @@ export class RequestMeter {
     return { "Stream-User": await this.#usage.delegatedName };
   }
 
-  /**
-   * Wait for the user's rate limit. A disconnect does not end the wait, so the limit on open requests bounds the debt.
-   * @param {number} costMs
-   */
-  async charge(costMs) {
-    const delayMs = this.#usage.rate.charge(costMs, performance.now());
+  /** Wait until the user's rate allows this many requests. One request alone never waits. */
+  async throttle(count = 1) {
+    const usage = this.#usage;
+    const nowMs = performance.now();
+    usage.refilledAtMs = Math.max(usage.refilledAtMs, nowMs) + Math.min(count * REQUEST_INTERVAL_MS, BURST_MS);
+    const delayMs = usage.refilledAtMs - nowMs - BURST_MS;
     if (delayMs > 0) await sleep(delayMs);
   }
 
-  /**
-   * Wait until the user may append this much.
-   * @param {number} sizeBytes
-   */
-  chargeAppend(sizeBytes) {
-    return this.charge(sizeBytes / STORED_BYTES_PER_MS);
+  /** @param {number} sizeBytes The size of what the request is about to store. */
+  beginWrite(sizeBytes) {
+    this.#mayReject = false;
+    return this.throttle(Math.ceil(sizeBytes / STORED_UNIT_BYTES));
+  }
+
+  /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
+  async takeTurn() {
+    if (!this.#isQueued) return;
+    if (!this.#largeLoads) return this.#turn.take([this.#usage.stopQueue]);
+    return this.#turn.take(this.#isLarge ? [this.#usage.queue, this.#largeLoads] : [this.#usage.queue]);
   }
 
   /**
-   * Count a piece of the request's body. An upload holds no permit, because it can stall.
-   * @param {Uint8Array} json
-   * @throws {RequestError} The user's other requests hold too much memory.
-   */
-  addUpload(json) {
-    this.#addMemory(estimateMemory(json));
-  }
-
-  /** Wait until the request may parse its body. */
-  async finishUpload() {
-    if (!this.isLarge) return;
-    await this.#acquireUserPermit();
-    this.#workStartedAtMs = performance.now();
-  }
-
-  /**
-   * Read JSON from the cluster, and wait until the request may parse it. The loads of a request must not overlap.
+   * Read JSON from the cluster in the request's turn, and return when it may parse the result.
    * @template {{body: Uint8Array}} Result
    * @param {() => Promise<Result>} read
-   * @throws {RequestError} The user's other requests hold too much memory.
    */
   async load(read) {
-    // The limit on answers bounds the later reads.
-    if (this.#state !== "loading") return read();
-    this.#chargeWork();
-    const smallReads = this.#hasUserPermit ? undefined : this.#usage.smallReads;
-    await smallReads?.acquire();
-    try {
-      const result = await read();
-      const sizeBytes = estimateMemory(result.body);
-      if (this.#memoryBytes + sizeBytes > LARGE_REQUEST_BYTES) {
-        await this.#acquireUserPermit();
-        await this.#acquireSharedPermit();
-        this.#workStartedAtMs = performance.now();
-      }
-      this.#addMemory(sizeBytes);
-      return result;
-    } finally {
-      smallReads?.release();
-    }
+    if (!this.#isQueued) return read();
+    await this.takeTurn();
+    const result = await this.#turn.keepDuring(read());
+    this.addMemory(result.body);
+    await this.takeTurn();
+    return result;
   }
 
-  /**
-   * Wait without counting as an open request. The caller must have discarded what it has loaded.
-   * @param {Promise<unknown>} event
-   */
-  async waitIdle(event) {
-    this.#releasePermits();
-    this.#releaseMemory();
-    this.#usage.idlePolls++;
-    try {
-      await event;
-    } finally {
-      this.#usage.idlePolls--;
-    }
-  }
-
-  /**
-   * Count the answer that the request is about to start.
-   * @throws {RequestError} The user has too many answers in flight.
-   */
-  reserveAnswer() {
-    if (this.#usage.answers >= MAX_ANSWERS) {
-      throw new RequestError(`You have ${MAX_ANSWERS} answers in progress. Stop one, or wait for it to end.`, 429);
-    }
-    this.#usage.answers++;
-    this.#answer = "reserved";
-    this.ticksPerAppend = Math.ceil(this.#usage.answers / ANSWERS_PER_TICK);
-  }
-
-  /**
-   * Keep the reserved answer and the request's memory counted until the answer has ended.
-   * @param {Promise<unknown>} writing
-   */
-  startAnswer(writing) {
-    this.#answer = "running";
-    const end = () => this.#endAnswer();
-    writing.then(end, end);
-  }
-
-  /** Release the permits, because the request has all that it needs. Its memory stays counted. */
-  finishLoading() {
-    this.#state = "loaded";
-    this.#releasePermits();
-  }
-
-  /** Record that the response was sent or discarded. */
-  close() {
-    if (this.#state === "closed") return;
-    this.#state = "closed";
-    this.#releasePermits();
-    if (this.#answer === "reserved") this.#endAnswer();
-    this.#usage.openRequests--;
-    if (this.#answer === "none") this.#releaseMemory();
-  }
-
-  #endAnswer() {
-    this.#answer = "none";
-    this.#usage.answers--;
-    if (this.#state === "closed") this.#releaseMemory();
-  }
-
-  async #acquireUserPermit() {
-    if (this.#hasUserPermit) return;
-    await this.#usage.largeRequests.acquire();
-    this.#hasUserPermit = true;
-    const delayMs = this.#usage.loadRate.charge(0, performance.now());
-    if (delayMs > 0) await sleep(delayMs);
-  }
-
-  /** Call this only after the chat's shard has responded, so that an unavailable shard does not delay other users. */
-  async #acquireSharedPermit() {
-    if (this.#hasSharedPermit) return;
-    await this.#largeLoads.acquire();
-    this.#hasSharedPermit = true;
-  }
-
-  #chargeWork() {
-    if (this.#workStartedAtMs === undefined) return;
-    const nowMs = performance.now();
-    this.#usage.loadRate.charge(LOAD_COST_FACTOR * (nowMs - this.#workStartedAtMs), nowMs);
-    this.#workStartedAtMs = undefined;
-  }
-
-  #releasePermits() {
-    this.#chargeWork();
-    if (this.#hasUserPermit) this.#usage.largeRequests.release();
-    if (this.#hasSharedPermit) this.#largeLoads.release();
-    this.#hasUserPermit = false;
-    this.#hasSharedPermit = false;
-  }
-
-  /** @param {number} sizeBytes */
-  #addMemory(sizeBytes) {
+  /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
+  addMemory(json) {
     const otherBytes = this.#usage.memoryBytes - this.#memoryBytes;
-    this.#memoryBytes += sizeBytes;
-    this.#usage.memoryBytes += sizeBytes;
-    if (this.isLarge && otherBytes > MAX_USER_BYTES) {
+    this.#setMemory(this.#memoryBytes + estimateMemory(json));
+    if (this.#mayReject && this.#isLarge && otherBytes > this.#limits.maxBytes) {
       throw new RequestError("Too many large chats are in use at once. Try again.", 429);
     }
   }
 
-  #releaseMemory() {
-    this.#usage.memoryBytes -= this.#memoryBytes;
-    this.#memoryBytes = 0;
+  /**
+   * Wait for a change without counting as an open request. The caller must have discarded what it has loaded.
+   * @template T
+   * @param {Promise<T>} change
+   */
+  waitForChange(change) {
+    this.#setMemory(0);
+    this.#usage.openRequests--;
+    return change.finally(() => this.#usage.openRequests++);
+  }
+
+  /** @param {Promise<unknown>} work It counts as an open request of the user until it has ended. */
+  async countAsOpen(work) {
+    this.#usage.openRequests++;
+    await work;
+    this.#usage.openRequests--;
+  }
+
+  /** Count the answer that the request is about to start, or throw a `RequestError` if the user has too many. */
+  reserveAnswer() {
+    const { maxAnswers } = this.#limits;
+    if (this.#usage.answers >= maxAnswers) {
+      throw new RequestError(`You have ${maxAnswers} answers in progress. Stop one, or wait for it to end.`, 429);
+    }
+    this.#usage.answers++;
+    this.#hasReservedAnswer = true;
+    this.ticksPerAppend = Math.ceil(this.#usage.answers / ANSWERS_PER_TICK);
+  }
+
+  /** @param {Promise<unknown>} writing The reserved answer and the request's memory count until it has ended. */
+  startAnswer(writing) {
+    this.#isQueued = false;
+    this.#hasReservedAnswer = false;
+    this.#writing = writing.catch(() => {}).then(() => this.#usage.answers--);
+  }
+
+  get #isLarge() {
+    return this.#memoryBytes > LARGE_REQUEST_BYTES;
+  }
+
+  /** @param {number} sizeBytes */
+  #setMemory(sizeBytes) {
+    this.#usage.memoryBytes += sizeBytes - this.#memoryBytes;
+    this.#memoryBytes = sizeBytes;
+  }
+
+  async #close() {
+    this.#usage.openRequests--;
+    await this.#writing;
+    this.#setMemory(0);
+    this.#usage.meters--;
   }
 }

@@ -2,7 +2,6 @@
 // sends no request to the cluster.
 import { ReadError } from "../../connection/errors.js";
 import { Notification } from "../chats/notification.js";
-import { READ_COST_MS } from "../chats/user-limits.js";
 
 /** @import { ChatStore, MeteredChat } from "../chats/store.js" */
 /** @import { Event } from "./events.js" */
@@ -60,9 +59,9 @@ export class LiveTails {
         offset = page.nextOffset;
       }
       const tail = this.#findTail(key, offset) ?? this.#openTail(key, chat, offset);
-      const page = await tail.read(offset, signal);
+      const page = await chat.meter.waitForChange(tail.read(offset, signal));
       if (page.events.length > 0) return page;
-      await chat.meter.charge(READ_COST_MS);
+      await chat.meter.throttle();
     }
   }
 
@@ -88,7 +87,8 @@ export class LiveTails {
     });
     tails.add(tail);
     this.#tails.set(key, tails);
-    tail.follow(this.#store, chat);
+    // A waiting poll does not count, so this bounds the user's live reads.
+    chat.meter.countAsOpen(tail.follow(this.#store, chat));
     return tail;
   }
 }

@@ -285,7 +285,7 @@ export class ChatLog {
   async #appendAtTail(id, events) {
     const headers = { ...producerHeaders(id), "Producer-Seq": "0", "Stream-Expected-Offset": this.tail };
     const body = encodeUtf8(JSON.stringify(events));
-    await this.#chat.meter?.chargeAppend(body.length);
+    await this.#chat.meter?.beginWrite(body.length);
     try {
       await this.#request("POST", headers, body);
     } catch (error) {

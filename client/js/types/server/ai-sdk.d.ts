@@ -1,5 +1,6 @@
 import type { UIMessage, UIMessageChunk } from "ai";
 export type ChatOptions = import("./chats/backend.js").ChatOptions;
+export type ChatLimits = import("./chats/user-limits.js").ChatLimits;
 export type Login = import("./chats/backend.js").Login;
 export type ChatMethods = import("./chats/backend.js").ChatMethods;
 export type ChatSummary = import("../chat-list.js").ChatSummary;
@@ -123,6 +124,7 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
 /** @import { Chat } from "./chats/store.js" */
 /** @import { LeaseKeeper } from "./lease-keeper.js" */
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/user-limits.js").ChatLimits} ChatLimits */
 /** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */

@@ -1,5 +1,6 @@
 import type { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai";
 export type ChatOptions = import("./chats/backend.js").ChatOptions;
+export type ChatLimits = import("./chats/user-limits.js").ChatLimits;
 export type Login = import("./chats/backend.js").Login;
 export type ChatMethods = import("./chats/backend.js").ChatMethods;
 export type ChatSummary = import("../chat-list.js").ChatSummary;
@@ -134,6 +135,7 @@ export type MessageMethods = {
 };
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
 /** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
+/** @typedef {import("./chats/user-limits.js").ChatLimits} ChatLimits */
 /** @typedef {import("./chats/backend.js").Login} Login */
 /** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
 /** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client import AuthenticationError, Client, PermissionDeniedError, tokens
-from durable_streams_client.ai import AiSdkChats
+from durable_streams_client.ai import AiSdkChats, ChatLimits
 from durable_streams_client.ai.chats import user_limits
 from durable_streams_client.ai.chats.watcher import WAKE_INTERVAL_S, ChatWatcher
 from durable_streams_client.transport.clock import loop_time
@@ -93,10 +93,9 @@ async def test_idle_polls_share_one_watch_and_cost_one_request_each() -> None:
 
 
 async def test_waiting_poll_holds_none_of_its_users_resources(monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "MAX_OPEN_REQUESTS", 1)
     monkeypatch.setattr(user_limits, "LARGE_REQUEST_BYTES", 0)
-    monkeypatch.setattr(user_limits, "MAX_USER_BYTES", 0)
-    async with virtual_time_client() as client, AiSdkChats(client) as chats:
+    limits = ChatLimits(max_open_requests=1, max_bytes=1)
+    async with virtual_time_client() as client, AiSdkChats(client, limits=limits) as chats:
         polling = asyncio.create_task(poll(chats, await add_message(chats)))
         await wait_until_idle()
         assert (await get_history(chats, "chat")).status_code == 200

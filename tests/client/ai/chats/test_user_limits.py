@@ -1,35 +1,41 @@
 """The limits of each user of a chat backend. TypeScript checks the same vectors."""
 
 import asyncio
+import dataclasses
 import gc
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic.alias_generators import to_camel
 from starlette.responses import Response
 
 from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.chats import user_limits
-from durable_streams_client.ai.chats.user_limits import READ_COST_S, WRITE_COST_S, ChatLimits, RateLimiter, RequestMeter
+from durable_streams_client.ai.chats.turn import SLOW_READ_S
+from durable_streams_client.ai.chats.user_limits import ChatLimits, UserLimits
 from durable_streams_client.ai.proxies.user_limits import SMALL_BUFFER_BYTES
 from durable_streams_client.transport.clock import loop_time
 from tests.client.ai.apps import FakeResponse, wait_until_idle
-from tests.client.integrations.embedded import count_read_bytes, intercept_next, virtual_time_client
+from tests.client.integrations.embedded import intercept_next, virtual_time_client
 from tests.support.chats import TENANT, Helper, dispatch, get_history, post_messages, post_stop
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 each_backend = pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "user_limits.json").read_bytes())
-LARGE_TEXT = "x" * (user_limits.LARGE_REQUEST_BYTES + 1)
+LARGE_TEXT = "x" * VECTORS["largeJsonBytes"]
 
 
 @asynccontextmanager
-async def open_backend(backend: type[Helper]) -> AsyncIterator[Helper]:
-    async with virtual_time_client() as client, backend(client, drain_timeout_s=0) as chats:
+async def open_backend(backend: type[Helper], **limits: int) -> AsyncIterator[Helper]:
+    async with (
+        virtual_time_client() as client,
+        backend(client, drain_timeout_s=0, limits=ChatLimits(**limits)) as chats,
+    ):
         yield chats
 
 
@@ -53,11 +59,6 @@ async def load(chats: Helper, chat_id: str, tenant: str = "ann") -> int:
     return (await get_history(chats, chat_id, user=tenant)).status_code
 
 
-async def upload_large_body(meter: RequestMeter) -> None:
-    meter.add_upload(LARGE_TEXT.encode())
-    await meter.finish_upload()
-
-
 @asynccontextmanager
 async def stall_download(response: Response) -> AsyncIterator[None]:
     """Send a response to a page that does not read, and that disconnects after the block."""
@@ -74,72 +75,52 @@ async def stall_download(response: Response) -> AsyncIterator[None]:
         await asyncio.wait([sending])
 
 
-def test_constants_match_vectors() -> None:
-    assert VECTORS["maxOpenRequests"] == user_limits.MAX_OPEN_REQUESTS
-    assert VECTORS["maxAnswers"] == user_limits.MAX_ANSWERS
-    assert VECTORS["largeRequestBytes"] == user_limits.LARGE_REQUEST_BYTES
-    assert VECTORS["maxUnparsedPages"] == user_limits.MAX_UNPARSED_PAGES
-    assert VECTORS["maxLargeLoads"] == user_limits.MAX_LARGE_LOADS
-    assert VECTORS["maxUserBytes"] == user_limits.MAX_USER_BYTES
+def test_defaults_match_vectors() -> None:
+    assert {to_camel(name): value for name, value in dataclasses.asdict(ChatLimits()).items()} == VECTORS["defaults"]
+
+
+def test_rejects_limit_below_one() -> None:
+    with pytest.raises(ValueError, match="at least 1"):
+        ChatLimits(max_answers=0)
 
 
 @pytest.mark.parametrize("case", VECTORS["memory"])
 def test_memory_estimate_matches_vectors(case: Any) -> None:
-    assert user_limits.estimate_json_bytes(case["json"].encode()) == case["bytes"]
+    assert user_limits.estimate_memory(case["json"].encode()) == case["bytes"]
 
 
 @pytest.mark.parametrize("case", VECTORS["rate"], ids=lambda case: case["name"])
 async def test_rate_matches_vectors(case: Any) -> None:
-    limiter = RateLimiter()
+    limits = UserLimits(ChatLimits())
+
+    async def measure_delay_ms(user: str, stored_bytes: int = 0) -> int:
+        start_s = loop_time()
+        async with limits.admit(TENANT, user, is_stop=False) as meter:
+            await meter.begin_write(stored_bytes)
+        return round((loop_time() - start_s) * 1000)
+
     for step in case["steps"]:
         await asyncio.sleep(step.get("pauseMs", 0) / 1000)
-        costs_s = [READ_COST_S] * step.get("reads", 0) + [WRITE_COST_S] * step.get("writes", 0)
-        costs_s.append(step.get("storedBytes", 0) * user_limits.STORED_BYTE_COST_S)
-        start_s = loop_time()
-        await asyncio.gather(*map(limiter.throttle, costs_s))
-    assert round((loop_time() - start_s) * 1000) == case["lastDelayMs"]
-
-
-@pytest.mark.parametrize("case", VECTORS["loads"], ids=lambda case: case["name"])
-async def test_cost_of_large_loads_matches_vectors(case: Any) -> None:
-    limits = ChatLimits()
-    for duration_ms in case["durationsMs"]:
-        async with limits.admit(TENANT, "ann", 0) as meter:
-            await upload_large_body(meter)
-            await asyncio.sleep(duration_ms / 1000)
-    start_s = loop_time()
-    async with limits.admit(TENANT, "ann", READ_COST_S) as meter:
-        assert loop_time() == start_s
-        await upload_large_body(meter)
-        assert round((loop_time() - start_s) * 1000) == case["delayMs"]
+        for _ in range(step["requests"] - 1):
+            assert await measure_delay_ms("eve") == 0
+        gc.collect(1)
+        assert await measure_delay_ms("ann") == 0
+        delay_ms = await measure_delay_ms("eve", step.get("storedBytes", 0))
+    assert delay_ms == case["delayMs"]
 
 
 async def test_further_answers_of_a_user_append_less_often() -> None:
-    limits = ChatLimits()
+    limits = UserLimits(ChatLimits())
     async with AsyncExitStack() as requests:
         for expected in VECTORS["ticksPerAppend"]:
-            meter = await requests.enter_async_context(limits.admit(TENANT, "ann", 0))
+            meter = await requests.enter_async_context(limits.admit(TENANT, "ann", is_stop=False))
             meter.reserve_answer()
             assert meter.ticks_per_append == expected
 
 
-async def test_debt_outlasts_its_request_and_delays_only_its_user() -> None:
-    limits = ChatLimits()
-
-    async def measure_delay_s(user: str, cost_s: float) -> int:
-        start_s = loop_time()
-        async with limits.admit(TENANT, user, cost_s):
-            return round(loop_time() - start_s)
-
-    assert await measure_delay_s("ann", user_limits.BURST_S) == 0
-    gc.collect(1)
-    assert await measure_delay_s("bob", 3) == 0
-    assert await measure_delay_s("ann", 3) == 3
-
-
 @each_backend
 async def test_message_is_stored_only_when_rate_allows_its_size(backend: type[Helper], monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "STORED_BYTE_COST_S", 0.001)
+    monkeypatch.setattr(user_limits, "STORED_UNIT_BYTES", 20)
     async with open_backend(backend) as chats:
         await send(chats, "first", "x" * 8_000)
         sending = asyncio.create_task(send(chats, "chat", "x" * 8_000))
@@ -149,9 +130,8 @@ async def test_message_is_stored_only_when_rate_allows_its_size(backend: type[He
 
 
 @each_backend
-async def test_response_counts_as_open_only_while_it_is_sent(backend: type[Helper], monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "MAX_OPEN_REQUESTS", 1)
-    async with open_backend(backend) as chats:
+async def test_response_counts_as_open_only_while_it_is_sent(backend: type[Helper]) -> None:
+    async with open_backend(backend, max_open_requests=1) as chats:
         response = await send(chats, "chat")
         assert await load(chats, "chat") == 200
         async with stall_download(response):
@@ -168,10 +148,9 @@ async def test_response_counts_as_open_only_while_it_is_sent(backend: type[Helpe
 
 
 @each_backend
-async def test_limits_answers_in_flight(backend: type[Helper], monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "MAX_ANSWERS", 1)
+async def test_limits_answers_in_flight(backend: type[Helper]) -> None:
     source = FakeResponse()
-    async with open_backend(backend) as chats:
+    async with open_backend(backend, max_answers=1) as chats:
         assert (await send(chats, "x" * 257)).status_code == 400
         assert (await send(chats, "first", source=source)).status_code < 300
         assert (await send(chats, "second")).status_code == 429
@@ -184,9 +163,8 @@ async def test_limits_answers_in_flight(backend: type[Helper], monkeypatch: Any)
 
 @each_backend
 async def test_memory_of_list_is_charged_while_it_is_sent(backend: type[Helper], monkeypatch: Any) -> None:
-    async with open_backend(backend) as chats:
+    async with open_backend(backend, max_bytes=100) as chats:
         await chats.update_messages("c", lambda _: [question(chats, "Hi")], tenant="ann")
-        monkeypatch.setattr(user_limits, "MAX_USER_BYTES", 100)
         monkeypatch.setattr(user_limits, "LARGE_REQUEST_BYTES", 100)
         async with stall_download(await dispatch(chats, "GET", user="ann")):
             assert (await dispatch(chats, "GET", user="ann")).status_code == 429
@@ -194,10 +172,9 @@ async def test_memory_of_list_is_charged_while_it_is_sent(backend: type[Helper],
 
 
 @each_backend
-async def test_memory_is_charged_until_answer_and_response_end(backend: type[Helper], monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "MAX_USER_BYTES", user_limits.LARGE_REQUEST_BYTES)
+async def test_memory_is_charged_until_answer_and_response_end(backend: type[Helper]) -> None:
     source = FakeResponse()
-    async with open_backend(backend) as chats:
+    async with open_backend(backend, max_bytes=user_limits.LARGE_REQUEST_BYTES) as chats:
         await send(chats, "large", LARGE_TEXT, source)
         assert await load(chats, "large") == 429
         assert await load(chats, "small") == 200
@@ -209,16 +186,15 @@ async def test_memory_is_charged_until_answer_and_response_end(backend: type[Hel
         assert await load(chats, "large") == 200
 
 
-async def test_request_is_not_rejected_after_its_commit(monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "MAX_USER_BYTES", 0)
-    async with open_backend(AiSdkChats) as chats:
+async def test_request_is_not_rejected_after_its_commit() -> None:
+    async with open_backend(AiSdkChats, max_bytes=1) as chats:
         await send(chats, "first")
         # The request becomes large only when it reads its own record.
         assert (await send(chats, "second", LARGE_TEXT[:150_000])).status_code == 200
 
 
 @each_backend
-async def test_slow_before_send_does_not_delay_large_loads(backend: type[Helper]) -> None:
+async def test_slow_before_send_has_no_turn(backend: type[Helper]) -> None:
     decision = asyncio.Future[Response]()
     async with open_backend(backend) as chats:
         await store_large_chat(chats)
@@ -230,56 +206,37 @@ async def test_slow_before_send_does_not_delay_large_loads(backend: type[Helper]
 
 
 @each_backend
-async def test_large_loads_of_one_user_wait_for_each_other(backend: type[Helper]) -> None:
-    may_read = asyncio.Event()
-
-    async def delay(read: Any) -> Any:
-        await may_read.wait()
-        return await read()
+async def test_requests_of_user_take_turns_until_read_is_slow(backend: type[Helper]) -> None:
+    async def measure_delay_s(request: Awaitable[Any]) -> float:
+        start_s = loop_time()
+        await request
+        return loop_time() - start_s
 
     async with virtual_time_client() as client, backend(client) as chats:
         await store_large_chat(chats)
-        await store_large_chat(chats, "bob")
-        intercept_next(client, "read", delay)
-        sending = asyncio.create_task(send(chats, "other", LARGE_TEXT, before_send=lambda _: Response(status_code=403)))
-        await wait_until_idle()
-        page_sizes = count_read_bytes(client)
-        loads = [asyncio.create_task(load(chats, "large")) for _ in range(user_limits.MAX_UNPARSED_PAGES + 2)]
-        await wait_until_idle()
-        assert len(page_sizes) == user_limits.MAX_UNPARSED_PAGES
-        assert await load(chats, "large", "bob") == 200
-        assert not any(task.done() for task in loads)
-        loads.pop(0).cancel()
-        may_read.set()
-        await sending
-        assert await asyncio.gather(*loads) == [200] * len(loads)
+        is_reading = asyncio.Event()
+
+        async def stall(_read: Any) -> None:
+            is_reading.set()
+            await asyncio.Event().wait()
+
+        intercept_next(client, "read", stall)
+        stalled = asyncio.create_task(load(chats, "large"))
+        await is_reading.wait()
+        queued, *others = await asyncio.gather(
+            measure_delay_s(load(chats, "large")),
+            measure_delay_s(load(chats, "large", "bob")),
+            measure_delay_s(post_stop(chats, "large", "0" * 32)),
+            measure_delay_s(dispatch(chats, "DELETE", "other")),
+            measure_delay_s(chats.messages("large", tenant="ann")),
+        )
+        assert max(others) < SLOW_READ_S <= round(queued, 6) < 2 * SLOW_READ_S
+        stalled.cancel()
+        await asyncio.wait([stalled])
 
 
-async def test_process_limits_only_large_loads() -> None:
-    limits = ChatLimits()
-
-    async def read(user: str, path: str) -> None:
-        async with limits.admit(TENANT, user, 0) as meter:
-            await meter.read(client.stream(path))
-
-    async with virtual_time_client() as client:
-        for path, text in {"large": LARGE_TEXT, "small": "x"}.items():
-            await client.stream(path, content_type="text/plain").create(body=text)
-        async with AsyncExitStack() as handlers:
-            for index in range(user_limits.MAX_LARGE_LOADS):
-                meter = await handlers.enter_async_context(limits.admit(TENANT, str(index), 0))
-                await meter.read(client.stream("large"))
-            large = asyncio.create_task(read("ann", "large"))
-            await wait_until_idle()
-            await read("bob", "small")
-            async with limits.admit(TENANT, "bob", 0) as meter:
-                await upload_large_body(meter)
-            assert not large.done()
-        await large
-
-
-async def test_user_occupies_one_thread(monkeypatch: Any) -> None:
-    limits = ChatLimits()
+async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeypatch: Any) -> None:
+    limits = UserLimits(ChatLimits())
     started = []
     may_finish = asyncio.Event()
 
@@ -287,14 +244,18 @@ async def test_user_occupies_one_thread(monkeypatch: Any) -> None:
         started.append(user)
         await may_finish.wait()
 
-    async def compute(user: str) -> None:
-        async with limits.admit(TENANT, user, 0) as meter:
+    async def compute(user: str, text: str) -> None:
+        async with limits.admit(TENANT, user, is_stop=False) as meter:
+            meter.add_memory(text.encode())
             await meter.to_thread(len, user)
 
     monkeypatch.setattr(asyncio, "to_thread", occupy_thread)
-    computing = asyncio.gather(*map(compute, ["ann", "ann", "bob"]))
+    large_users = [str(index) for index in range(VECTORS["maxLargeLoads"] + 1)]
+    large = [compute(user, LARGE_TEXT) for user in large_users]
+    small = [compute(user, LARGE_TEXT[1:]) for user in ("ann", "ann", "bob")]
+    computing = asyncio.gather(*large, *small)
     await wait_until_idle()
-    assert started == ["ann", "bob"]
+    assert started == [*large_users[:-1], "ann", "bob"]
     may_finish.set()
     await computing
 

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from starlette.responses import Response
 
-from durable_streams_client.ai import TanStackChats
-from durable_streams_client.ai.chats import user_limits
+from durable_streams_client.ai import ChatLimits, TanStackChats
 from durable_streams_client.ai.tanstack import transcript
 from tests.client.ai.ai_sdk.test_changes import count_reads
 from tests.client.ai.apps import wait_until_idle
@@ -32,9 +31,13 @@ async def start_poll(chats: TanStackChats, *, idle: bool) -> asyncio.Task[Respon
     return polling
 
 
-async def test_idle_polls_share_one_watch_and_see_each_commit_of_other_backend(monkeypatch: Any) -> None:
-    monkeypatch.setattr(user_limits, "MAX_OPEN_REQUESTS", 1)
-    async with virtual_time_client() as client, TanStackChats(client) as chats, TanStackChats(client) as other:
+async def test_idle_polls_share_one_watch_and_see_each_commit_of_other_backend() -> None:
+    limits = ChatLimits(max_open_requests=1)
+    async with (
+        virtual_time_client() as client,
+        TanStackChats(client, limits=limits) as chats,
+        TanStackChats(client) as other,
+    ):
         counts = count_reads(client)
         for text in ("First", "Second"):  # Only the first changes the title.
             polls = [await start_poll(chats, idle=True) for _ in range(2)]
@@ -70,8 +73,9 @@ async def test_consecutive_polls_of_answer_share_one_live_read() -> None:
         assert counts["read"] == counts["follow"] == 0
 
 
-async def test_other_polls_hold_one_live_read_and_are_charged_for_their_page(monkeypatch: Any) -> None:
-    async with virtual_time_client() as client, TanStackChats(client) as chats:
+async def test_other_polls_hold_one_live_read_and_are_charged_for_their_page() -> None:
+    limits = ChatLimits(max_bytes=len(LARGE_TEXT))
+    async with virtual_time_client() as client, TanStackChats(client, limits=limits) as chats:
         counts = count_reads(client)
         polls = [await start_poll(chats, idle=False) for _ in range(2)]
         assert counts["follow"] == 1
@@ -79,7 +83,6 @@ async def test_other_polls_hold_one_live_read_and_are_charged_for_their_page(mon
         await client.stream(chats.stream_path("chat", tenant="ann"), content_type="application/json").append(event)
         responses = await asyncio.gather(*polls)
         assert [json.loads(bytes(response.body)) for response in responses] == [[event], [event]]
-        monkeypatch.setattr(user_limits, "MAX_USER_BYTES", len(LARGE_TEXT))
         async with stall_download(responses[0]):
             assert (await get_events(chats, "chat", "-1")).status_code == 429
 

@@ -23,14 +23,14 @@ export declare class ChatLog {
     get isStreaming(): boolean;
     /**
      * Store a new conversation atomically, after stopping the response in flight.
-     * @param {(id: string) => Message[]} change Takes the ID of the record, and returns the conversation. It is called
-     *   again whenever the chat has changed.
+     * @param {(id: string) => Message[] | Promise<Message[]>} change Takes the ID of the record, and returns the
+     *   conversation. It is called again whenever the chat has changed.
      * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
      *   it, the change is an update by the backend.
      * @returns {Promise<{messages: Message[], lease?: LeaseKeeper}>} The conversation that was stored, and the lease of
      *   the response. The caller must pass the lease to a writer at once.
      */
-    commit(change: (id: string) => Message[], response?: {
+    commit(change: (id: string) => Message[] | Promise<Message[]>, response?: {
         leaseSeconds: number;
     }): Promise<{
         messages: Message[];

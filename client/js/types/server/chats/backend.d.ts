@@ -2,7 +2,7 @@ import { ChatStore } from "./store.js";
 import type { ChatSummary } from "../../chat-list.js";
 import type { Cluster } from "../cluster.js";
 import type { MeteredChat } from "./store.js";
-import type { RequestMeter } from "./user-limits.js";
+import type { ChatLimits, RequestMeter } from "./user-limits.js";
 export type Login = string | {
     tenant: string;
     user: string | null | undefined;
@@ -32,6 +32,10 @@ export type ChatOptions = {
      * does.
      */
     ttlSeconds?: number;
+    /**
+     * Changes the limits of each user.
+     */
+    limits?: ChatLimits;
     /**
      * The path under which the handler is mounted. The default is `/api/chat`.
      */
@@ -117,6 +121,7 @@ export type RouteTable = {
  *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
+ * @property {ChatLimits} [limits] Changes the limits of each user.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
  * @property {string} [prefix] A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
  * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.

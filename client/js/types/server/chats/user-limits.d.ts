@@ -1,48 +1,47 @@
 import { Semaphore } from "./semaphore.js";
-export declare const READ_COST_MS = 20;
-export declare const WRITE_COST_MS = 50;
-export declare const STORED_BYTES_PER_MS = 1000;
-/**
- * Return the approximate memory of JSON once it is parsed, in bytes.
- * @param {Uint8Array} json
- */
-export declare function estimateMemory(json: Uint8Array): number;
-/** A rate limit that delays excess requests, with the generic cell rate algorithm (ITU-T I.371). */
-export declare class RateLimiter {
-    /** The time at which the whole burst is available again. */
-    refilledAtMs: number;
+export type ChatLimits = {
     /**
-     * Charge a request, and return how long it must wait, in milliseconds. One request alone never waits.
-     * @param {number} costMs
-     * @param {number} nowMs
+     * Requests that are being served or sent, except waiting polls. The default is 100.
      */
-    charge(costMs: number, nowMs: number): number;
-}
+    maxOpenRequests?: number;
+    /**
+     * Answers in flight. The default is 32.
+     */
+    maxAnswers?: number;
+    /**
+     * The estimated memory of the requests and answers. The default is 512 MiB.
+     */
+    maxBytes?: number;
+};
+/** @param {Uint8Array} json */
+export declare function estimateMemory(json: Uint8Array): number;
 /** The resources that all requests of one user share. */
 declare class Usage {
-    /** The value of `Stream-User`. A digest fits the header's length limit and its character set. */
     delegatedName: Promise<string>;
+    meters: number;
     openRequests: number;
-    idlePolls: number;
     answers: number;
     memoryBytes: number;
-    rate: RateLimiter;
-    /** It delays only large requests, so that a user can always open, stop and delete other chats. */
-    loadRate: RateLimiter;
-    smallReads: Semaphore;
-    largeRequests: Semaphore;
-    /** @param {string} name */
+    /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
+    refilledAtMs: number;
+    queue: Semaphore;
+    /** A stop does not wait for other requests. It may have to read its chat, so stops take turns among themselves. */
+    stopQueue: Semaphore;
+    /** @param {string} name Its digest fits the length limit and the character set of `Stream-User`. */
     constructor(name: string);
 }
 /** The usage of each recent user of one handler. */
 export declare class UserLimits {
     #private;
+    /** @param {ChatLimits} [limits] */
+    constructor(limits?: ChatLimits);
     /**
-     * Count a new request. The caller must close the result.
+     * Serve a request within the limits of a user. It is open until its page has received the response.
      * @param {string} name
-     * @throws {RequestError} The user has too many open requests.
+     * @param {boolean} isStop
+     * @param {(meter: RequestMeter) => Promise<Response>} serve
      */
-    admit(name: string): RequestMeter;
+    serve(name: string, isStop: boolean, serve: (meter: RequestMeter) => Promise<Response>): Promise<Response>;
 }
 /** The resources of one request, from its admission until both its response and its answer have ended. */
 export declare class RequestMeter {
@@ -51,59 +50,43 @@ export declare class RequestMeter {
     ticksPerAppend: number;
     /**
      * @param {Usage} usage
-     * @param {Semaphore} largeLoads The permits that all users share.
+     * @param {Required<ChatLimits>} limits
+     * @param {Semaphore} [largeLoads] The queue that all users share. A stop has none, and is not refused for its size.
      */
-    constructor(usage: Usage, largeLoads: Semaphore);
-    get isLarge(): boolean;
+    constructor(usage: Usage, limits: Required<ChatLimits>, largeLoads?: Semaphore);
+    /** @param {(meter: RequestMeter) => Promise<Response>} serve */
+    run(serve: (meter: RequestMeter) => Promise<Response>): Promise<Response>;
     /** Return the headers with which the cluster charges a read to the user instead of the backend. */
     readHeaders(): Promise<{
         "Stream-User": string;
     }>;
+    /** Wait until the user's rate allows this many requests. One request alone never waits. */
+    throttle(count?: number): Promise<void>;
+    /** @param {number} sizeBytes The size of what the request is about to store. */
+    beginWrite(sizeBytes: number): Promise<void>;
+    /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
+    takeTurn(): Promise<void>;
     /**
-     * Wait for the user's rate limit. A disconnect does not end the wait, so the limit on open requests bounds the debt.
-     * @param {number} costMs
-     */
-    charge(costMs: number): Promise<void>;
-    /**
-     * Wait until the user may append this much.
-     * @param {number} sizeBytes
-     */
-    chargeAppend(sizeBytes: number): Promise<void>;
-    /**
-     * Count a piece of the request's body. An upload holds no permit, because it can stall.
-     * @param {Uint8Array} json
-     * @throws {RequestError} The user's other requests hold too much memory.
-     */
-    addUpload(json: Uint8Array): void;
-    /** Wait until the request may parse its body. */
-    finishUpload(): Promise<void>;
-    /**
-     * Read JSON from the cluster, and wait until the request may parse it. The loads of a request must not overlap.
+     * Read JSON from the cluster in the request's turn, and return when it may parse the result.
      * @template {{body: Uint8Array}} Result
      * @param {() => Promise<Result>} read
-     * @throws {RequestError} The user's other requests hold too much memory.
      */
     load<Result extends {
         body: Uint8Array;
     }>(read: () => Promise<Result>): Promise<Result>;
+    /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
+    addMemory(json: Uint8Array): void;
     /**
-     * Wait without counting as an open request. The caller must have discarded what it has loaded.
-     * @param {Promise<unknown>} event
+     * Wait for a change without counting as an open request. The caller must have discarded what it has loaded.
+     * @template T
+     * @param {Promise<T>} change
      */
-    waitIdle(event: Promise<unknown>): Promise<void>;
-    /**
-     * Count the answer that the request is about to start.
-     * @throws {RequestError} The user has too many answers in flight.
-     */
+    waitForChange<T>(change: Promise<T>): Promise<T>;
+    /** @param {Promise<unknown>} work It counts as an open request of the user until it has ended. */
+    countAsOpen(work: Promise<unknown>): Promise<void>;
+    /** Count the answer that the request is about to start, or throw a `RequestError` if the user has too many. */
     reserveAnswer(): void;
-    /**
-     * Keep the reserved answer and the request's memory counted until the answer has ended.
-     * @param {Promise<unknown>} writing
-     */
+    /** @param {Promise<unknown>} writing The reserved answer and the request's memory count until it has ended. */
     startAnswer(writing: Promise<unknown>): void;
-    /** Release the permits, because the request has all that it needs. Its memory stays counted. */
-    finishLoading(): void;
-    /** Record that the response was sent or discarded. */
-    close(): void;
 }
 export {};
