@@ -108,7 +108,10 @@ export function createChatHandler(options) {
   async function send({ request, tenant, user, meter }) {
     backend.requireOpen();
     meter.reserveAnswer();
-    const body = await readJsonObject(request, meter);
+    const body = await readJsonObject(request, meter, async ({ id }) => {
+      const { transcript } = await ChatLog.read(store, { ...store.open(tenant, id), meter });
+      return { messages: transcript.allVersions };
+    });
     const chat = { ...store.open(tenant, body.id), meter };
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);

@@ -166,7 +166,10 @@ export function createChatHandler(options) {
   async function send({ request, tenant, user, chat, meter }) {
     backend.requireOpen();
     meter.reserveAnswer();
-    const body = await readJsonObject(request, meter);
+    const body = await readJsonObject(request, meter, async () => {
+      const { removed, messages, interrupts } = (await ChatLog.read(backend, chat)).transcript;
+      return { messages: [...removed, ...messages], interrupts: [...interrupts.values()] };
+    });
     const parsed = parseRequest(body);
     const log = await ChatLog.read(backend, chat);
     const check = createCheck({ tenant, user, chatId: chat.id, body, request });

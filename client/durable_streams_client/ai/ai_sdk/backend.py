@@ -53,6 +53,7 @@ from durable_streams_client.ai.chats.hooks import (
     Status,
 )
 from durable_streams_client.ai.chats.json import read_json_object
+from durable_streams_client.ai.chats.long_keys import StoredContent
 from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import MeteredResponse, RequestMeter
@@ -270,7 +271,12 @@ class AiSdkChats(ChatBackend):
         meter = context.meter
         self._require_open()
         meter.reserve_answer()
-        body = await read_json_object(context.request, meter)
+
+        async def read_stored(body: Chunk) -> StoredContent:
+            log = await self._read_log(self._store.open(context.tenant, body.get("id"), meter))
+            return StoredContent(log.transcript.all_versions)
+
+        body = await read_json_object(context.request, meter, read_stored)
         chat = self._store.open(context.tenant, body.get("id"), meter)
         parsed = await meter.to_thread(parse_request, body)
         log = await self._read_log(chat)

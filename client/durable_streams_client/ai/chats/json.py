@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Any
 
@@ -10,6 +10,7 @@ from starlette.requests import ClientDisconnect, Request
 
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunk
 from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.long_keys import StoredContent, find_long_keys, require_stored_keys
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 
 MAX_CHAT_BYTES = 64 * 1024 * 1024
@@ -20,11 +21,15 @@ _MAX_REQUEST_VALUES = 1_000_000
 _DEPTH_TEXT = f"the request must not be nested more than {MAX_DEPTH} levels deep"
 
 
-async def read_json_object(request: Request, meter: RequestMeter) -> dict[str, Any]:
+async def read_json_object(
+    request: Request, meter: RequestMeter, read_stored: Callable[[dict[str, Any]], Awaitable[StoredContent]]
+) -> dict[str, Any]:
     """Read the body of a request.
 
+    ``read_stored`` reads the chat of a body. It is called only if the body has a long ID or key.
+
     Raises:
-        RequestError: The body is not a JSON object, or is too large or too deeply nested.
+        RequestError: The body is not a JSON object, is too large or too deeply nested, or has a new long ID or key.
     """
     # A page on another site can send the user's cookies, but not this header.
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON_TYPE:
@@ -40,10 +45,14 @@ async def read_json_object(request: Request, meter: RequestMeter) -> dict[str, A
             data += piece
     except ClientDisconnect:
         raise RequestError("the connection was closed during the upload") from None
-    return await meter.to_thread(_parse_object, data)
+    body, long_keys = await meter.to_thread(_parse_object, data)
+    if long_keys:
+        await meter.to_thread(require_stored_keys, long_keys, await read_stored(body))
+    return body
 
 
-def _parse_object(data: bytearray) -> dict[str, Any]:
+def _parse_object(data: bytearray) -> tuple[dict[str, Any], set[str]]:
+    """Return the body of a request, and its long IDs and keys."""
     text = data.decode("utf-8-sig", errors="replace")
     validate_value_count(count_text_values(text))
     try:
@@ -56,7 +65,7 @@ def _parse_object(data: bytearray) -> dict[str, Any]:
         raise RequestError("the request must be a JSON object")
     if exceeds_depth(body, MAX_DEPTH):
         raise RequestError(_DEPTH_TEXT)
-    return body
+    return body, find_long_keys(body)
 
 
 def validate_value_count(count: int) -> None:

@@ -29,6 +29,7 @@ from durable_streams_client.ai.chats.hooks import (
     Status,
 )
 from durable_streams_client.ai.chats.json import read_json_object
+from durable_streams_client.ai.chats.long_keys import StoredContent
 from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import Meter, MeteredResponse
@@ -214,7 +215,13 @@ class TanStackChats(ChatBackend):
         chat = self._open_chat(context)
         self._require_open()
         meter.reserve_answer()
-        body = await read_json_object(context.request, meter)
+
+        async def read_stored(_: Chunk) -> StoredContent:
+            transcript = (await self._read_log(chat)).transcript
+            versions = [*transcript.builder.removed, *transcript.builder.messages]
+            return StoredContent(versions, transcript.find_interrupts().values())
+
+        body = await read_json_object(context.request, meter, read_stored)
         parsed = await meter.to_thread(parse_request, body)
         log = await self._read_log(chat)
         origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)

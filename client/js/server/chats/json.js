@@ -1,5 +1,6 @@
 // The JSON of requests and responses: bounded reading, validation and comparison.
 import { NO_STORE, RequestError } from "./errors.js";
+import { extractLongKeys, findLongKeys, requireStoredKeys } from "./long-keys.js";
 
 /** The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory. */
 export const MAX_CHAT_BYTES = 64 * 2 ** 20;
@@ -30,10 +31,12 @@ export function requireJsonContentType(request) {
  * Read the body of a request.
  * @param {Request} request
  * @param {import("./user-limits.js").RequestMeter} meter
+ * @param {(body: Record<string, any>) => Promise<import("./long-keys.js").StoredContent>} readStored Reads the chat.
+ *   It is called only if the body has a long ID or key.
  * @returns {Promise<Record<string, any>>}
- * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
+ * @throws {RequestError} The body is not a JSON object, is too large or too deeply nested, or has a new long ID or key.
  */
-export async function readJsonObject(request, meter) {
+export async function readJsonObject(request, meter, readStored) {
   requireJsonContentType(request);
   let sizeBytes = 0;
   const limit = new TransformStream({
@@ -45,21 +48,39 @@ export async function readJsonObject(request, meter) {
       controller.enqueue(chunk);
     },
   });
+  const text = await new Response(request.body?.pipeThrough(limit)).text().catch(rejectAsInvalid);
+  await meter.takeTurn();
+  validateValueCount(text);
+  const { keys, shortened } = extractLongKeys(text);
+  const body = parseObject(shortened);
+  const longKeys = keys.concat(findLongKeys(body));
+  if (longKeys.length === 0) return body;
+  requireStoredKeys(longKeys, await readStored(body));
+  return parseObject(text);
+}
+
+/** @param {string} text */
+function parseObject(text) {
   let body;
   try {
-    const text = await new Response(request.body?.pipeThrough(limit)).text();
-    await meter.takeTurn();
-    validateValueCount(text);
     body = JSON.parse(text);
   } catch (error) {
-    if (error instanceof RequestError) throw error;
-    throw new RequestError(`the request is not valid JSON: ${/** @type {Error} */ (error).message}`);
+    rejectAsInvalid(error);
   }
   if (!isObject(body)) throw new RequestError("the request must be a JSON object");
   if (exceedsDepth(body, MAX_DEPTH)) {
     throw new RequestError(`the request must not be nested more than ${MAX_DEPTH} levels deep`);
   }
   return body;
+}
+
+/**
+ * @param {unknown} error
+ * @returns {never}
+ */
+function rejectAsInvalid(error) {
+  if (error instanceof RequestError) throw error;
+  throw new RequestError(`the request is not valid JSON: ${/** @type {Error} */ (error).message}`);
 }
 
 /**

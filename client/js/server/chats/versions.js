@@ -1,6 +1,9 @@
 // The selection of a chat's removed messages, in linear time.
 import { isObject } from "./json.js";
 
+/** V8 hashes a string of over 16,383 characters by its length alone, so a long text is looked up in pieces. */
+const PIECE_LENGTH = 16_000;
+
 /**
  * Return the first copy of each removed version that has not returned to the conversation.
  * @template {{parts: object[]}} T
@@ -13,19 +16,29 @@ export function selectRemoved(removed, conversation) {
   /** @type {Map<object, number>} Many versions can share a large part, which is serialized only once. */
   const numbersByPart = new Map();
 
+  /**
+   * Return a number that only equal texts share.
+   * @param {string} text
+   */
+  function numberText(text) {
+    let number = -1;
+    for (let start = 0; start < text.length; start += PIECE_LENGTH) {
+      const key = `${number} ${text.slice(start, start + PIECE_LENGTH)}`;
+      number = numbersByText.get(key) ?? numbersByText.size;
+      numbersByText.set(key, number);
+    }
+    return number;
+  }
+
   /** @param {object} part */
   function numberPart(part) {
-    let number = numbersByPart.get(part);
-    if (number !== undefined) return number;
-    const text = toCanonicalJson(part);
-    number = numbersByText.get(text) ?? numbersByText.size;
-    numbersByText.set(text, number);
+    const number = numbersByPart.get(part) ?? numberText(toCanonicalJson(part));
     numbersByPart.set(part, number);
     return number;
   }
 
   /** @param {T} message */
-  const toKey = (message) => toCanonicalJson({ ...message, parts: message.parts.map(numberPart) });
+  const toKey = (message) => numberText(toCanonicalJson({ ...message, parts: message.parts.map(numberPart) }));
   const seen = new Set(conversation.map(toKey));
   const selected = [];
   for (const message of new Set(removed)) {

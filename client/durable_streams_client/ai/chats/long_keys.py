@@ -1,0 +1,83 @@
+"""The limit on the IDs and object keys that a page can add to a chat. "Key" means either of them here.
+
+V8 hashes a string of over 16,383 characters by its length alone, so pages and TypeScript backends take quadratic time
+in the number of such keys. A model or the backend can store a long key, and pages may send it back.
+"""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.fields import Fields, get_object, get_objects
+
+_MAX_KEY_BYTES = 8192
+"""The maximum size of a new key in UTF-8, after its JSON escapes have been decoded."""
+_MAX_UNCHECKED_LENGTH = _MAX_KEY_BYTES // 4
+"""A character takes at most 4 bytes."""
+
+
+class StoredContent(NamedTuple):
+    """All versions of a chat's messages, and its interrupts."""
+
+    messages: Iterable[Fields]
+    interrupts: Iterable[Fields] = ()
+
+
+def require_stored_keys(keys: set[str], stored: StoredContent) -> None:
+    """Raise ``RequestError`` unless a chat has stored all of these long keys."""
+    # Many versions can share a large part, which is searched only once.
+    versions = {id(version): version for version in stored.messages}.values()
+    parts = {id(part): part for version in versions for part in version["parts"]}.values()
+    distinct = [*({**version, "parts": []} for version in versions), {"parts": list(parts)}]
+    if not keys <= find_long_keys({"messages": distinct, "resume": list(stored.interrupts)}):
+        raise RequestError(f"a new ID or object key must not exceed {_MAX_KEY_BYTES} bytes")
+
+
+def find_long_keys(request: Fields) -> set[str]:
+    """Return the long keys of a request, including those in the JSON text of its tool results, which loads parse."""
+    return {
+        key
+        for key in _iter_keys(request)
+        if isinstance(key, str)
+        and len(key) > _MAX_UNCHECKED_LENGTH
+        and len(key.encode(errors="surrogatepass")) > _MAX_KEY_BYTES
+    }
+
+
+def _iter_keys(request: Fields) -> Iterator[object]:
+    messages = [get_object(request, "message"), *get_objects(request, "messages")]
+    parts = [part for message in messages for part in get_objects(message, "parts")]
+    approvals = [get_object(part, "approval") for part in parts if "approval" in part]
+    resume = get_objects(request, "resume")
+    for owner in (request, *messages, *parts, *approvals, *resume):
+        for name, value in owner.items():
+            # A string in `messages` is the ID of a stored message.
+            if name in ("id", "messages") or name.endswith(("Id", "Ids")):
+                yield from value if isinstance(value, list) else [value]
+    texts = [part.get("content") for part in parts if part.get("type") == "tool-result"]
+    for entry in resume:
+        texts += [entry.get("payload"), get_object(entry, "payload").get("payload")]
+    for text in texts:
+        if isinstance(text, str) and re.match(r"[ \t\n\r]*[\[{]", text):
+            yield from _iter_text_keys(text)
+    pending: list[Any] = [request]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict):
+            yield from value
+            pending += value.values()
+        elif isinstance(value, list):
+            pending += value
+
+
+def _iter_text_keys(text: str) -> Iterator[str]:
+    """Yield the object keys of JSON text that may be long, without parsing the rest of it."""
+    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")
+    for match in re.finditer(r'("[^"]*")([ \t\n\r]*:)?', without_escapes):
+        start, end = match.span(1)
+        if match[2] and end - start > _MAX_UNCHECKED_LENGTH:
+            with contextlib.suppress(ValueError):
+                yield json.loads(text[start:end])
