@@ -45,14 +45,13 @@ async def read_json_object(
             data += piece
     except ClientDisconnect:
         raise RequestError("the connection was closed during the upload") from None
-    body, long_keys = await meter.to_thread(_parse_object, data)
-    if long_keys:
+    body = await meter.to_thread(_parse_object, data)
+    if long_keys := await meter.to_thread(find_long_keys, body):
         await meter.to_thread(require_stored_keys, long_keys, await read_stored(body))
     return body
 
 
-def _parse_object(data: bytearray) -> tuple[dict[str, Any], set[str]]:
-    """Return the body of a request, and its long IDs and keys."""
+def _parse_object(data: bytearray) -> dict[str, Any]:
     text = data.decode("utf-8-sig", errors="replace")
     validate_value_count(count_text_values(text))
     try:
@@ -65,7 +64,7 @@ def _parse_object(data: bytearray) -> tuple[dict[str, Any], set[str]]:
         raise RequestError("the request must be a JSON object")
     if exceeds_depth(body, MAX_DEPTH):
         raise RequestError(_DEPTH_TEXT)
-    return body, find_long_keys(body)
+    return body
 
 
 def validate_value_count(count: int) -> None:
