@@ -168,6 +168,11 @@ def test_page_supplies_only_result_of_client_tool(page: Page) -> None:
     [
         ({"id": "a\nb"}, 400, "the chat ID must not contain a line feed"),
         ({"id": None}, 400, "the chat ID must be a string of 1 to 256 bytes"),
+        (
+            {"messages": [{"id": "q", "role": "user", "parts": [{"type": "data-compaction", "data": {}}]}]},
+            400,
+            'a page cannot supply a "data-compaction" part',
+        ),
         ({"answerId": 1}, 400, '"answerId" must be a string'),
         ({"lastResponseId": ""}, 409, "The chat was changed in another tab. Reload the page and try again."),
         ({"messages": [{"id": "a", "role": "user", "parts": []}]}, 400, 'the role of message "a" must be "assistant"'),

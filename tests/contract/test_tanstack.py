@@ -48,9 +48,17 @@ def test_hides_error_of_subagent(page: Page) -> None:
     assert page.errors() == [SECRET]
 
 
-def test_hides_error_of_subagent_that_runs_as_tool(page: Page) -> None:
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_hides_error_of_subagent_that_runs_as_tool(page: Page, has_snapshot: bool) -> None:
     started = {**SUBAGENT_STARTED, "parentToolCallId": "call"}
-    script = run(*tool_call("helper"), started, SUBAGENT_ERROR, tool_result(json.dumps({"error": SECRET})))
+    content = json.dumps({"error": SECRET})
+    call = {"id": "call", "type": "function", "function": {"name": "helper", "arguments": "{}"}}
+    messages = [
+        {"id": "a", "role": "assistant", "toolCalls": [call]},
+        {"id": "b", "role": "tool", "toolCallId": "call", "content": content},
+    ]
+    snapshots = [{"type": "MESSAGES_SNAPSHOT", "messages": messages}] if has_snapshot else []
+    script = run(*tool_call("helper"), started, SUBAGENT_ERROR, tool_result(content), *snapshots)
     finish = page.complete("c", [page.question("Hi")], script=script)
     assert finish["messages"][0]["parts"][0]["state"] == "error"
     assert SECRET not in read_stored_text(page)

@@ -1,5 +1,6 @@
 """The requests of a page to the chat backends of both frontends, without a web server."""
 
+import asyncio
 import json
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -35,9 +36,13 @@ async def dispatch(
     body: object = None,
     generate: Generate = _reject_model_call,
     user: str | None = TENANT,
+    messages: asyncio.Queue[Any] | None = None,
     **options: Any,
 ) -> Response:
-    """Call ``dispatch_request`` as the route ``/api/chat{path:path}`` would. The response is not sent."""
+    """Call ``dispatch_request`` as the route ``/api/chat{path:path}`` would. The response is not sent.
+
+    The caller can put further ASGI messages, such as a disconnect, into ``messages``.
+    """
     raw_path = "".join(f"/{quote(segment, safe='')}" for segment in segments)
     scope = {
         "type": "http",
@@ -49,10 +54,9 @@ async def dispatch(
         "headers": [(b"content-type", b"application/json")],
     }
 
-    async def receive() -> dict[str, Any]:
-        return {"type": "http.request", "body": json.dumps(body).encode()}
-
-    return await chats.dispatch_request(Request(scope, receive), generate, user=user, **options)
+    messages = messages or asyncio.Queue()
+    messages.put_nowait({"type": "http.request", "body": json.dumps(body).encode()})
+    return await chats.dispatch_request(Request(scope, messages.get), generate, user=user, **options)
 
 
 async def post_messages(chats: Helper, chat_id: str, body: Any, generate: Generate, **options: Any) -> Response:

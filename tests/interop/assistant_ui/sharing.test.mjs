@@ -154,6 +154,7 @@ class SharedChat {
     const messages = await this.messages();
     const stored = callsOf(messages).filter((part) => expected.includes(summarize([part])[0]));
     assert.deepEqual(summarize(stored), expected);
+    for (const part of stored.filter(({ errorText }) => errorText)) part.errorText = "An error occurred.";
     for (const { chat, heldCalls, executed } of this.visitors) {
       await eventually(() => {
         assert.deepEqual(chat.lastMessage.metadata, messages.at(-1).metadata);
@@ -218,6 +219,14 @@ test("a visitor gets a call once a continuation has its result", async (t) => {
     { type: "tool-output-denied", toolCallId: "b" },
   ]);
   await chat.assertCalls(["a output-available", "b output-denied"]);
+});
+
+test("a visitor gets no text of an error", async (t) => {
+  const chat = await SharedChat.create(t);
+  await chat.ask([STEP, call("a"), { type: "tool-output-error", toolCallId: "a", errorText: "secret" }]);
+  await chat.assertCalls(["a output-error"]);
+  assert.match(JSON.stringify(await chat.messages()), /secret/);
+  assert.doesNotMatch(await (await chat.fetch(`${API}/shared/${chat.shareId}`)).text(), /secret/);
 });
 
 test("a visitor gets interrupted calls as errors", async (t) => {

@@ -66,7 +66,7 @@ _RESPONSE_ID = re.compile("[0-9a-f]{32}")
 
 @dataclass(frozen=True, kw_only=True)
 class AiSdkFinishContext:
-    """What ``on_finish`` of ``AiSdkChats`` receives.
+    """The argument of ``on_finish`` for ``AiSdkChats``.
 
     Attributes:
         message: The stored assistant message. After a continuation, it includes the earlier parts.
@@ -133,7 +133,7 @@ class AiSdkChats(ChatBackend):
             request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
             generate: A function that takes a ``GenerateContext``, and returns an async iterable of UI message chunks:
                 mappings, pydantic models or SSE text. See ``ui_message_chunks``.
-            user: The ID of the signed-in user, to whom the limits apply. Without one, the request gets status 401.
+            user: The ID of the authenticated user, to whom the limits apply. Without one, the request gets status 401.
             tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
                 omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
             client_tools: The names of the tools whose results a page may supply.
@@ -334,7 +334,7 @@ class AiSdkChats(ChatBackend):
     async def _serve_changes(self, context: RouteContext) -> Response:
         """Respond with the ID of the newest response or update once it differs from ``after``."""
         newest_id = context.query("after")
-        async with self._long_poll():
+        async with self._long_poll(context.request):
             newest_id = await self._poller.wait_for_change(self._open_chat(context), newest_id, context.meter)
         return JSONResponse({"responseId": newest_id}, headers=NO_STORE)
 

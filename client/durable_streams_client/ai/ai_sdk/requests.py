@@ -43,6 +43,14 @@ UNSHOWN_TEXT = (
     "To remove messages or switch branches, the page must use createChat."
 )
 REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again."
+_RESERVED_PART_TYPES = (
+    "data-capability-load-delta",
+    "data-compaction",
+    "data-enqueued-messages",
+    "data-model-settings-delta",
+    "data-tool-availability-delta",
+)
+"""pydantic-ai reads the state of its agent from these parts."""
 
 
 def parse_request(body: Chunk) -> Chunk:
@@ -237,6 +245,8 @@ def _resolve_question(transcript: Transcript, sent: Message) -> Message:
     for part in question["parts"]:
         if part["type"] == "file":
             validate_file_url(part["url"])
+        if part["type"] in _RESERVED_PART_TYPES:
+            raise RequestError(f'a page cannot supply a "{part["type"]}" part')
     return question
 
 

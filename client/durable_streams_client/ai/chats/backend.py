@@ -160,12 +160,13 @@ class ChatBackend:
             raise RequestError("The server is shutting down. Try again.", HTTPStatus.SERVICE_UNAVAILABLE)
 
     @asynccontextmanager
-    async def _long_poll(self) -> AsyncIterator[None]:
-        """Leave the block at the timeout of a long poll, or when a shutdown begins."""
+    async def _long_poll(self, request: Request) -> AsyncIterator[None]:
+        """Leave the block at the timeout of a long poll, when the page disconnects, or when a shutdown begins."""
         self._require_open()
         with suppress(TimeoutError):
             async with asyncio.timeout(POLL_TIMEOUT_S) as poll:
                 self._polls.add(poll)
+                watching = asyncio.create_task(_end_on_disconnect(request, poll))
                 try:
                     yield
                 except asyncio.CancelledError:
@@ -175,6 +176,7 @@ class ChatBackend:
                         raise
                 finally:
                     self._polls.remove(poll)
+                    watching.cancel()
 
     async def _delete(self, context: RouteContext) -> Response:
         await self._open_chat(context).delete()
@@ -184,7 +186,7 @@ class ChatBackend:
         """Respond with a tenant's chats. With ``after``, first wait until the list has another version."""
         if not context.query("after") and (response := await self._read_changed_list(context)):
             return response
-        async with self._long_poll():
+        async with self._long_poll(context.request):
             with self._watcher.register(self._store.prefix_of(context.tenant)) as waiter:
                 while True:
                     if response := await self._read_changed_list(context):
@@ -209,6 +211,13 @@ class ChatBackend:
             return None
         body = b'{"chats":%b,"version":"%b"}' % (chats, version.encode())
         return MeteredResponse(context.meter, body, HTTPStatus.OK, NO_STORE, JSON_TYPE)
+
+
+async def _end_on_disconnect(request: Request, poll: asyncio.Timeout) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        continue
+    if not poll.expired():
+        poll.reschedule(0)
 
 
 def _validate_login(tenant: str | OwnTenant, user: str | None) -> tuple[str, str]:

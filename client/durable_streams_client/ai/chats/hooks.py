@@ -15,7 +15,7 @@ FinishContext = TypeVar("FinishContext")
 
 @dataclass(frozen=True, kw_only=True)
 class GenerateContext:
-    """What ``generate`` receives.
+    """The argument of ``generate``.
 
     Attributes:
         messages: The stored conversation, in the frontend's ``UIMessage`` format.
@@ -36,7 +36,7 @@ class GenerateContext:
 
 @dataclass(frozen=True, kw_only=True)
 class SendContext:
-    """What ``before_send`` receives.
+    """The argument of ``before_send``.
 
     Attributes:
         new_messages: The user messages that are new or changed. A regeneration or a continuation has none.

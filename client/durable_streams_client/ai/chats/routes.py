@@ -14,7 +14,7 @@ from durable_streams_client.ai.chats.user_limits import RequestMeter
 
 @dataclass(frozen=True)
 class RouteContext:
-    """What a route receives. ``params`` has the decoded segments of the path, by their names in the route's pattern."""
+    """The argument of a route. ``params`` has the decoded segments of the path, by their names in the pattern."""
 
     request: Request
     params: dict[str, str]
@@ -61,7 +61,14 @@ def _split_path(request: Request) -> list[str]:
     if not f"{path}/".startswith(f"{mount_point}/"):
         raise RequestError(f"{path} is not under {mount_point}", HTTPStatus.NOT_FOUND)
     raw_path = quote(request.scope["raw_path"], safe="/%") if request.scope.get("raw_path") else quote(path)
-    return raw_path.removesuffix("/").split("/")[mount_point.count("/") + 1 :]
+    # Count from the end, because middleware may have rewritten the start of the decoded path.
+    raw_segments = raw_path.removesuffix("/").split("/")
+    slash_count = path.removeprefix(mount_point).count("/") - raw_path.endswith("/")
+    segments: list[str] = []
+    while slash_count > 0 and raw_segments:
+        segments.append(raw_segments.pop())
+        slash_count -= 1 + unquote(segments[-1]).count("/")
+    return segments[::-1]
 
 
 def _decode_segment(segment: str) -> str:

@@ -1,4 +1,4 @@
-"""What all chats have in common: their paths, titles and expiry, and the list of a tenant's chats.
+"""The common properties of chats: their paths, titles and expiry, and the list of a tenant's chats.
 
 A chat is the stream ``tenants/TENANT/PREFIX/ID``, whose metadata holds the title. Its other streams are under
 ``ID/-/``, which keeps them on the same shard. A chat is generating while one of those is open. Each open one has a

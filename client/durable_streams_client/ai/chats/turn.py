@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 SLOW_READ_S = 0.02
-"""How long a read keeps the turn. A slower cluster must not make a user's requests wait for each other."""
+"""The time for which a read keeps the turn. A slow cluster must not make a user's requests wait for each other."""
 
 
 class Turn:

@@ -53,7 +53,7 @@ _INVALID_OFFSET_TEXT = '"offset" must be the offset of the history, or the Strea
 
 @dataclass(frozen=True, kw_only=True)
 class TanStackFinishContext:
-    """What ``on_finish`` of ``TanStackChats`` receives.
+    """The argument of ``on_finish`` for ``TanStackChats``.
 
     Attributes:
         messages: The stored messages that the response has added or changed.
@@ -114,7 +114,7 @@ class TanStackChats(ChatBackend):
             request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
             generate: A function that takes a ``GenerateContext``, and returns an async iterable of AG-UI events:
                 mappings, pydantic models or SSE text. See ``ag_ui_events`` and ``ag_ui_run_input``.
-            user: The ID of the signed-in user, to whom the limits apply. Without one, the request gets status 401.
+            user: The ID of the authenticated user, to whom the limits apply. Without one, the request gets status 401.
             tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
                 omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
             client_tools: The names of the tools whose results a page may supply.
@@ -305,7 +305,7 @@ class TanStackChats(ChatBackend):
         if not context.query("offset"):
             raise RequestError(_INVALID_OFFSET_TEXT)
         wait = self._poller.wait_for_commit if context.query("idle") == "true" else self._poller.wait_for_append
-        async with self._long_poll():
+        async with self._long_poll(context.request):
             try:
                 page = await wait(stream, context.query("offset"), context.meter)
             except BadRequestError as error:

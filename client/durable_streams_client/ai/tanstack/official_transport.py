@@ -1,4 +1,4 @@
-"""What pages with ``@durable-streams/tanstack-ai-transport`` need. Performs no I/O.
+"""Support for pages that use ``@durable-streams/tanstack-ai-transport``. Performs no I/O.
 
 Such a page cannot load the history again, so any change that it cannot apply must come as a copy of all messages.
 """

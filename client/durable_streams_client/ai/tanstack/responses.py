@@ -142,6 +142,9 @@ class AgUiSink:
             case {"type": "SUBAGENT_STARTED", "subagentRunId": str(run_id), "parentToolCallId": str(call_id)}:
                 self._subagent_call_ids[run_id] = call_id
                 return event
+            case {"type": "TOOL_CALL_START", "toolCallId": str(call_id)}:  # Some models reuse the ID of a call.
+                self._error_texts.pop(call_id, None)
+                return event
             case {"type": "SUBAGENT_ERROR"}:
                 text = self._report_failure(ModelError(str(event.get("message"))))
                 run_id = get_text(event, "subagentRunId")
@@ -150,10 +153,21 @@ class AgUiSink:
                 return {"type": "SUBAGENT_ERROR", "subagentRunId": run_id, "message": text}
             case {"type": "TOOL_CALL_RESULT", "toolCallId": str(call_id)} if call_id in self._error_texts:
                 fields = pick_allowed(event, ("type", "subagentRunId", "toolCallId", "messageId"))
-                content = to_text({"error": self._error_texts.pop(call_id)})
+                content = to_text({"error": self._error_texts[call_id]})
                 return {**fields, "state": "output-error", "content": content}
+            case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)} if self._error_texts:
+                return {**event, "messages": list(map(self._hide_error_in_snapshot, messages))}
             case _:
                 return event
+
+    def _hide_error_in_snapshot(self, message: Chunk) -> Chunk:
+        match message:
+            case {"role": "tool", "toolCallId": str(call_id)} if call_id in self._error_texts:
+                text = self._error_texts[call_id]
+                fields = pick_allowed(message, ("id", "role", "subagentRunId", "toolCallId"))
+                return {**fields, "content": to_text({"error": text}), "error": text}
+            case _:
+                return message
 
     def _charge_snapshot(self, snapshot: Chunk) -> None:
         """Fail the response if the chat is full. Each snapshot stores another copy of all that pages have sent."""

@@ -86,6 +86,7 @@ def _convert_message(message: Chunk) -> Iterator[Chunk]:
         parts = [
             {"type": "text", "text": part.get("content")} if part["type"] == "text" else part
             for part in message["parts"]
+            if not part["type"].startswith("data-")  # They are only for display, and AG-UI rejects them.
         ]
         yield {"id": message["id"], "role": "user", "content": parts, **own_value}
         return

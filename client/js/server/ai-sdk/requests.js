@@ -38,6 +38,14 @@ import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
  * @typedef {RequestFields & {messages: Message[]}} ChatRequest A request whose references have been resolved.
  */
 
+/** pydantic-ai reads the state of its agent from these parts. */
+const RESERVED_PART_TYPES = [
+  "data-capability-load-delta",
+  "data-compaction",
+  "data-enqueued-messages",
+  "data-model-settings-delta",
+  "data-tool-availability-delta",
+];
 export const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
 const UNSHOWN_TEXT =
   "The chat has messages that this page does not show. Reload the page and try again. " +
@@ -185,6 +193,7 @@ function resolveQuestion(transcript, sent) {
   if (stored) return stored;
   for (const part of question.parts) {
     if (part.type === "file") validateFileUrl(part.url);
+    if (RESERVED_PART_TYPES.includes(part.type)) throw new RequestError(`a page cannot supply a "${part.type}" part`);
   }
   return question;
 }

@@ -7,14 +7,26 @@ import { isTool } from "./interruptions.js";
 
 /** @import { Chunk, Message, Part } from "./messages.js" */
 
+/** Unless the application words an error, the AI SDK uses the text of the exception, which can contain secrets. */
+const HIDDEN_ERROR_TEXT = "An error occurred.";
+
 /** @param {Chunk[]} chunks */
 export function toVisitorChunks(chunks) {
-  return chunks.filter((chunk) => !chunk.type.startsWith("tool-"));
+  return chunks.filter((chunk) => !chunk.type.startsWith("tool-")).map(hideError);
 }
 
 /** @param {Message} message */
 export function toVisitorMessage(message) {
-  return { ...message, parts: message.parts.filter((part) => !isTool(part) || hasFinalResult(part)) };
+  const parts = message.parts.filter((part) => !isTool(part) || hasFinalResult(part));
+  return { ...message, parts: parts.map(hideError) };
+}
+
+/**
+ * @template {Chunk | Part} Item
+ * @param {Item} item
+ */
+function hideError(item) {
+  return item.errorText === undefined ? item : { ...item, errorText: HIDDEN_ERROR_TEXT };
 }
 
 /** @param {Part} call */

@@ -360,7 +360,7 @@ export class ChatBackend {
 
 /**
  * @param {Login} login
- * @throws {RequestError | TypeError} Nobody is signed in, or the login has no tenant.
+ * @throws {RequestError | TypeError} The login has no user, or no tenant.
  */
 function parseLogin(login) {
   const { tenant, user } = login && typeof login === "object" ? login : { tenant: login, user: login };

@@ -5,7 +5,7 @@
 
 /** @import { Semaphore } from "./semaphore.js" */
 
-/** How long a read keeps the turn. A slower cluster must not make a user's requests wait for each other. */
+/** The time for which a read keeps the turn. A slow cluster must not make a user's requests wait for each other. */
 const SLOW_READ_MS = 20;
 /** Calls a function after the current task. A timer would add a millisecond to each turn. */
 const defer = /** @type {any} */ (globalThis).setImmediate ?? setTimeout;

@@ -121,6 +121,29 @@ async def test_serves_chats_under_root_path(backend: type[Helper], api: str) -> 
 
 
 @each_backend
+async def test_serves_chats_behind_middleware_that_strips_prefix(backend: type[Helper]) -> None:
+    async def strip_prefix(scope: Any, receive: Any, send: Any) -> None:
+        app = create_app(chats, "/api/chat{path:path}")
+        await app({**scope, "path": scope["path"].removeprefix("/v1")}, receive, send)
+
+    async with open_backend(backend) as chats, browser_for(strip_prefix) as browser:
+        await assert_serves_chat(browser, chats, "/v1/api/chat", "a/b")
+
+
+@each_backend
+async def test_poll_ends_when_page_disconnects(backend: type[Helper]) -> None:
+    async with open_backend(backend) as chats:
+        version = json.loads(bytes((await dispatch(chats, "GET")).body))["version"]
+        messages = asyncio.Queue[Any]()
+        polling = asyncio.create_task(dispatch(chats, "GET", query={"after": version}, messages=messages))
+        await wait_until_idle()
+        assert not polling.done()
+        messages.put_nowait({"type": "http.disconnect"})
+        await wait_until_idle()
+        assert polling.done()
+
+
+@each_backend
 @pytest.mark.parametrize("chat_id", ["a/b", "a/stream", "a/events", "/", "a%2Fb", "ä ?#"])
 async def test_chat_id_is_one_segment_of_path(backend: type[Helper], chat_id: str) -> None:
     async with open_backend(backend) as chats, browser_for(create_app(chats, "/api/chat{path:path}")) as browser:

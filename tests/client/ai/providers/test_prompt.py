@@ -115,6 +115,12 @@ def test_ag_ui_input_rejects_file_of_assistant() -> None:
         ag_ui_run_input(create_context("chat", {}, [{"id": "m", "role": "assistant", "parts": [{"type": "image"}]}]))
 
 
+def test_ag_ui_input_omits_data_part_of_question() -> None:
+    parts = [{"type": "text", "content": "Hi"}, {"type": "data-selection", "data": 1}]
+    run_input = ag_ui_run_input(create_context("chat", {}, [{"id": "m", "role": "user", "parts": parts}]))
+    assert run_input["messages"][0]["content"] == [{"type": "text", "text": "Hi"}]
+
+
 def test_includes_structured_output() -> None:
     message = {"role": "assistant", "parts": [{"type": "structured-output", "raw": "{}"}]}
     assert chat_completions_prompt([message]) == [{"role": "assistant", "content": "{}"}]

@@ -11,14 +11,6 @@ export type RequestFields = {
 export type ChatRequest = RequestFields & {
     messages: Message[];
 };
-/** @import { Change } from "../chats/references.js" */
-/** @import { Message, Part } from "./messages.js" */
-/** @import { Transcript } from "./transcript.js" */
-/**
- * @typedef {{message?: Message, trigger?: string, messageId?: string | null, answerId?: string | null,
- *   lastResponseId?: string | null}} RequestFields
- * @typedef {RequestFields & {messages: Message[]}} ChatRequest A request whose references have been resolved.
- */
 export declare const STALE_TEXT = "The chat was changed in another tab. Reload the page and try again.";
 /**
  * Return a request of the AI SDK, with a lone `message` as its `messages`.

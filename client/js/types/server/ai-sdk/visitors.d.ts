@@ -1,5 +1,4 @@
 import type { Chunk, Message, Part } from "./messages.js";
-/** @import { Chunk, Message, Part } from "./messages.js" */
 /** @param {Chunk[]} chunks */
 export declare function toVisitorChunks(chunks: Chunk[]): Chunk[];
 /** @param {Message} message */

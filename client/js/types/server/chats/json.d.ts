@@ -16,10 +16,12 @@ export declare function requireJsonContentType(request: Request): void;
  * Read the body of a request.
  * @param {Request} request
  * @param {import("./user-limits.js").RequestMeter} meter
+ * @param {(body: Record<string, any>) => Promise<import("./long-keys.js").StoredContent>} readStored Reads the chat.
+ *   It is called only if the body has a long ID or key.
  * @returns {Promise<Record<string, any>>}
- * @throws {RequestError} The body is not a JSON object, or is too large or too deeply nested.
+ * @throws {RequestError} The body is not a JSON object, is too large or too deeply nested, or has a new long ID or key.
  */
-export declare function readJsonObject(request: Request, meter: import("./user-limits.js").RequestMeter): Promise<Record<string, any>>;
+export declare function readJsonObject(request: Request, meter: import("./user-limits.js").RequestMeter, readStored: (body: Record<string, any>) => Promise<import("./long-keys.js").StoredContent>): Promise<Record<string, any>>;
 /**
  * Throw a `RequestError` if JSON text has too many values.
  * @param {string} text

@@ -17,7 +17,9 @@ const handler = createChatHandler({
   waitUntil: after,
   async generate({ messages, signal }) {
     const prompt = await convertToModelMessages(messages)
-    return streamText({ model, tools, prompt, stopWhen: stepCountIs(5), abortSignal: signal }).toUIMessageStream()
+    const result = streamText({ model, tools, prompt, stopWhen: stepCountIs(5), abortSignal: signal })
+    // The text of an exception can contain secrets, and pages would show it.
+    return result.toUIMessageStream({ onError: () => "The answer failed." })
   },
 })
 
