@@ -321,6 +321,9 @@ bench-chat-cost: node ## Compare a Node.js chat backend's CPU time per token wit
 bench-chat-isolation: node ## Measure the time to first token next to 2,000 idle tabs and attackers (ARGS="--backends python-ai-sdk")
 	$(BIN)/python -m benchmarks.chat_backends.isolation $(ARGS)
 
+bench-chat-ordinary-use: node ## Measure the latencies and refused requests of ordinary chat users (ARGS="--baseline ../other")
+	$(BIN)/python -m benchmarks.chat_backends.ordinary_use $(ARGS)
+
 bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; ARGS="--scenario tenants" for 10,000 tenants
 	@$(REQUIRE) $(POSTGRES)
 	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)

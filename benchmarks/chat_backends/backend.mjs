@@ -1,4 +1,4 @@
-// The TypeScript backends of isolation.py. The header `User` stands in for a login.
+// The TypeScript backends of deployment.py. The headers `User` and `Tenant` stand in for a login.
 //
 // Usage: node backend.mjs (ai-sdk|tanstack) PORT NODE_URL, with the environment variable SIGNING_KEY
 import { createServer } from "node:http";
@@ -47,7 +47,7 @@ async function* generateEvents({ params: { threadId, runId } }) {
 const { createChatHandler } = await import(`durable-streams-cluster/server/${frontend}`);
 const handler = createChatHandler({
   cluster: new Cluster({ url, signingKey: process.env.SIGNING_KEY }),
-  authenticate: (request) => request.headers.get("user"),
+  authenticate: ({ headers }) => ({ tenant: headers.get("tenant") ?? headers.get("user"), user: headers.get("user") }),
   generate: frontend === "ai-sdk" ? generateChunks : generateEvents,
   shareSecret: crypto.randomUUID(),
 });

@@ -1,4 +1,4 @@
-"""The Python backends of ``isolation.py``, which write over gRPC. The header ``User`` stands in for a login."""
+"""The Python backends of ``deployment.py``, which use gRPC. The headers ``User`` and ``Tenant`` act as a login."""
 
 import argparse
 import asyncio
@@ -57,8 +57,11 @@ async def serve(chats: AiSdkChats | TanStackChats, port: int) -> None:
     generate = generate_chunks if isinstance(chats, AiSdkChats) else generate_events
 
     async def dispatch(request: Request) -> Response:
-        user = request.headers["user"]
-        return await chats.dispatch_request(request, lambda context: generate(context.chat_id), user=user)
+        user = request.headers.get("user")
+        tenant = request.headers.get("tenant", user or "")
+        return await chats.dispatch_request(
+            request, lambda context: generate(context.chat_id), user=user, tenant=tenant
+        )
 
     app = Starlette(routes=[Route("/api/chat{path:path}", dispatch, methods=["GET", "POST"])])
     config = uvicorn.Config(app, log_level="warning", timeout_keep_alive=KEEP_ALIVE_S)

@@ -17,7 +17,7 @@ const SMALL_CHAT = ["Hello"];
 const LARGE_CHAT = Array(2000).fill("word ".repeat(360));
 
 const options = JSON.parse(process.argv[2]);
-const { language, frontend, port, tabCount, seconds, attackPattern, attackRate, hasChatLists } = options;
+const { language, frontend, port, tabCount, seconds, accountCount, attackPattern, attackRate, hasChatLists } = options;
 /** Only the TypeScript handlers have routes for sharing and for the list of chats. */
 const isTypeScript = language === "typescript";
 /** @type {Record<string, Record<string, number>>} How often each activity had each outcome. */
@@ -94,9 +94,11 @@ async function openIdleTabs() {
   await Promise.all(starts);
 }
 
-/** Create the attackers' chats, and return a function that starts all attacks at once. */
-async function prepareAttacks() {
-  const user = "hostile";
+/**
+ * Create a hostile user's chats, and return a function that starts all attacks on them at once.
+ * @param {string} user
+ */
+async function prepareAttacks(user) {
   const small = await createChat(user, SMALL_CHAT);
   const large = await createChat(user, LARGE_CHAT);
   const visitor = isTypeScript ? openPage(undefined, `shared/${await large.share()}`) : undefined;
@@ -108,7 +110,6 @@ async function prepareAttacks() {
     attack("hostile user: resumes", 20, () => large.resume());
     attack("hostile user: loads", 40, () => large.download());
     attack("hostile user: polls", 200, () => small.poll());
-    attack("anonymous: made-up share IDs", 25, () => openPage(undefined, `shared/${crypto.randomUUID()}`).download());
     if (!visitor) return;
     attack("anonymous: loads of a shared chat", 10, () => visitor.download());
     attack("anonymous: polls of a shared chat", 100, () => visitor.poll());
@@ -132,10 +133,12 @@ async function measureFirstTokens() {
   return samplesMs;
 }
 
-const startAttacks = await prepareAttacks();
+const attackers = [];
+for (let index = 0; index < accountCount; index++) attackers.push(await prepareAttacks(`hostile-${index}`));
 await openIdleTabs();
 await createChat("measured", SMALL_CHAT);
 console.log("ready to measure");
-startAttacks();
+for (const startAttacks of attackers) startAttacks();
+attack("anonymous: made-up share IDs", 25, () => openPage(undefined, `shared/${crypto.randomUUID()}`).download());
 const firstTokensMs = await measureFirstTokens();
 console.log(JSON.stringify({ firstTokensMs, outcomes }));
