@@ -19,14 +19,14 @@ function createDeferred() {
 
 /** Let each request run until it waits. A turn passes to the next request in a task of its own. */
 async function settleTurns() {
-  for (let count = 0; count < 10; count++) await settle();
+  for (let count = 0; count < 40; count++) await settle();
 }
 
 /** Start a request. Its `state` becomes "done", or the status of its error. */
-async function start(limits, user, work, isStop = false) {
+async function start(limits, user, work, isUrgent = false) {
   const request = { state: "open" };
   const serve = async (meter) => (await work(meter)) ?? new Response();
-  limits.serve(user, isStop, serve).then(
+  limits.serve(user, isUrgent, serve).then(
     (response) => Object.assign(request, { state: "done", response }),
     (error) => Object.assign(request, { state: error.status }),
   );
@@ -35,9 +35,9 @@ async function start(limits, user, work, isStop = false) {
 }
 
 /** Return the state of a request that loads a body. */
-async function load(limits, user, body = SMALL, isStop = false) {
+async function load(limits, user, body = SMALL, isUrgent = false) {
   const work = async (meter) => void (await meter.load(async () => ({ body })));
-  return (await start(limits, user, work, isStop)).state;
+  return (await start(limits, user, work, isUrgent)).state;
 }
 
 /** Stop the clock, which only the returned function advances. */
@@ -57,8 +57,8 @@ test("estimates the memory of JSON", () => {
 });
 
 test("rejects unknown and invalid limits", () => {
-  for (const limits of [{ maxAnswer: 1 }, { maxAnswers: 0 }, { maxBytes: undefined }]) {
-    assert.throws(() => new UserLimits(limits), /"limits" can set maxOpenRequests,maxAnswers,maxBytes/);
+  for (const limits of [{ maxAnswer: 1 }, { maxAnswers: 0 }, { maxBytes: "many" }]) {
+    assert.throws(() => new UserLimits(limits), /"limits" can set only maxOpenRequests, maxAnswers, maxBytes/);
   }
 });
 
@@ -73,49 +73,50 @@ for (const { name, steps, delayMs } of suite.rate) {
       last = await start(limits, "eve", (meter) => meter.beginWrite(storedBytes));
     }
     assert.equal(await load(limits, "ann"), "done");
+    assert.equal(await load(limits, "eve", SMALL, true), "done");
     let waitedMs = 0;
     for (; last.state !== "done"; waitedMs += 20) await advance(20);
     assert.equal(waitedMs, delayMs);
   });
 }
 
-test("a user's requests take turns until a read is slow, and neither stops nor other users wait", async (t) => {
+test("a large request keeps its turn until a read is slow, and neither stops nor other users wait", async (t) => {
   const advance = mockClock(t);
   const limits = new UserLimits();
-  const started = [];
-  for (const name of ["first", "second", "third"]) {
-    await start(limits, "eve", (meter) => meter.load(() => started.push(name) && NEVER));
-  }
-  assert.equal(await load(limits, "eve", SMALL, true), "done");
-  assert.equal(await load(limits, "ann"), "done");
-  assert.deepEqual(started, ["first"]);
-  await advance(20);
-  assert.deepEqual(started, ["first", "second"]);
+  await start(limits, "eve", async (meter) => {
+    await meter.load(async () => ({ body: LARGE }));
+    await meter.load(() => NEVER);
+  });
+  const next = await start(limits, "eve", (meter) => meter.takeTurn());
+  assert.equal(await load(limits, "eve", LARGE, true), "done");
+  assert.equal(await load(limits, "ann", LARGE), "done");
+  assert.equal(next.state, "open");
+  await advance(suite.slowReadMs);
+  assert.equal(next.state, "done");
 });
 
-test("a request keeps its turn from a read to the next computation, and not while it waits", async (t) => {
-  mockClock(t);
+test("a limited number of a user's small requests wait for the cluster together", async (t) => {
+  const advance = mockClock(t);
   const limits = new UserLimits();
-  const steps = [];
-  const reading = createDeferred();
-  await start(limits, "eve", async (meter) => {
-    await meter.load(() => reading.promise);
-    await meter.takeTurn();
-    steps.push("first");
-    await NEVER;
-  });
-  await start(limits, "eve", async (meter) => {
-    await meter.takeTurn();
-    steps.push("second");
-  });
-  reading.resolve({ body: SMALL });
-  await settleTurns();
-  assert.deepEqual(steps, ["first", "second"]);
+  const read = t.mock.fn(() => NEVER);
+  for (let count = 0; count <= suite.maxReaders; count++) await start(limits, "eve", (meter) => meter.load(read));
+  assert.equal(read.mock.callCount(), suite.maxReaders);
+  await advance(suite.slowReadMs);
+  assert.equal(read.mock.callCount(), suite.maxReaders + 1);
+});
+
+test("a request has no turn while it waits for anything but a read", async () => {
+  const limits = new UserLimits();
+  await start(limits, "eve", (meter) => meter.load(async () => ({ body: LARGE })).then(() => NEVER));
+  assert.equal(await load(limits, "eve", LARGE), "done");
 });
 
 test("limits the open requests of each user, including stops, except for waiting polls", async () => {
   const limits = new UserLimits();
-  await start(limits, "eve", (meter) => meter.waitForChange(NEVER));
+  await start(limits, "eve", (meter) => {
+    meter.markWaiting();
+    return meter.takeTurn().then(() => NEVER);
+  });
   const last = createDeferred();
   for (let count = 1; count < suite.defaults.maxOpenRequests; count++) await start(limits, "eve", () => NEVER);
   await start(limits, "eve", () => last.promise);
@@ -167,7 +168,7 @@ test("all users share a few large loads, which small loads do not need", async (
   const large = await start(limits, "ann", async (meter) => void (await meter.load(async () => ({ body: LARGE }))));
   assert.equal(large.state, "open");
   assert.equal(await load(limits, "bob"), "done");
-  await advance(20);
+  await advance(suite.slowReadMs);
   assert.equal(large.state, "done");
 });
 
@@ -184,6 +185,12 @@ test("refuses a large load, but no stop or write, while an unsent response holds
   assert.equal(writer.state, "done");
   await holder.response.arrayBuffer();
   assert.equal(await load(limits, "eve", LARGE), "done");
+});
+
+test("limits the memory of a user's stops", async () => {
+  const limits = new UserLimits({ maxBytes: 1 });
+  await start(limits, "eve", (meter) => meter.load(async () => ({ body: LARGE })).then(() => NEVER), true);
+  assert.equal(await load(limits, "eve", LARGE, true), 429);
 });
 
 const ENDS_OF_DOWNLOADS = {

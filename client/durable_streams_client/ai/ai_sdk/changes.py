@@ -42,7 +42,8 @@ class ChangePoller:
                 newest_id, renewal_interval_s = await self._check(chat, meter)
                 if newest_id != after:
                     return newest_id
-                await meter.wait_for_change(waiter.wait(renewal_interval_s))
+                meter.mark_waiting()
+                await waiter.wait(renewal_interval_s)
                 await meter.throttle()
 
     async def _check(self, chat: Chat, meter: RequestMeter) -> tuple[str, float | None]:

@@ -104,8 +104,8 @@ class ChatLog:
             # This comes first, so that a rejected request stops and creates nothing.
             messages = await change(response_id)
             record = await self.chat.meter.to_thread(self._encode, messages, response_id, is_update=False)
-            await self.chat.meter.begin_write(len(record))
             if await self._prepare_commit():
+                await self.chat.meter.begin_write(len(record))
                 ttl_s = (await self.chat.stream.head()).ttl_s  # The setting may have changed since the chat's creation.
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
                 response = await create_response(self._writer, self.chat, response_id, messages[-1], child_ttl_s(ttl_s))

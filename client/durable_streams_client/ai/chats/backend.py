@@ -147,7 +147,8 @@ class ChatBackend:
         try:
             pattern, params = find_route(routes, request)
             tenant, user = _validate_login(tenant, user)
-            async with self._limits.admit(tenant, user, is_stop="/stop" in pattern) as meter:
+            is_urgent = request.method == "DELETE" or "/stop" in pattern
+            async with self._limits.admit(tenant, user, is_urgent=is_urgent) as meter:
                 return await routes[pattern](RouteContext(request, params, tenant, user, meter))
         except (RequestError, UserLimitError, DurableStreamError) as error:
             return to_error_response(error)
@@ -191,7 +192,8 @@ class ChatBackend:
                 while True:
                     if response := await self._read_changed_list(context):
                         return response
-                    await context.meter.wait_for_change(waiter.wait())
+                    context.meter.mark_waiting()
+                    await waiter.wait()
                     await context.meter.throttle()
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 

@@ -30,6 +30,8 @@ STORED_UNIT_BYTES = 20_000
 """Each started unit of this size that a request stores counts as a further request."""
 ANSWERS_PER_TICK = 4
 """This many answers of a user append at every flush tick, as many again at every second tick, and so on."""
+MAX_READERS = 16
+"""This many small requests of a user can wait for the cluster at once. Each may receive a large page."""
 LARGE_REQUEST_BYTES = 1024 * 1024
 MAX_LARGE_LOADS = 4
 """The number of large requests that can have their turns at once."""
@@ -64,18 +66,25 @@ def estimate_memory(data: bytes) -> int:
     return COPY_COUNT * (len(data) + VALUE_BYTES * sum(map(data.count, b",[{")))
 
 
-class Usage:
-    """The resources that all requests of one user share."""
+class Lane:
+    """The queues, the rate and the memory that some of a user's requests share."""
 
-    def __init__(self) -> None:
-        self.request_count = 0
-        self.answer_count = 0
+    def __init__(self, large_loads: asyncio.Semaphore) -> None:
+        self.queues = (asyncio.Semaphore(MAX_READERS), asyncio.Semaphore(1), large_loads)
+        """A read needs the first queue, a computation two, and a large request all three."""
         self.size_bytes = 0
         self.refilled_at_s = 0.0
         """The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371)."""
-        self.queue = asyncio.Semaphore(1)
-        self.stop_queue = asyncio.Semaphore(1)
-        """A stop waits for no other request. It may have to read its chat, so stops take turns among themselves."""
+
+
+@dataclass
+class Usage:
+    """The resources of one user. Stops and deletions have the urgent lane, so they never wait for other requests."""
+
+    lane: Lane
+    urgent_lane: Lane
+    request_count: int = 0
+    answer_count: int = 0
 
 
 class Meter:
@@ -106,16 +115,16 @@ class Meter:
 class RequestMeter(Meter):
     """The resources of a page's request, from its admission until both its response and its answer have ended."""
 
-    def __init__(self, usage: Usage, limits: ChatLimits, large_loads: asyncio.Semaphore | None) -> None:
-        """``large_loads`` is the queue that all users share. A stop has none, and is not refused for its size."""
+    def __init__(self, usage: Usage, lane: Lane, limits: ChatLimits) -> None:
         self._usage = usage
+        self._lane = lane
         self._limits = limits
-        self._large_loads = large_loads
-        self._turn = Turn()
+        self._turn = Turn(lane.queues)
         self._is_queued = True
         """Whether the request still takes turns. The sending of its response does not."""
-        self._may_reject = large_loads is not None
+        self._may_reject = True
         """Status 429 tells the page that its request had no effect."""
+        self._open_request = ExitStack()
         self._answer = ExitStack()
         self._size_bytes = 0
         self._holder_count = 0
@@ -124,7 +133,8 @@ class RequestMeter(Meter):
     @contextmanager
     def run_handler(self) -> Iterator[None]:
         """Count the request during its handler. Then release an answer that has not started."""
-        with self.hold_request(), self._answer:
+        with self._hold_memory(), self._open_request, self._answer:
+            self._open_request.enter_context(self.count_as_open())
             try:
                 yield
             finally:
@@ -132,9 +142,9 @@ class RequestMeter(Meter):
 
     async def throttle(self, count: int = 1) -> None:
         """Wait until the user's rate allows this many requests. One request alone never waits."""
-        usage = self._usage
-        usage.refilled_at_s = max(usage.refilled_at_s, loop_time()) + min(count * REQUEST_INTERVAL_S, BURST_S)
-        if (delay_s := usage.refilled_at_s - loop_time() - BURST_S) > 0:
+        lane = self._lane
+        lane.refilled_at_s = max(lane.refilled_at_s, loop_time()) + min(count * REQUEST_INTERVAL_S, BURST_S)
+        if (delay_s := lane.refilled_at_s - loop_time() - BURST_S) > 0:
             await asyncio.sleep(delay_s)
 
     async def begin_write(self, size_bytes: int) -> None:
@@ -144,12 +154,16 @@ class RequestMeter(Meter):
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in a thread, in the request's turn."""
-        async with self._turn.hold(self._list_queues()):
-            return await asyncio.to_thread(function, *args, **kwargs)
+        async with self._turn.hold(self._count_queues(2)):
+            thread = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
+            try:
+                return await asyncio.shield(thread)
+            finally:
+                await asyncio.wait([thread])  # A cancellation does not stop the thread, so it must not end the turn.
 
     async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
         """Read from the cluster in the request's turn, and count the result's memory. Raises UserLimitError."""
-        async with self._turn.hold(self._list_queues(), SLOW_READ_S):
+        async with self._turn.hold(self._count_queues(1), SLOW_READ_S):
             result = await read()
         for data in list_json(result):
             self.add_memory(data)
@@ -157,25 +171,24 @@ class RequestMeter(Meter):
 
     def add_memory(self, data: bytes) -> None:
         """Count JSON that the request holds. Raise UserLimitError if it is large, and the user holds too much."""
-        other_bytes = self._usage.size_bytes - self._size_bytes
+        other_bytes = self._lane.size_bytes - self._size_bytes
         self._set_memory(self._size_bytes + estimate_memory(data))
         if self._may_reject and self._size_bytes > LARGE_REQUEST_BYTES and other_bytes > self._limits.max_bytes:
             raise UserLimitError("Too many large chats are in use at once. Try again.")
 
-    async def wait_for_change(self, change: Awaitable[T]) -> T:
-        """Wait without counting as an open request. The caller must have discarded what it has loaded."""
+    def mark_waiting(self) -> None:
+        """Stop counting a poll that is about to wait. One change can wake many polls, so it does not count later."""
         self._set_memory(0)
-        with self.count_as_open(-1):
-            return await change
+        self._open_request.close()
 
     @contextmanager
-    def count_as_open(self, count: int = 1) -> Iterator[None]:
-        """Add to the user's open requests during the block."""
-        self._usage.request_count += count
+    def count_as_open(self) -> Iterator[None]:
+        """Add one to the user's open requests during the block."""
+        self._usage.request_count += 1
         try:
             yield
         finally:
-            self._usage.request_count -= count
+            self._usage.request_count -= 1
 
     @contextmanager
     def hold_request(self) -> Iterator[None]:
@@ -201,28 +214,26 @@ class RequestMeter(Meter):
     def _end_answer(self) -> None:
         self._usage.answer_count -= 1
 
-    def _list_queues(self) -> list[asyncio.Semaphore]:
+    def _count_queues(self, count_if_small: int) -> int:
         if not self._is_queued:
-            return []
-        if self._large_loads is None:
-            return [self._usage.stop_queue]
-        return [self._usage.queue, self._large_loads] if self._size_bytes > LARGE_REQUEST_BYTES else [self._usage.queue]
+            return 0
+        return len(self._lane.queues) if self._size_bytes > LARGE_REQUEST_BYTES else count_if_small
 
     def _set_memory(self, size_bytes: int) -> None:
-        self._usage.size_bytes += size_bytes - self._size_bytes
+        self._lane.size_bytes += size_bytes - self._size_bytes
         self._size_bytes = size_bytes
 
     @contextmanager
     def _hold_memory(self) -> Iterator[None]:
         if self._holder_count == 0:
-            self._usage.size_bytes += self._size_bytes
+            self._lane.size_bytes += self._size_bytes
         self._holder_count += 1
         try:
             yield
         finally:
             self._holder_count -= 1
             if self._holder_count == 0:
-                self._usage.size_bytes -= self._size_bytes
+                self._lane.size_bytes -= self._size_bytes
 
 
 class UserLimits:
@@ -232,22 +243,24 @@ class UserLimits:
         self._limits = limits
         self._usages: WeakValueDictionary[tuple[str, str], Usage] = WeakValueDictionary()
         self._large_loads = asyncio.Semaphore(MAX_LARGE_LOADS)
+        self._large_stops = asyncio.Semaphore(MAX_LARGE_LOADS)
 
     @asynccontextmanager
-    async def admit(self, tenant: str, user: str, *, is_stop: bool) -> AsyncIterator[RequestMeter]:
+    async def admit(self, tenant: str, user: str, *, is_urgent: bool) -> AsyncIterator[RequestMeter]:
         """Run the block as the handler of a page's request, once the user's rate allows it. Raises UserLimitError."""
-        usage = self._usages.setdefault((tenant, user), Usage())
+        usage = self._usages.setdefault((tenant, user), Usage(Lane(self._large_loads), Lane(self._large_stops)))
         max_count = self._limits.max_open_requests
         if usage.request_count >= max_count:
             raise UserLimitError(f"There are too many open requests; the limit is {max_count}. Try again.")
-        meter = RequestMeter(usage, self._limits, None if is_stop else self._large_loads)
+        lane = usage.urgent_lane if is_urgent else usage.lane
+        meter = RequestMeter(usage, lane, self._limits)
         try:
             with meter.run_handler():
                 await meter.throttle()
                 yield meter
         finally:
             # The dictionary has only a weak reference. The timer keeps the rate while the user has no request.
-            asyncio.get_running_loop().call_later(usage.refilled_at_s - loop_time(), lambda: usage)
+            asyncio.get_running_loop().call_later(lane.refilled_at_s - loop_time(), lambda: usage)
 
 
 class MeteredResponse(Response):

@@ -37,7 +37,8 @@ class EventPoller:
                 offset = page.next_offset
                 ttl_s = page.ttl_s or self._ttl_s  # Over HTTP, a page has no TTL.
                 renewal_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else None
-                await meter.wait_for_change(waiter.wait(renewal_interval_s))
+                meter.mark_waiting()
+                await waiter.wait(renewal_interval_s)
                 await meter.throttle()
 
     async def wait_for_append(self, stream: Stream, offset: Offset, meter: RequestMeter) -> Page:
@@ -49,7 +50,8 @@ class EventPoller:
                     return page
                 offset = page.next_offset
             tail = self._tails.find(stream, offset) or self._tails.open(stream, offset, meter)
-            if (buffered := await meter.wait_for_change(tail.read(offset))) is not None:
+            meter.mark_waiting()
+            if (buffered := await tail.read(offset)) is not None:
                 return buffered
             await meter.throttle()
 

@@ -55,7 +55,8 @@ export class ChangeChecker {
     // The owner must not depend on a read that is charged to visitors.
     const key = JSON.stringify([chat.path, chat.isShared]);
     let entry = this.#tails.get(key);
-    if (entry?.offset !== offset) {
+    const isCached = entry?.offset === offset;
+    if (!entry || !isCached) {
       entry = { offset, tail: this.#readTail(chat) };
       const evict = () => this.#tails.delete(key);
       // The log can grow before the read, and all empty streams have the same offset.
@@ -69,7 +70,8 @@ export class ChangeChecker {
       const [oldestKey] = this.#tails.keys();
       this.#tails.delete(oldestKey);
     }
-    return entry.tail;
+    // Another user's read can fail because of that user's limits.
+    return isCached ? entry.tail.catch(() => this.#readTail(chat)) : entry.tail;
   }
 
   /**

@@ -242,7 +242,8 @@ export class ChatBackend {
         for (;;) {
           const response = await check(signal);
           if (response) return response;
-          await meter.waitForChange(notification.wait(signal));
+          meter.markWaiting();
+          await notification.wait(signal);
           await meter.throttle();
         }
       } finally {
@@ -296,7 +297,8 @@ export class ChatBackend {
       });
     }
     const { tenant, user } = parseLogin(await this.#options.authenticate(request));
-    return this.#limits.serve(JSON.stringify([tenant, user]), pattern.includes("/stop"), (meter) => {
+    const isUrgent = request.method === "DELETE" || pattern.includes("/stop");
+    return this.#limits.serve(JSON.stringify([tenant, user]), isUrgent, (meter) => {
       const context = { request, query, params, tenant, user, meter };
       if (!("id" in params)) return route(/** @type {ChatContext} */ (context));
       return route({ ...context, chat: { ...this.store.open(tenant, params.id), meter } });

@@ -15,13 +15,14 @@ import { Turn } from "./turn.js";
  * @property {number} [maxBytes] The estimated memory of the requests and answers. The default is 512 MiB.
  */
 
-const DEFAULT_LIMITS = { maxOpenRequests: 100, maxAnswers: 32, maxBytes: 512 * 2 ** 20 };
 const REQUEST_INTERVAL_MS = 20;
 const BURST_MS = 10_000;
 /** Each started unit of this size that a request stores counts as a further request. */
 const STORED_UNIT_BYTES = 20_000;
 /** This many answers of a user append at every flush tick, as many again at every second tick, and so on. */
 const ANSWERS_PER_TICK = 4;
+/** This many small requests of a user can wait for the cluster at once. Each may receive a large page. */
+const MAX_READERS = 16;
 const LARGE_REQUEST_BYTES = 2 ** 20;
 /** The number of large requests that can have their turns at once. */
 const MAX_LARGE_LOADS = 4;
@@ -39,64 +40,63 @@ export function estimateMemory(json) {
   return COPY_COUNT * (json.length + valueCount * VALUE_BYTES);
 }
 
-/** The resources that all requests of one user share. */
-class Usage {
-  meters = 0;
-  openRequests = 0;
-  answers = 0;
+/** The queues, the rate and the memory that some of a user's requests share. */
+class Lane {
   memoryBytes = 0;
   /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
   refilledAtMs = 0;
-  queue = new Semaphore(1);
-  /** A stop does not wait for other requests. It may have to read its chat, so stops take turns among themselves. */
-  stopQueue = new Semaphore(1);
 
-  /** @param {string} name Its digest fits the length limit and the character set of `Stream-User`. */
-  constructor(name) {
-    this.delegatedName = digest(name);
+  /** @param {Semaphore} largeLoads A read needs the first queue, a computation two, and a large request all three. */
+  constructor(largeLoads) {
+    this.queues = [new Semaphore(MAX_READERS), new Semaphore(1), largeLoads];
   }
 }
+
+/** @typedef {{meters: number, openRequests: number, answers: number, lanes: Lane[], name: Promise<string>}} Usage */
 
 /** The usage of each recent user of one handler. */
 export class UserLimits {
   #limits;
   /** @type {Map<string, Usage>} */
   #usages = new Map();
-  #largeLoads = new Semaphore(MAX_LARGE_LOADS);
+  #largeLoadsByLane = [new Semaphore(MAX_LARGE_LOADS), new Semaphore(MAX_LARGE_LOADS)];
   #nextEvictionMs = 0;
 
   /** @param {ChatLimits} [limits] */
-  constructor(limits) {
-    this.#limits = { ...DEFAULT_LIMITS, ...limits };
-    for (const [name, value] of Object.entries(this.#limits)) {
-      if (name in DEFAULT_LIMITS && value >= 1) continue;
-      throw new TypeError(`"limits" can set ${Object.keys(DEFAULT_LIMITS)} to at least 1, got ${name}: ${value}`);
+  constructor({ maxOpenRequests = 100, maxAnswers = 32, maxBytes = 512 * 2 ** 20, ...unknown } = {}) {
+    this.#limits = { maxOpenRequests, maxAnswers, maxBytes };
+    if (Object.keys(unknown).length > 0 || !(Math.min(maxOpenRequests, maxAnswers, maxBytes) >= 1)) {
+      throw new TypeError(`"limits" can set only ${Object.keys(this.#limits).join(", ")}, each to at least 1`);
     }
   }
 
   /**
    * Serve a request within the limits of a user. It is open until its page has received the response.
-   * @param {string} name
-   * @param {boolean} isStop
+   * @param {string} name Its digest fits the length limit and the character set of `Stream-User`.
+   * @param {boolean} isUrgent Stops and deletions have a lane of their own, so they never wait for other requests.
    * @param {(meter: RequestMeter) => Promise<Response>} serve
    */
-  async serve(name, isStop, serve) {
+  async serve(name, isUrgent, serve) {
     this.#evictUnused();
-    const usage = this.#usages.get(name) ?? new Usage(name);
-    this.#usages.set(name, usage);
+    let usage = this.#usages.get(name);
+    if (!usage) {
+      const lanes = this.#largeLoadsByLane.map((largeLoads) => new Lane(largeLoads));
+      usage = { meters: 0, openRequests: 0, answers: 0, lanes, name: digest(name) };
+      this.#usages.set(name, usage);
+    }
     const { maxOpenRequests } = this.#limits;
     if (usage.openRequests >= maxOpenRequests) {
       throw new RequestError(`There are too many open requests; the limit is ${maxOpenRequests}. Try again.`, 429);
     }
-    return new RequestMeter(usage, this.#limits, isStop ? undefined : this.#largeLoads).run(serve);
+    return new RequestMeter(usage, usage.lanes[isUrgent ? 1 : 0], this.#limits).run(serve);
   }
 
   #evictUnused() {
     const nowMs = performance.now();
     if (nowMs < this.#nextEvictionMs) return;
     this.#nextEvictionMs = nowMs + BURST_MS;
-    for (const [name, { meters, openRequests, refilledAtMs }] of this.#usages) {
-      if (meters === 0 && openRequests === 0 && refilledAtMs <= nowMs) this.#usages.delete(name);
+    for (const [name, { meters, openRequests, lanes }] of this.#usages) {
+      if (meters + openRequests === 0 && lanes.every((lane) => lane.refilledAtMs <= nowMs)) this.#usages.delete(name);
     }
   }
 }
@@ -106,34 +106,35 @@ export class RequestMeter {
   /** The number of flush ticks between two appends of the request's answer. */
   ticksPerAppend = 1;
   #usage;
+  #lane;
   #limits;
-  #largeLoads;
-  #turn = new Turn();
+  /** @type {Turn | undefined} The request's answer and the sending of its response take no turns. */
+  #turn;
   #memoryBytes = 0;
-  /** Whether the request still takes turns. Its answer and the sending of its response do not. */
-  #isQueued = true;
+  #isOpen = false;
   /** Status 429 tells the page that its request had no effect. */
-  #mayReject;
+  #mayReject = true;
   #hasReservedAnswer = false;
   /** @type {Promise<unknown> | undefined} */
   #writing;
 
   /**
    * @param {Usage} usage
+   * @param {Lane} lane
    * @param {Required<ChatLimits>} limits
-   * @param {Semaphore} [largeLoads] The queue that all users share. A stop has none, and is not refused for its size.
    */
-  constructor(usage, limits, largeLoads) {
+  constructor(usage, lane, limits) {
     this.#usage = usage;
+    this.#lane = lane;
     this.#limits = limits;
-    this.#largeLoads = largeLoads;
-    this.#mayReject = Boolean(largeLoads);
   }
 
   /** @param {(meter: RequestMeter) => Promise<Response>} serve */
   async run(serve) {
+    const turn = new Turn(this.#lane.queues);
+    this.#turn = turn;
     this.#usage.meters++;
-    this.#usage.openRequests++;
+    this.#setOpen(true);
     let download;
     try {
       await this.throttle();
@@ -142,23 +143,25 @@ export class RequestMeter {
       if (response.body && (this.#isLarge || isEventStream)) download = trackDownload(response, () => this.#close());
       return download ?? response;
     } finally {
-      this.#isQueued = false;
+      this.#turn = undefined;
       if (this.#hasReservedAnswer) this.#usage.answers--;
-      if (!download) this.#close();
+      if (download) this.#setOpen(true);
+      else this.#close();
+      await turn.end();
     }
   }
 
   /** Return the headers with which the cluster charges a read to the user instead of the backend. */
   async readHeaders() {
-    return { "Stream-User": await this.#usage.delegatedName };
+    return { "Stream-User": await this.#usage.name };
   }
 
   /** Wait until the user's rate allows this many requests. One request alone never waits. */
   async throttle(count = 1) {
-    const usage = this.#usage;
+    const lane = this.#lane;
     const nowMs = performance.now();
-    usage.refilledAtMs = Math.max(usage.refilledAtMs, nowMs) + Math.min(count * REQUEST_INTERVAL_MS, BURST_MS);
-    const delayMs = usage.refilledAtMs - nowMs - BURST_MS;
+    lane.refilledAtMs = Math.max(lane.refilledAtMs, nowMs) + Math.min(count * REQUEST_INTERVAL_MS, BURST_MS);
+    const delayMs = lane.refilledAtMs - nowMs - BURST_MS;
     if (delayMs > 0) await sleep(delayMs);
   }
 
@@ -170,9 +173,7 @@ export class RequestMeter {
 
   /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
   async takeTurn() {
-    if (!this.#isQueued) return;
-    if (!this.#largeLoads) return this.#turn.take([this.#usage.stopQueue]);
-    return this.#turn.take(this.#isLarge ? [this.#usage.queue, this.#largeLoads] : [this.#usage.queue]);
+    await this.#turn?.take(this.#isLarge ? 3 : 2);
   }
 
   /**
@@ -181,9 +182,10 @@ export class RequestMeter {
    * @param {() => Promise<Result>} read
    */
   async load(read) {
-    if (!this.#isQueued) return read();
-    await this.takeTurn();
-    const result = await this.#turn.keepDuring(read());
+    const turn = this.#turn;
+    if (!turn) return read();
+    await turn.take(this.#isLarge ? 3 : 1);
+    const result = await turn.keepDuring(read());
     this.addMemory(result.body);
     await this.takeTurn();
     return result;
@@ -191,22 +193,17 @@ export class RequestMeter {
 
   /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
   addMemory(json) {
-    const otherBytes = this.#usage.memoryBytes - this.#memoryBytes;
+    const otherBytes = this.#lane.memoryBytes - this.#memoryBytes;
     this.#setMemory(this.#memoryBytes + estimateMemory(json));
     if (this.#mayReject && this.#isLarge && otherBytes > this.#limits.maxBytes) {
       throw new RequestError("Too many large chats are in use at once. Try again.", 429);
     }
   }
 
-  /**
-   * Wait for a change without counting as an open request. The caller must have discarded what it has loaded.
-   * @template T
-   * @param {Promise<T>} change
-   */
-  waitForChange(change) {
+  /** Stop counting a poll that is about to wait. One change can wake many polls, so it does not count afterwards. */
+  markWaiting() {
     this.#setMemory(0);
-    this.#usage.openRequests--;
-    return change.finally(() => this.#usage.openRequests++);
+    this.#setOpen(false);
   }
 
   /** @param {Promise<unknown>} work It counts as an open request of the user until it has ended. */
@@ -229,7 +226,7 @@ export class RequestMeter {
 
   /** @param {Promise<unknown>} writing The reserved answer and the request's memory count until it has ended. */
   startAnswer(writing) {
-    this.#isQueued = false;
+    this.#turn = undefined;
     this.#hasReservedAnswer = false;
     this.#writing = writing.catch(() => {}).then(() => this.#usage.answers--);
   }
@@ -240,12 +237,18 @@ export class RequestMeter {
 
   /** @param {number} sizeBytes */
   #setMemory(sizeBytes) {
-    this.#usage.memoryBytes += sizeBytes - this.#memoryBytes;
+    this.#lane.memoryBytes += sizeBytes - this.#memoryBytes;
     this.#memoryBytes = sizeBytes;
   }
 
+  /** @param {boolean} isOpen */
+  #setOpen(isOpen) {
+    this.#usage.openRequests += Number(isOpen) - Number(this.#isOpen);
+    this.#isOpen = isOpen;
+  }
+
   async #close() {
-    this.#usage.openRequests--;
+    this.#setOpen(false);
     await this.#writing;
     this.#setMemory(0);
     this.#usage.meters--;

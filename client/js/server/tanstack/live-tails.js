@@ -59,7 +59,8 @@ export class LiveTails {
         offset = page.nextOffset;
       }
       const tail = this.#findTail(key, offset) ?? this.#openTail(key, chat, offset);
-      const page = await chat.meter.waitForChange(tail.read(offset, signal));
+      chat.meter.markWaiting();
+      const page = await tail.read(offset, signal);
       if (page.events.length > 0) return page;
       await chat.meter.throttle();
     }

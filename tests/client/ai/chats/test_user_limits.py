@@ -77,6 +77,8 @@ async def stall_download(response: Response) -> AsyncIterator[None]:
 
 def test_defaults_match_vectors() -> None:
     assert {to_camel(name): value for name, value in dataclasses.asdict(ChatLimits()).items()} == VECTORS["defaults"]
+    assert VECTORS["maxReaders"] == user_limits.MAX_READERS
+    assert VECTORS["slowReadMs"] == SLOW_READ_S * 1000
 
 
 def test_rejects_limit_below_one() -> None:
@@ -95,7 +97,7 @@ async def test_rate_matches_vectors(case: Any) -> None:
 
     async def measure_delay_ms(user: str, stored_bytes: int = 0) -> int:
         start_s = loop_time()
-        async with limits.admit(TENANT, user, is_stop=False) as meter:
+        async with limits.admit(TENANT, user, is_urgent=False) as meter:
             await meter.begin_write(stored_bytes)
         return round((loop_time() - start_s) * 1000)
 
@@ -113,7 +115,7 @@ async def test_further_answers_of_a_user_append_less_often() -> None:
     limits = UserLimits(ChatLimits())
     async with AsyncExitStack() as requests:
         for expected in VECTORS["ticksPerAppend"]:
-            meter = await requests.enter_async_context(limits.admit(TENANT, "ann", is_stop=False))
+            meter = await requests.enter_async_context(limits.admit(TENANT, "ann", is_urgent=False))
             meter.reserve_answer()
             assert meter.ticks_per_append == expected
 
@@ -122,10 +124,15 @@ async def test_further_answers_of_a_user_append_less_often() -> None:
 async def test_message_is_stored_only_when_rate_allows_its_size(backend: type[Helper], monkeypatch: Any) -> None:
     monkeypatch.setattr(user_limits, "STORED_UNIT_BYTES", 20)
     async with open_backend(backend) as chats:
+        start_s = loop_time()
         await send(chats, "first", "x" * 8_000)
+        assert loop_time() - start_s < 1
         sending = asyncio.create_task(send(chats, "chat", "x" * 8_000))
         await wait_until_idle()
         assert await chats.messages("chat", tenant="ann") == []
+        assert (await post_stop(chats, "first", "0" * 32)).status_code == 204
+        assert (await dispatch(chats, "DELETE", "other")).status_code == 204
+        assert not sending.done()
         assert (await sending).status_code < 300
 
 
@@ -206,22 +213,25 @@ async def test_slow_before_send_has_no_turn(backend: type[Helper]) -> None:
 
 
 @each_backend
-async def test_requests_of_user_take_turns_until_read_is_slow(backend: type[Helper]) -> None:
+async def test_large_request_keeps_its_turn_until_read_is_slow(backend: type[Helper]) -> None:
     async def measure_delay_s(request: Awaitable[Any]) -> float:
         start_s = loop_time()
         await request
         return loop_time() - start_s
 
-    async with virtual_time_client() as client, backend(client) as chats:
+    async with virtual_time_client() as client, backend(client, drain_timeout_s=0) as chats:
         await store_large_chat(chats)
         is_reading = asyncio.Event()
 
-        async def stall(_read: Any) -> None:
+        may_read = asyncio.Event()
+
+        async def stall(read: Any) -> Any:
             is_reading.set()
-            await asyncio.Event().wait()
+            await may_read.wait()
+            return await read()
 
         intercept_next(client, "read", stall)
-        stalled = asyncio.create_task(load(chats, "large"))
+        stalled = asyncio.create_task(send(chats, "other", LARGE_TEXT))
         await is_reading.wait()
         queued, *others = await asyncio.gather(
             measure_delay_s(load(chats, "large")),
@@ -231,8 +241,8 @@ async def test_requests_of_user_take_turns_until_read_is_slow(backend: type[Help
             measure_delay_s(chats.messages("large", tenant="ann")),
         )
         assert max(others) < SLOW_READ_S <= round(queued, 6) < 2 * SLOW_READ_S
-        stalled.cancel()
-        await asyncio.wait([stalled])
+        may_read.set()
+        await stalled
 
 
 async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeypatch: Any) -> None:
@@ -245,7 +255,7 @@ async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeyp
         await may_finish.wait()
 
     async def compute(user: str, text: str) -> None:
-        async with limits.admit(TENANT, user, is_stop=False) as meter:
+        async with limits.admit(TENANT, user, is_urgent=False) as meter:
             meter.add_memory(text.encode())
             await meter.to_thread(len, user)
 
@@ -253,11 +263,14 @@ async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeyp
     large_users = [str(index) for index in range(VECTORS["maxLargeLoads"] + 1)]
     large = [compute(user, LARGE_TEXT) for user in large_users]
     small = [compute(user, LARGE_TEXT[1:]) for user in ("ann", "ann", "bob")]
-    computing = asyncio.gather(*large, *small)
+    tasks = [asyncio.create_task(computation) for computation in (*large, *small)]
+    await wait_until_idle()
+    tasks[len(large)].cancel()  # Its thread continues.
     await wait_until_idle()
     assert started == [*large_users[:-1], "ann", "bob"]
     may_finish.set()
-    await computing
+    await asyncio.wait(tasks)
+    assert len(started) == len(tasks)
 
 
 @each_backend

@@ -15,33 +15,35 @@ export type ChatLimits = {
 };
 /** @param {Uint8Array} json */
 export declare function estimateMemory(json: Uint8Array): number;
-/** The resources that all requests of one user share. */
-declare class Usage {
-    delegatedName: Promise<string>;
-    meters: number;
-    openRequests: number;
-    answers: number;
+/** The queues, the rate and the memory that some of a user's requests share. */
+declare class Lane {
+    queues: Semaphore[];
     memoryBytes: number;
     /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
     refilledAtMs: number;
-    queue: Semaphore;
-    /** A stop does not wait for other requests. It may have to read its chat, so stops take turns among themselves. */
-    stopQueue: Semaphore;
-    /** @param {string} name Its digest fits the length limit and the character set of `Stream-User`. */
-    constructor(name: string);
+    /** @param {Semaphore} largeLoads A read needs the first queue, a computation two, and a large request all three. */
+    constructor(largeLoads: Semaphore);
 }
+export type Usage = {
+    meters: number;
+    openRequests: number;
+    answers: number;
+    lanes: Lane[];
+    name: Promise<string>;
+};
+/** @typedef {{meters: number, openRequests: number, answers: number, lanes: Lane[], name: Promise<string>}} Usage */
 /** The usage of each recent user of one handler. */
 export declare class UserLimits {
     #private;
     /** @param {ChatLimits} [limits] */
-    constructor(limits?: ChatLimits);
+    constructor({ maxOpenRequests, maxAnswers, maxBytes, ...unknown }?: ChatLimits);
     /**
      * Serve a request within the limits of a user. It is open until its page has received the response.
-     * @param {string} name
-     * @param {boolean} isStop
+     * @param {string} name Its digest fits the length limit and the character set of `Stream-User`.
+     * @param {boolean} isUrgent Stops and deletions have a lane of their own, so they never wait for other requests.
      * @param {(meter: RequestMeter) => Promise<Response>} serve
      */
-    serve(name: string, isStop: boolean, serve: (meter: RequestMeter) => Promise<Response>): Promise<Response>;
+    serve(name: string, isUrgent: boolean, serve: (meter: RequestMeter) => Promise<Response>): Promise<Response>;
 }
 /** The resources of one request, from its admission until both its response and its answer have ended. */
 export declare class RequestMeter {
@@ -50,10 +52,10 @@ export declare class RequestMeter {
     ticksPerAppend: number;
     /**
      * @param {Usage} usage
+     * @param {Lane} lane
      * @param {Required<ChatLimits>} limits
-     * @param {Semaphore} [largeLoads] The queue that all users share. A stop has none, and is not refused for its size.
      */
-    constructor(usage: Usage, limits: Required<ChatLimits>, largeLoads?: Semaphore);
+    constructor(usage: Usage, lane: Lane, limits: Required<ChatLimits>);
     /** @param {(meter: RequestMeter) => Promise<Response>} serve */
     run(serve: (meter: RequestMeter) => Promise<Response>): Promise<Response>;
     /** Return the headers with which the cluster charges a read to the user instead of the backend. */
@@ -76,12 +78,8 @@ export declare class RequestMeter {
     }>(read: () => Promise<Result>): Promise<Result>;
     /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
     addMemory(json: Uint8Array): void;
-    /**
-     * Wait for a change without counting as an open request. The caller must have discarded what it has loaded.
-     * @template T
-     * @param {Promise<T>} change
-     */
-    waitForChange<T>(change: Promise<T>): Promise<T>;
+    /** Stop counting a poll that is about to wait. One change can wake many polls, so it does not count afterwards. */
+    markWaiting(): void;
     /** @param {Promise<unknown>} work It counts as an open request of the user until it has ended. */
     countAsOpen(work: Promise<unknown>): Promise<void>;
     /** Count the answer that the request is about to start, or throw a `RequestError` if the user has too many. */
