@@ -105,6 +105,15 @@ test("a limited number of a user's small requests wait for the cluster together"
   assert.equal(read.mock.callCount(), suite.maxReaders + 1);
 });
 
+test("a user's requests read one at a time while one of them is large", async (t) => {
+  mockClock(t);
+  const limits = new UserLimits();
+  await start(limits, "eve", (meter) => meter.load(async () => ({ body: LARGE })).then(() => NEVER));
+  const read = t.mock.fn(() => NEVER);
+  for (let count = 0; count < 2; count++) await start(limits, "eve", (meter) => meter.load(read));
+  assert.equal(read.mock.callCount(), 1);
+});
+
 test("a request has no turn while it waits for anything but a read", async () => {
   const limits = new UserLimits();
   await start(limits, "eve", (meter) => meter.load(async () => ({ body: LARGE })).then(() => NEVER));

@@ -134,7 +134,7 @@ class EventStreamResponse(StreamingResponse):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response (ASGI 3)."""
         async with aclosing(self._events):
-            with self._meter.hold_request():
+            with self._meter.count_as_open(), self._meter.hold_memory():
                 await super().__call__(scope, receive, partial(send_in_parts, send))
 
 

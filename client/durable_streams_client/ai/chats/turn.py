@@ -27,8 +27,8 @@ class Turn:
         self._schedule_release(None)
         self._release(count)
         try:
-            while self._held_count < count:
-                await self._queues[self._held_count].acquire()
+            for queue in self._queues[self._held_count : count]:
+                await queue.acquire()
                 self._held_count += 1
             if timeout_s is not None:
                 self._schedule_release(loop.call_later(timeout_s, self._release))

@@ -35,25 +35,22 @@ MAX_READERS = 16
 LARGE_REQUEST_BYTES = 1024 * 1024
 MAX_LARGE_LOADS = 4
 """The number of large requests that can have their turns at once."""
+MAX_THREAD_SHARE = 0.25
+"""The share of time in which a user's large requests may compute. Their thread takes the GIL from the event loop."""
 VALUE_BYTES = 32
-"""The memory of a parsed JSON value, in addition to its text."""
 COPY_COUNT = 4
-"""The number of copies of its JSON that a request holds."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ChatLimits:
-    """The limits of each user in one process. A request that exceeds one gets status 429.
-
-    Attributes:
-        max_open_requests: Requests that are being served or sent, except waiting polls.
-        max_answers: Answers in flight.
-        max_bytes: The estimated memory of the requests and answers.
-    """
+    """The limits of each user in one process. A request that exceeds one gets status 429."""
 
     max_open_requests: int = 100
+    """Requests that are being served or sent, except waiting polls."""
     max_answers: int = 32
+    """Answers in flight."""
     max_bytes: int = 512 * 1024 * 1024
+    """The estimated memory of the requests and answers."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a limit is below 1."""
@@ -62,19 +59,31 @@ class ChatLimits:
 
 
 def estimate_memory(data: bytes) -> int:
-    """Estimate the bytes that a request needs for JSON text."""
+    """Estimate the memory of JSON text. Each parsed value adds to the text, and a request holds several copies."""
     return COPY_COUNT * (len(data) + VALUE_BYTES * sum(map(data.count, b",[{")))
 
 
+class Rate:
+    """An allowance of one second per second, with the generic cell rate algorithm (ITU-T I.371)."""
+
+    refilled_at_s = 0.0
+
+    def charge(self, cost_s: float) -> float:
+        """Add a cost, and return the time until the total fits into the burst. One cost alone always does."""
+        now_s = loop_time()
+        self.refilled_at_s = max(self.refilled_at_s, now_s) + min(cost_s, BURST_S)
+        return self.refilled_at_s - now_s - BURST_S
+
+
 class Lane:
-    """The queues, the rate and the memory that some of a user's requests share."""
+    """The queues, the rates and the memory that some of a user's requests share."""
 
     def __init__(self, large_loads: asyncio.Semaphore) -> None:
         self.queues = (asyncio.Semaphore(MAX_READERS), asyncio.Semaphore(1), large_loads)
         """A read needs the first queue, a computation two, and a large request all three."""
         self.size_bytes = 0
-        self.refilled_at_s = 0.0
-        """The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371)."""
+        self.requests = Rate()
+        self.thread_time = Rate()
 
 
 @dataclass
@@ -120,31 +129,26 @@ class RequestMeter(Meter):
         self._lane = lane
         self._limits = limits
         self._turn = Turn(lane.queues)
-        self._is_queued = True
-        """Whether the request still takes turns. The sending of its response does not."""
         self._may_reject = True
         """Status 429 tells the page that its request had no effect."""
         self._open_request = ExitStack()
         self._answer = ExitStack()
         self._size_bytes = 0
         self._holder_count = 0
-        """The number of holders: the handler, the response and the answer. The memory counts while any remains."""
 
     @contextmanager
     def run_handler(self) -> Iterator[None]:
         """Count the request during its handler. Then release an answer that has not started."""
-        with self._hold_memory(), self._open_request, self._answer:
+        with self.hold_memory(), self._open_request, self._answer:
             self._open_request.enter_context(self.count_as_open())
             try:
                 yield
             finally:
-                self._is_queued = False
+                self._turn = Turn(())  # The sending of the response takes no turns.
 
     async def throttle(self, count: int = 1) -> None:
-        """Wait until the user's rate allows this many requests. One request alone never waits."""
-        lane = self._lane
-        lane.refilled_at_s = max(lane.refilled_at_s, loop_time()) + min(count * REQUEST_INTERVAL_S, BURST_S)
-        if (delay_s := lane.refilled_at_s - loop_time() - BURST_S) > 0:
+        """Wait until the user's rate allows this many requests."""
+        if (delay_s := self._lane.requests.charge(count * REQUEST_INTERVAL_S)) > 0:
             await asyncio.sleep(delay_s)
 
     async def begin_write(self, size_bytes: int) -> None:
@@ -154,16 +158,22 @@ class RequestMeter(Meter):
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in a thread, in the request's turn."""
-        async with self._turn.hold(self._count_queues(2)):
+        if self._is_large and self._lane.thread_time.charge(0) > 0:
+            async with self._turn.hold(2):  # Other users' large requests continue.
+                await asyncio.sleep(self._lane.thread_time.charge(0))
+        async with self._turn.hold(3 if self._is_large else 2):
+            started_at_s = loop_time()
             thread = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
             try:
                 return await asyncio.shield(thread)
             finally:
                 await asyncio.wait([thread])  # A cancellation does not stop the thread, so it must not end the turn.
+                if self._is_large:
+                    self._lane.thread_time.charge((loop_time() - started_at_s) / MAX_THREAD_SHARE)
 
     async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
         """Read from the cluster in the request's turn, and count the result's memory. Raises UserLimitError."""
-        async with self._turn.hold(self._count_queues(1), SLOW_READ_S):
+        async with self._turn.hold(3 if self._is_large else 1, SLOW_READ_S):
             result = await read()
         for data in list_json(result):
             self.add_memory(data)
@@ -173,7 +183,7 @@ class RequestMeter(Meter):
         """Count JSON that the request holds. Raise UserLimitError if it is large, and the user holds too much."""
         other_bytes = self._lane.size_bytes - self._size_bytes
         self._set_memory(self._size_bytes + estimate_memory(data))
-        if self._may_reject and self._size_bytes > LARGE_REQUEST_BYTES and other_bytes > self._limits.max_bytes:
+        if self._may_reject and self._is_large and other_bytes > self._limits.max_bytes:
             raise UserLimitError("Too many large chats are in use at once. Try again.")
 
     def mark_waiting(self) -> None:
@@ -190,12 +200,6 @@ class RequestMeter(Meter):
         finally:
             self._usage.request_count -= 1
 
-    @contextmanager
-    def hold_request(self) -> Iterator[None]:
-        """Count the request as open, and count its memory, during the block."""
-        with self.count_as_open(), self._hold_memory():
-            yield
-
     def reserve_answer(self) -> None:
         """Count the answer that the request is about to start, or raise UserLimitError if the user has too many."""
         max_answers = self._limits.max_answers
@@ -203,7 +207,7 @@ class RequestMeter(Meter):
             raise UserLimitError(f"You have {max_answers} answers in progress. Stop one, or wait for it to end.")
         self._usage.answer_count += 1
         self._answer.callback(self._end_answer)
-        self._answer.enter_context(self._hold_memory())
+        self._answer.enter_context(self.hold_memory())
         self.ticks_per_append = math.ceil(self._usage.answer_count / ANSWERS_PER_TICK)
 
     def start_answer(self, writing: "asyncio.Task[Any]") -> None:
@@ -214,17 +218,17 @@ class RequestMeter(Meter):
     def _end_answer(self) -> None:
         self._usage.answer_count -= 1
 
-    def _count_queues(self, count_if_small: int) -> int:
-        if not self._is_queued:
-            return 0
-        return len(self._lane.queues) if self._size_bytes > LARGE_REQUEST_BYTES else count_if_small
+    @property
+    def _is_large(self) -> bool:
+        return self._size_bytes > LARGE_REQUEST_BYTES
 
     def _set_memory(self, size_bytes: int) -> None:
         self._lane.size_bytes += size_bytes - self._size_bytes
         self._size_bytes = size_bytes
 
     @contextmanager
-    def _hold_memory(self) -> Iterator[None]:
+    def hold_memory(self) -> Iterator[None]:
+        """Count the request's memory during the block. The handler, the response and the answer each hold it."""
         if self._holder_count == 0:
             self._lane.size_bytes += self._size_bytes
         self._holder_count += 1
@@ -260,7 +264,8 @@ class UserLimits:
                 yield meter
         finally:
             # The dictionary has only a weak reference. The timer keeps the rate while the user has no request.
-            asyncio.get_running_loop().call_later(lane.refilled_at_s - loop_time(), lambda: usage)
+            refilled_at_s = max(lane.requests.refilled_at_s, lane.thread_time.refilled_at_s)
+            asyncio.get_running_loop().call_at(refilled_at_s, lambda: usage)
 
 
 class MeteredResponse(Response):
@@ -274,5 +279,5 @@ class MeteredResponse(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response (ASGI 3)."""
-        with self._meter.hold_request():
+        with self._meter.count_as_open(), self._meter.hold_memory():
             await super().__call__(scope, receive, lambda message: send_in_parts(send, message))

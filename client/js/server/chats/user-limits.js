@@ -21,7 +21,7 @@ const BURST_MS = 10_000;
 const STORED_UNIT_BYTES = 20_000;
 /** This many answers of a user append at every flush tick, as many again at every second tick, and so on. */
 const ANSWERS_PER_TICK = 4;
-/** This many small requests of a user can wait for the cluster at once. Each may receive a large page. */
+/** This many requests of a user can read at once, until one of them turns out to be large. */
 const MAX_READERS = 16;
 const LARGE_REQUEST_BYTES = 2 ** 20;
 /** The number of large requests that can have their turns at once. */
@@ -43,6 +43,7 @@ export function estimateMemory(json) {
 /** The queues, the rate and the memory that some of a user's requests share. */
 class Lane {
   memoryBytes = 0;
+  largeCount = 0;
   /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
   refilledAtMs = 0;
 
@@ -91,8 +92,7 @@ export class UserLimits {
     return new RequestMeter(usage, usage.lanes[isUrgent ? 1 : 0], this.#limits).run(serve);
   }
 
-  #evictUnused() {
-    const nowMs = performance.now();
+  #evictUnused(nowMs = performance.now()) {
     if (nowMs < this.#nextEvictionMs) return;
     this.#nextEvictionMs = nowMs + BURST_MS;
     for (const [name, { meters, openRequests, lanes }] of this.#usages) {
@@ -176,15 +176,13 @@ export class RequestMeter {
     await this.#turn?.take(this.#isLarge ? 3 : 2);
   }
 
-  /**
-   * Read JSON from the cluster in the request's turn, and return when it may parse the result.
-   * @template {{body: Uint8Array}} Result
-   * @param {() => Promise<Result>} read
-   */
+  /** @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} Return when JSON may be parsed. */
   async load(read) {
     const turn = this.#turn;
     if (!turn) return read();
-    await turn.take(this.#isLarge ? 3 : 1);
+    if (!this.#isLarge) await turn.take(1);
+    // If the next page were always ready, large requests would keep the event loop busy without a pause.
+    if (this.#lane.largeCount > 0) await this.takeTurn();
     const result = await turn.keepDuring(read());
     this.addMemory(result.body);
     await this.takeTurn();
@@ -238,6 +236,7 @@ export class RequestMeter {
   /** @param {number} sizeBytes */
   #setMemory(sizeBytes) {
     this.#lane.memoryBytes += sizeBytes - this.#memoryBytes;
+    this.#lane.largeCount += Number(sizeBytes > LARGE_REQUEST_BYTES) - Number(this.#isLarge);
     this.#memoryBytes = sizeBytes;
   }
 

@@ -273,6 +273,21 @@ async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeyp
     assert len(started) == len(tasks)
 
 
+@pytest.mark.parametrize(("text", "share"), [(LARGE_TEXT, 0.25), ("small", 1)], ids=["large", "small"])
+async def test_limits_share_of_time_in_which_large_requests_compute(text: str, share: float, monkeypatch: Any) -> None:
+    async def compute() -> None:
+        async with limits.admit(TENANT, "eve", is_urgent=False) as meter:
+            meter.add_memory(text.encode())
+            await meter.to_thread(len, text)
+
+    limits = UserLimits(ChatLimits())
+    monkeypatch.setattr(asyncio, "to_thread", lambda *_: asyncio.sleep(1))
+    start_s = loop_time()
+    for _ in range(100):
+        await compute()
+    assert 100 / (loop_time() - start_s) == pytest.approx(share, rel=0.05)
+
+
 @each_backend
 async def test_large_history_is_sent_in_parts(backend: type[Helper]) -> None:
     messages = []
