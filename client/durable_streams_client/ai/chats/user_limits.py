@@ -34,9 +34,8 @@ MAX_READERS = 16
 """This many small requests of a user can wait for the cluster at once. Each may receive a large page."""
 LARGE_REQUEST_BYTES = 1024 * 1024
 MAX_LARGE_LOADS = 4
-"""The number of large requests that can have their turns at once."""
 MAX_THREAD_SHARE = 0.25
-"""The share of time in which a user's large requests may compute. Their thread takes the GIL from the event loop."""
+"""The share of time in which a user's large loads may compute. Their thread takes the GIL from the event loop."""
 VALUE_BYTES = 32
 COPY_COUNT = 4
 
@@ -76,11 +75,10 @@ class Rate:
 
 
 class Lane:
-    """The queues, the rates and the memory that some of a user's requests share."""
+    """Resources that requests share. A read needs the first queue, a computation two, and a large request all three."""
 
     def __init__(self, large_loads: asyncio.Semaphore) -> None:
         self.queues = (asyncio.Semaphore(MAX_READERS), asyncio.Semaphore(1), large_loads)
-        """A read needs the first queue, a computation two, and a large request all three."""
         self.size_bytes = 0
         self.requests = Rate()
         self.thread_time = Rate()
@@ -129,6 +127,7 @@ class RequestMeter(Meter):
         self._lane = lane
         self._limits = limits
         self._turn = Turn(lane.queues)
+        self._is_load = True
         self._may_reject = True
         """Status 429 tells the page that its request had no effect."""
         self._open_request = ExitStack()
@@ -168,7 +167,7 @@ class RequestMeter(Meter):
                 return await asyncio.shield(thread)
             finally:
                 await asyncio.wait([thread])  # A cancellation does not stop the thread, so it must not end the turn.
-                if self._is_large:
+                if self._is_large and self._is_load:
                     self._lane.thread_time.charge((loop_time() - started_at_s) / MAX_THREAD_SHARE)
 
     async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
@@ -206,6 +205,7 @@ class RequestMeter(Meter):
         if self._usage.answer_count >= max_answers:
             raise UserLimitError(f"You have {max_answers} answers in progress. Stop one, or wait for it to end.")
         self._usage.answer_count += 1
+        self._is_load = False  # A question in a chat with photos would otherwise wait for seconds.
         self._answer.callback(self._end_answer)
         self._answer.enter_context(self.hold_memory())
         self.ticks_per_append = math.ceil(self._usage.answer_count / ANSWERS_PER_TICK)
