@@ -239,12 +239,13 @@ export class ChatBackend {
       const notification = new Notification();
       const unsubscribe = this.#watcher.subscribe(key, notification);
       try {
-        for (;;) {
+        for (let checkCount = 1; ; checkCount++) {
           const response = await check(signal);
           if (response) return response;
           meter.markWaiting();
+          // A check that finds news is free, because the page then sends another request.
+          if (checkCount > 1) await meter.throttle();
           await notification.wait(signal);
-          await meter.throttle();
         }
       } finally {
         unsubscribe();
