@@ -75,10 +75,10 @@ class Rate:
 
 
 class Lane:
-    """Resources that requests share. A read needs the first queue, a computation two, and a large request all three."""
+    """Resources that requests share. A read needs the first queue and a computation two. Large ones need two more."""
 
-    def __init__(self, large_loads: asyncio.Semaphore) -> None:
-        self.queues = (asyncio.Semaphore(MAX_READERS), asyncio.Semaphore(1), large_loads)
+    def __init__(self, shared_queues: list[asyncio.Semaphore]) -> None:
+        self.queues = (asyncio.Semaphore(MAX_READERS), asyncio.Semaphore(1), *shared_queues)
         self.size_bytes = 0
         self.requests = Rate()
         self.thread_time = Rate()
@@ -128,8 +128,7 @@ class RequestMeter(Meter):
         self._limits = limits
         self._turn = Turn(lane.queues)
         self._is_load = True
-        self._may_reject = True
-        """Status 429 tells the page that its request had no effect."""
+        self._may_reject = True  # Status 429 tells the page that its request had no effect.
         self._open_request = ExitStack()
         self._answer = ExitStack()
         self._size_bytes = 0
@@ -160,7 +159,7 @@ class RequestMeter(Meter):
         if self._is_large and self._lane.thread_time.charge(0) > 0:
             async with self._turn.hold(2):  # Other users' large requests continue.
                 await asyncio.sleep(self._lane.thread_time.charge(0))
-        async with self._turn.hold(3 if self._is_large else 2):
+        async with self._turn.hold(4 if self._is_large else 2):
             started_at_s = loop_time()
             thread = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
             try:
@@ -246,8 +245,9 @@ class UserLimits:
     def __init__(self, limits: ChatLimits) -> None:
         self._limits = limits
         self._usages: WeakValueDictionary[tuple[str, str], Usage] = WeakValueDictionary()
-        self._large_loads = asyncio.Semaphore(MAX_LARGE_LOADS)
-        self._large_stops = asyncio.Semaphore(MAX_LARGE_LOADS)
+        # Several threads would compute no faster than one, and each would take the GIL from the event loop.
+        self._large_loads = [asyncio.Semaphore(MAX_LARGE_LOADS), asyncio.Semaphore(1)]
+        self._large_stops = [asyncio.Semaphore(MAX_LARGE_LOADS), asyncio.Semaphore(1)]
 
     @asynccontextmanager
     async def admit(self, tenant: str, user: str, *, is_urgent: bool) -> AsyncIterator[RequestMeter]:

@@ -267,7 +267,7 @@ async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeyp
     await wait_until_idle()
     tasks[len(large)].cancel()  # Its thread continues.
     await wait_until_idle()
-    assert started == [*large_users[:-1], "ann", "bob"]
+    assert started == [large_users[0], "ann", "bob"]
     may_finish.set()
     await asyncio.wait(tasks)
     assert len(started) == len(tasks)
