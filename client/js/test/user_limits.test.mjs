@@ -102,7 +102,7 @@ test("a limited number of a user's small requests wait for the cluster together"
   for (let count = 0; count <= suite.maxReaders; count++) await start(limits, "eve", (meter) => meter.load(read));
   assert.equal(read.mock.callCount(), suite.maxReaders);
   await advance(suite.slowReadMs);
-  assert.equal(read.mock.callCount(), suite.maxReaders + 1);
+  assert.equal(read.mock.callCount(), suite.maxReaders);
 });
 
 test("a user's requests read one at a time while one of them is large", async (t) => {

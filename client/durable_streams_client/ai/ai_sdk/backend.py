@@ -278,15 +278,15 @@ class AiSdkChats(ChatBackend):
 
         body = await read_json_object(context.request, meter, read_stored)
         chat = self._store.open(context.tenant, body.get("id"), meter)
-        parsed = await meter.to_thread(parse_request, body)
+        parsed = await meter.compute(parse_request, body)
         log = await self._read_log(chat)
 
         async def change(response_id: str) -> list[Message]:
-            return await meter.to_thread(apply_request, log.transcript, parsed, response_id, hooks.client_tools)
+            return await meter.compute(apply_request, log.transcript, parsed, response_id, hooks.client_tools)
 
         origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)
         if hooks.before_send is not None:
-            new_messages = await meter.to_thread(find_new_messages, log.transcript, await change(uuid4().hex))
+            new_messages = await meter.compute(find_new_messages, log.transcript, await change(uuid4().hex))
             refusal = to_refusal(await resolve(hooks.before_send(SendContext(new_messages=new_messages, **origin))))
             if refusal is not None:
                 return refusal
@@ -297,7 +297,7 @@ class AiSdkChats(ChatBackend):
 
     async def _load_history(self, context: RouteContext) -> Response:
         log = await self._read_log(self._open_chat(context))
-        history = await context.meter.to_thread(_encode_history, log, context.query("after"))
+        history = await context.meter.compute(_encode_history, log, context.query("after"))
         return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
     async def _resume(self, read_url: str | None, sdk_version: int, context: RouteContext) -> Response:
@@ -319,7 +319,7 @@ class AiSdkChats(ChatBackend):
             return location_response(read_url, chat.child(log.transcript.newest_id))
         # The official transport reads only one stream, and that of a continuation lacks the earlier parts.
         meter.reserve_answer()
-        encoded = await meter.to_thread(encode_chunk, messages[-1])
+        encoded = await meter.compute(encode_chunk, messages[-1])
         await meter.begin_write(len(encoded))
         return location_response(read_url, await start_copy(self._writer, chat, message, follow))
 
@@ -353,7 +353,7 @@ class AiSdkChats(ChatBackend):
         async def plan(response_id: str) -> list[Message]:
             nonlocal prompt
             conversation = await change(response_id)
-            prompt = await chat.meter.to_thread(model_messages, conversation)
+            prompt = await chat.meter.compute(model_messages, conversation)
             return conversation
 
         messages, producer, ttl_s = await log.start_response(plan)
@@ -410,7 +410,7 @@ class AiSdkChats(ChatBackend):
             # After a backend update, only the status of the message is known.
             terminal = error_chunk(DEFAULT_ERROR_TEXT)
         replay = [*replay_chunks(message, sdk_version), terminal or {"type": "finish"}]
-        events = await meter.to_thread(encode_events, replay)
+        events = await meter.compute(encode_events, replay)
         if read_url is None:
             return MeteredResponse(meter, events + DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
         await meter.begin_write(len(events))

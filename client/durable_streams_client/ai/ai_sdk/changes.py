@@ -67,7 +67,7 @@ class ChangePoller:
         tail = self._tails.pop(log.path, None)
         if tail is None or tail.offset != offset:
             page = await meter.read(log, tail=1)
-            records = await meter.to_thread(page.json)
+            records = await meter.compute(page.json)
             last = records[-1] if records else {}
             require_supported_format(last)
             tail = _Tail(page.next_offset, last.get("responseId", ""), last.get("retained", []))

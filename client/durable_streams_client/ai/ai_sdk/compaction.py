@@ -33,13 +33,13 @@ class Compactor:
         response_id = builder.initial["metadata"]["responseId"]
         with contextlib.suppress(DurableStreamError):
             page = await chat.stream.read(tail=1, timeout_s=OPTIONAL_TIMEOUT_S)
-            records = await chat.meter.to_thread(page.json)
+            records = await chat.meter.compute(page.json)
             last = records[-1] if records else {}
             if not has_supported_format(last):
                 return
             if last.get("responseId") != response_id or "terminal" in last:
                 return
-            record = await chat.meter.to_thread(
+            record = await chat.meter.compute(
                 encode_compaction, last, builder.initial, builder.message, builder.terminal
             )
             await chat.stream.append(record, if_match=page.next_offset, timeout_s=OPTIONAL_TIMEOUT_S)

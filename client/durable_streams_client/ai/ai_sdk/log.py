@@ -103,7 +103,7 @@ class ChatLog:
             response_id = uuid4().hex
             # This comes first, so that a rejected request stops and creates nothing.
             messages = await change(response_id)
-            record = await self.chat.meter.to_thread(self._encode, messages, response_id, is_update=False)
+            record = await self.chat.meter.compute(self._encode, messages, response_id, is_update=False)
             if await self._prepare_commit():
                 await self.chat.meter.begin_write(len(record))
                 ttl_s = (await self.chat.stream.head()).ttl_s  # The setting may have changed since the chat's creation.
@@ -126,7 +126,7 @@ class ChatLog:
             messages = await change(update_id)
             if is_same(messages, self.transcript.messages):
                 return
-            record = await self.chat.meter.to_thread(self._encode, messages, update_id, is_update=True)
+            record = await self.chat.meter.compute(self._encode, messages, update_id, is_update=True)
             if await self._prepare_commit() and await self._append(record, update_id):
                 await self.tidy()
                 return
@@ -216,11 +216,11 @@ class ChatLog:
         previous_tail = self._tail
         with contextlib.suppress(StreamNotFoundError):
             async for page in self._read_pages(self.chat.stream, self._tail):
-                for record in await self.chat.meter.to_thread(page.json):
+                for record in await self.chat.meter.compute(page.json):
                     require_supported_format(record)
                     if self.transcript.retains_result(record):
                         await self._read_response()
-                        self._logged_bytes += await self.chat.meter.to_thread(self.transcript.measure_result)
+                        self._logged_bytes += await self.chat.meter.compute(self.transcript.measure_result)
                     self.transcript.apply(record)
                 self._logged_bytes += sum(map(len, page.bodies))
                 self._tail = page.next_offset
@@ -237,7 +237,7 @@ class ChatLog:
         exists = True
         try:
             async for page in self._read_pages(self.chat.child(self.transcript.response_ids[-1]), START):
-                await self.chat.meter.to_thread(feed, page)
+                await self.chat.meter.compute(feed, page)
         except StreamNotFoundError:
             builder.feed([], is_last=True)
             exists = False

@@ -103,7 +103,7 @@ async def follow_response(
     """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
     builder = UIMessageBuilder(message)
     if replay:
-        yield await chat.meter.to_thread(encode_events, replay)
+        yield await chat.meter.compute(encode_events, replay)
     try:
         async with chat.child(message["metadata"]["responseId"]).consume() as consumer:
             while builder.terminal is None:

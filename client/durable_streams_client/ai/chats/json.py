@@ -45,9 +45,9 @@ async def read_json_object(
             data += piece
     except ClientDisconnect:
         raise RequestError("the connection was closed during the upload") from None
-    body = await meter.to_thread(_parse_object, data)
-    if long_keys := await meter.to_thread(find_long_keys, body):
-        await meter.to_thread(require_stored_keys, long_keys, await read_stored(body))
+    body = await meter.compute(_parse_object, data)
+    if long_keys := await meter.compute(find_long_keys, body):
+        await meter.compute(require_stored_keys, long_keys, await read_stored(body))
     return body
 
 

@@ -30,8 +30,8 @@ class Turn:
             for queue in self._queues[self._held_count : count]:
                 await queue.acquire()
                 self._held_count += 1
-            if timeout_s is not None:
-                self._schedule_release(loop.call_later(timeout_s, self._release))
+            if timeout_s is not None:  # A slow read keeps the first queue. More reads would slow the cluster further.
+                self._schedule_release(loop.call_later(timeout_s, self._release, 1))
             yield
         finally:
             self._schedule_release(loop.call_soon(self._release))

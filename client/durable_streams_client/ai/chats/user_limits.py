@@ -27,7 +27,6 @@ T = TypeVar("T")
 REQUEST_INTERVAL_S = 0.02
 BURST_S = 10.0
 STORED_UNIT_BYTES = 20_000
-"""Each started unit of this size that a request stores counts as a further request."""
 ANSWERS_PER_TICK = 4
 """This many answers of a user append at every flush tick, as many again at every second tick, and so on."""
 MAX_READERS = 16
@@ -100,8 +99,8 @@ class Meter:
     ticks_per_append = 1
     """The number of flush ticks between two appends of the operation's answer."""
 
-    async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function in a thread."""
+    async def compute(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function that may take long."""
         return await asyncio.to_thread(function, *args, **kwargs)
 
     async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
@@ -150,23 +149,26 @@ class RequestMeter(Meter):
             await asyncio.sleep(delay_s)
 
     async def begin_write(self, size_bytes: int) -> None:
-        """Wait until the user's rate allows the request to store this many bytes."""
+        """Wait until the user's rate allows the write. Each started unit of its size counts as a request."""
         self._may_reject = False
         await self.throttle(math.ceil(size_bytes / STORED_UNIT_BYTES))
 
-    async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function in a thread, in the request's turn."""
-        if self._is_large and self._lane.thread_time.charge(0) > 0:
+    async def compute(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function in the request's turn. A small request would wait longer for a thread than it computes."""
+        if not self._is_large:
+            async with self._turn.hold(2):
+                return function(*args, **kwargs)
+        if self._lane.thread_time.charge(0) > 0:
             async with self._turn.hold(2):  # Other users' large requests continue.
                 await asyncio.sleep(self._lane.thread_time.charge(0))
-        async with self._turn.hold(4 if self._is_large else 2):
+        async with self._turn.hold(4):
             started_at_s = loop_time()
             thread = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
             try:
                 return await asyncio.shield(thread)
             finally:
                 await asyncio.wait([thread])  # A cancellation does not stop the thread, so it must not end the turn.
-                if self._is_large and self._is_load:
+                if self._is_load:
                     self._lane.thread_time.charge((loop_time() - started_at_s) / MAX_THREAD_SHARE)
 
     async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
@@ -200,8 +202,7 @@ class RequestMeter(Meter):
 
     def reserve_answer(self) -> None:
         """Count the answer that the request is about to start, or raise UserLimitError if the user has too many."""
-        max_answers = self._limits.max_answers
-        if self._usage.answer_count >= max_answers:
+        if self._usage.answer_count >= (max_answers := self._limits.max_answers):
             raise UserLimitError(f"You have {max_answers} answers in progress. Stop one, or wait for it to end.")
         self._usage.answer_count += 1
         self._is_load = False  # A question in a chat with photos would otherwise wait for seconds.
@@ -253,8 +254,7 @@ class UserLimits:
     async def admit(self, tenant: str, user: str, *, is_urgent: bool) -> AsyncIterator[RequestMeter]:
         """Run the block as the handler of a page's request, once the user's rate allows it. Raises UserLimitError."""
         usage = self._usages.setdefault((tenant, user), Usage(Lane(self._large_loads), Lane(self._large_stops)))
-        max_count = self._limits.max_open_requests
-        if usage.request_count >= max_count:
+        if usage.request_count >= (max_count := self._limits.max_open_requests):
             raise UserLimitError(f"There are too many open requests; the limit is {max_count}. Try again.")
         lane = usage.urgent_lane if is_urgent else usage.lane
         meter = RequestMeter(usage, lane, self._limits)

@@ -222,15 +222,15 @@ class TanStackChats(ChatBackend):
             return StoredContent(versions, transcript.find_interrupts().values())
 
         body = await read_json_object(context.request, meter, read_stored)
-        parsed = await meter.to_thread(parse_request, body)
+        parsed = await meter.compute(parse_request, body)
         log = await self._read_log(chat)
         origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)
         check = _SendCheck(hooks.before_send, origin, meter)
 
         async def plan() -> list[Chunk]:
-            events = await meter.to_thread(plan_request, log.transcript, parsed, hooks.client_tools)
+            events = await meter.compute(plan_request, log.transcript, parsed, hooks.client_tools)
             if "resume" in body:  # `generate` passes this field to the agent.
-                resume = await meter.to_thread(resolve_resume, log.transcript.find_interrupts(), body["resume"])
+                resume = await meter.compute(resolve_resume, log.transcript.find_interrupts(), body["resume"])
                 origin["body"] = {**body, "resume": resume}
             await check.run(log.transcript, events)
             return events
@@ -267,8 +267,8 @@ class TanStackChats(ChatBackend):
         try:
             await sink.acquire_lease()
             previous_id = await log.commit(response_id, plan_start)
-            messages = await chat.meter.to_thread(lambda: to_prompt(transcript.build_messages()))
-            has_discarded_events = await chat.meter.to_thread(transcript.has_discarded_events)
+            messages = await chat.meter.compute(lambda: to_prompt(transcript.build_messages()))
+            has_discarded_events = await chat.meter.compute(transcript.has_discarded_events)
             sink.set_context(transcript, follows_question=messages[-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
@@ -355,11 +355,11 @@ class _SendCheck:
     async def run(self, transcript: Transcript, events: list[Chunk]) -> None:
         if self._before_send is None:
             return
-        messages = await self._meter.to_thread(find_new_messages, transcript, events)
+        messages = await self._meter.compute(find_new_messages, transcript, events)
         unchecked = [message for message in messages if message != self._checked.get(message["id"])]
         if self._has_run and not unchecked:
             return
-        copies = await self._meter.to_thread(deepcopy, unchecked)
+        copies = await self._meter.compute(deepcopy, unchecked)
         response = to_refusal(await resolve(self._before_send(SendContext(new_messages=copies, **self._origin))))
         if response is not None:
             raise _RefusalError(response)
@@ -377,7 +377,7 @@ async def _finalize(
     compaction = asyncio.create_task(log.compact())
     try:
         if on_finish is not None:
-            messages, status = await log.chat.meter.to_thread(log.transcript.build_answer, response_id)
+            messages, status = await log.chat.meter.compute(log.transcript.build_answer, response_id)
             context = TanStackFinishContext(
                 messages=messages,
                 response_id=response_id,

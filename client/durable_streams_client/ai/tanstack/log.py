@@ -88,14 +88,14 @@ class ChatLog:
             events = await plan()  # This comes first, because a request that is rejected must not stop a response.
             if not events:
                 return previous_id
-            data = await meter.to_thread(encode_chunks, events)
+            data = await meter.compute(encode_chunks, events)
             await meter.begin_write(len(data))
             if transcript.open_items.response_id:
                 await self.stop(transcript.open_items.response_id)
             else:
                 with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
                     result = await self.chat.stream.append(data, if_match=transcript.tail)
-                    await meter.to_thread(transcript.extend, events, result.next_offset)
+                    await meter.compute(transcript.extend, events, result.next_offset)
                     return previous_id
             await self._catch_up()
             if response_id in transcript.starts:  # An append whose outcome was unknown has been committed.
@@ -125,7 +125,7 @@ class ChatLog:
 
     async def compact(self) -> None:
         """Append a copy of the retained events, and trim the originals. After a change, the next response does."""
-        data = await self.chat.meter.to_thread(self.transcript.plan_compaction)
+        data = await self.chat.meter.compute(self.transcript.plan_compaction)
         if data is None:
             return
         with contextlib.suppress(OffsetMismatchError, StreamNotFoundError):
@@ -140,7 +140,7 @@ class ChatLog:
         transcript = self.transcript
         checkpoint = transcript.find_checkpoint()
         offset = checkpoint.offset
-        replay = await self.chat.meter.to_thread(transcript.find_replay, checkpoint)
+        replay = await self.chat.meter.compute(transcript.find_replay, checkpoint)
         if replay:
             offset = transcript.tail
         elif checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
@@ -165,22 +165,22 @@ class ChatLog:
             events = b'"events":%b,' % encode_chunks(replay) if replay else b""
             return b'{"keep":%d,"messages":%b,%b%b' % (keep, changed, events, encode_chunk(history).removeprefix(b"{"))
 
-        return await self.chat.meter.to_thread(encode)
+        return await self.chat.meter.compute(encode)
 
     async def _catch_up(self) -> None:
         transcript = self.transcript
         meter = self.chat.meter
         while True:
             page = await meter.read(self.chat.stream, transcript.tail, limit=MAX_READ_COUNT)
-            events = await meter.to_thread(page.json)
+            events = await meter.compute(page.json)
             if transcript.tail == START and not page.up_to_date:
                 # Skip the events that wait for their trim.
                 last_page = await meter.read(self.chat.stream, tail=1)
-                last_events = await meter.to_thread(last_page.json)
+                last_events = await meter.compute(last_page.json)
                 if last_events and is_compaction(last_events[0]):
                     page = last_page
                     events = last_events
-            await meter.to_thread(transcript.extend, events, page.next_offset)
+            await meter.compute(transcript.extend, events, page.next_offset)
             transcript.load_size.size_bytes += sum(map(len, page.bodies))
             if page.up_to_date:
                 return

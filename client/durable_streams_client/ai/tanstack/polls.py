@@ -73,7 +73,7 @@ async def encode_page(page: Page, meter: RequestMeter) -> bytes:
             return RELOAD_EVENTS
         return encode_chunks([event for event in events if not is_compaction(event)])
 
-    return await meter.to_thread(encode)
+    return await meter.compute(encode)
 
 
 def _ends_poll(page: Page) -> bool:

@@ -197,8 +197,9 @@ export class ChatBackend {
    * @param {unknown} [unchanged] The body if a timeout, a disconnect or a shutdown ends the poll.
    */
   async poll(context, wait, unchanged) {
-    const { request } = context;
+    const { request, meter } = context;
     this.requireOpen();
+    meter.markWaiting(); // After a change, the next polls of all pages arrive together.
     const controller = new AbortController();
     const abort = () => controller.abort(POLL_ENDED);
     const termination = watchTermination();

@@ -32,7 +32,8 @@ export class Turn {
   /** @type {<T>(reading: Promise<T>) => Promise<T>} Keep the turn during a read, unless the read is slow. */
   keepDuring(reading) {
     const generation = ++this.#generation;
-    const timer = setTimeout(() => this.#release(generation), SLOW_READ_MS);
+    // A slow read keeps the first queue. More reads would slow the cluster further.
+    const timer = setTimeout(() => this.#release(generation, 1), SLOW_READ_MS);
     return reading.finally(() => {
       clearTimeout(timer);
       defer(() => this.#release(generation));

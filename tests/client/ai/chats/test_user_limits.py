@@ -250,35 +250,37 @@ async def test_computations_of_user_and_large_ones_of_process_take_turns(monkeyp
     started = []
     may_finish = asyncio.Event()
 
-    async def occupy_thread(_function: Any, user: str) -> None:
-        started.append(user)
+    async def occupy_thread(function: Any, user: str) -> None:
+        function(user)
         await may_finish.wait()
 
     async def compute(user: str, text: str) -> None:
         async with limits.admit(TENANT, user, is_urgent=False) as meter:
             meter.add_memory(text.encode())
-            await meter.to_thread(len, user)
+            await meter.compute(started.append, user)
 
     monkeypatch.setattr(asyncio, "to_thread", occupy_thread)
     large_users = [str(index) for index in range(VECTORS["maxLargeLoads"] + 1)]
     large = [compute(user, LARGE_TEXT) for user in large_users]
-    small = [compute(user, LARGE_TEXT[1:]) for user in ("ann", "ann", "bob")]
+    small = [compute(user, LARGE_TEXT[1:]) for user in (large_users[0], "ann")]
     tasks = [asyncio.create_task(computation) for computation in (*large, *small)]
     await wait_until_idle()
-    tasks[len(large)].cancel()  # Its thread continues.
+    tasks[0].cancel()  # Its thread continues.
     await wait_until_idle()
-    assert started == [large_users[0], "ann", "bob"]
+    assert sorted(started) == [large_users[0], "ann"]
     may_finish.set()
     await asyncio.wait(tasks)
     assert len(started) == len(tasks)
 
 
-@pytest.mark.parametrize(("text", "share"), [(LARGE_TEXT, 0.25), ("small", 1)], ids=["large", "small"])
-async def test_limits_share_of_time_in_which_large_requests_compute(text: str, share: float, monkeypatch: Any) -> None:
+@pytest.mark.parametrize(("is_question", "share"), [(False, 0.25), (True, 1)])
+async def test_limits_share_of_time_for_large_loads(is_question: bool, share: float, monkeypatch: Any) -> None:
     async def compute() -> None:
         async with limits.admit(TENANT, "eve", is_urgent=False) as meter:
-            meter.add_memory(text.encode())
-            await meter.to_thread(len, text)
+            if is_question:
+                meter.reserve_answer()
+            meter.add_memory(LARGE_TEXT.encode())
+            await meter.compute(len, "")
 
     limits = UserLimits(ChatLimits())
     monkeypatch.setattr(asyncio, "to_thread", lambda *_: asyncio.sleep(1))

@@ -19,6 +19,7 @@ export declare function estimateMemory(json: Uint8Array): number;
 declare class Lane {
     queues: Semaphore[];
     memoryBytes: number;
+    largeCount: number;
     /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
     refilledAtMs: number;
     /** @param {Semaphore} largeLoads A read needs the first queue, a computation two, and a large request all three. */
@@ -68,14 +69,8 @@ export declare class RequestMeter {
     beginWrite(sizeBytes: number): Promise<void>;
     /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
     takeTurn(): Promise<void>;
-    /**
-     * Read JSON from the cluster in the request's turn, and return when it may parse the result.
-     * @template {{body: Uint8Array}} Result
-     * @param {() => Promise<Result>} read
-     */
-    load<Result extends {
-        body: Uint8Array;
-    }>(read: () => Promise<Result>): Promise<Result>;
+    /** @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} Return when JSON may be parsed. */
+    load(read: () => Promise<T>): Promise<T>;
     /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
     addMemory(json: Uint8Array): void;
     /** Stop counting a poll that is about to wait. One change can wake many polls, so it does not count afterwards. */
