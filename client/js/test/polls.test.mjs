@@ -76,7 +76,8 @@ test("SIGTERM ends a poll and its connection, if the web server handles the sign
     { cluster: new Cluster({ url: "http://a" }), authenticate() {}, generate() {} },
     "chats",
   );
-  const poll = () => backend.poll({ ...CHAT, request: new Request("http://app/") }, (signal) => new Notification().wait(signal));
+  const poll = () =>
+    backend.poll({ ...CHAT, request: new Request("http://app/") }, (signal) => new Notification().wait(signal));
 
   const before = poll();
   t.mock.timers.tick(15_000);
