@@ -530,7 +530,7 @@ async def test_event_of_application_does_not_damage_chat(server: Server, event: 
         assert (await chat.history())["messages"][0] == USER_MESSAGE
 
 
-async def test_history_is_built_outside_event_loop(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_history_is_built_outside_event_loop(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     threads = set()
 
     def record_thread(method: Any) -> Any:
@@ -543,7 +543,7 @@ async def test_history_is_built_outside_event_loop(server: Server, monkeypatch: 
     async with new_chat(server) as chat:
         for name in ("extend", "build_messages", "count_unchanged"):
             monkeypatch.setattr(Transcript, name, record_thread(getattr(Transcript, name)))
-        await chat.respond([USER_MESSAGE])
+        await chat.respond([{**USER_MESSAGE, "parts": [{"type": "text", "content": "x" * 300_000}]}])
         await chat.history()
         assert threads
         assert threading.current_thread() not in threads
