@@ -133,7 +133,7 @@ class AiSdkChats(ChatBackend):
             request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
             generate: A function that takes a ``GenerateContext``, and returns an async iterable of UI message chunks:
                 mappings, pydantic models or SSE text. See ``ui_message_chunks``.
-            user: The ID of the authenticated user, to whom the limits apply. Without one, the request gets status 401.
+            user: The authenticated user. Limits apply per user. If it is None or empty, the response has status 401.
             tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
                 omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
             client_tools: The names of the tools whose results a page may supply.
