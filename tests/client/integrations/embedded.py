@@ -33,9 +33,9 @@ def intercept_next(client: Client, method: str, interceptor: Callable[[Callable[
     transport = client.session.transport
     original = getattr(transport, method)
 
-    def intercept(*args: Any) -> "asyncio.Future[Any]":
+    def intercept(*args: Any, **kwargs: Any) -> "asyncio.Future[Any]":
         setattr(transport, method, original)
-        return asyncio.ensure_future(interceptor(lambda: original(*args)))
+        return asyncio.ensure_future(interceptor(lambda: original(*args, **kwargs)))
 
     setattr(transport, method, intercept)
 

@@ -334,7 +334,7 @@ class AiSdkChats(ChatBackend):
     async def _serve_changes(self, context: RouteContext) -> Response:
         """Respond with the ID of the newest response or update once it differs from ``after``."""
         newest_id = context.query("after")
-        async with self._long_poll(context.request):
+        async with self._long_poll(context):
             newest_id = await self._poller.wait_for_change(self._open_chat(context), newest_id, context.meter)
         return JSONResponse({"responseId": newest_id}, headers=NO_STORE)
 

@@ -161,13 +161,14 @@ class ChatBackend:
             raise RequestError("The server is shutting down. Try again.", HTTPStatus.SERVICE_UNAVAILABLE)
 
     @asynccontextmanager
-    async def _long_poll(self, request: Request) -> AsyncIterator[None]:
+    async def _long_poll(self, context: RouteContext) -> AsyncIterator[None]:
         """Leave the block at the timeout of a long poll, when the page disconnects, or when a shutdown begins."""
         self._require_open()
+        context.meter.mark_waiting()  # After a change, the next polls of all pages arrive together.
         with suppress(TimeoutError):
             async with asyncio.timeout(POLL_TIMEOUT_S) as poll:
                 self._polls.add(poll)
-                watching = asyncio.create_task(_end_on_disconnect(request, poll))
+                watching = asyncio.create_task(_end_on_disconnect(context.request, poll))
                 try:
                     yield
                 except asyncio.CancelledError:
@@ -187,7 +188,7 @@ class ChatBackend:
         """Respond with a tenant's chats. With ``after``, first wait until the list has another version."""
         if not context.query("after") and (response := await self._read_changed_list(context)):
             return response
-        async with self._long_poll(context.request):
+        async with self._long_poll(context):
             with self._watcher.register(self._store.prefix_of(context.tenant)) as waiter:
                 while True:
                     if response := await self._read_changed_list(context):

@@ -305,7 +305,7 @@ class TanStackChats(ChatBackend):
         if not context.query("offset"):
             raise RequestError(_INVALID_OFFSET_TEXT)
         wait = self._poller.wait_for_commit if context.query("idle") == "true" else self._poller.wait_for_append
-        async with self._long_poll(context.request):
+        async with self._long_poll(context):
             try:
                 page = await wait(stream, context.query("offset"), context.meter)
             except BadRequestError as error:

@@ -155,6 +155,24 @@ async def test_response_counts_as_open_only_while_it_is_sent(backend: type[Helpe
 
 
 @each_backend
+async def test_poll_is_not_open_during_its_first_read(backend: type[Helper]) -> None:
+    async with virtual_time_client() as client, backend(client, limits=ChatLimits(max_open_requests=1)) as chats:
+        may_read = asyncio.Event()
+
+        async def stall(read: Any) -> Any:
+            await may_read.wait()
+            return await read()
+
+        intercept_next(client, "list_streams", stall)
+        polling = asyncio.create_task(dispatch(chats, "GET", query={"after": "old"}, user="ann"))
+        await wait_until_idle()
+        assert not polling.done()
+        assert await load(chats, "chat") == 200
+        may_read.set()
+        assert (await polling).status_code == 200
+
+
+@each_backend
 async def test_limits_answers_in_flight(backend: type[Helper]) -> None:
     source = FakeResponse()
     async with open_backend(backend, max_answers=1) as chats:
@@ -210,6 +228,27 @@ async def test_slow_before_send_has_no_turn(backend: type[Helper]) -> None:
         assert await load(chats, "large") == 200
         decision.set_result(Response(status_code=403))
         await sending
+
+
+async def test_slow_reads_of_user_stay_limited() -> None:
+    limits = UserLimits(ChatLimits())
+    may_return = asyncio.Event()
+    read_count = 0
+
+    async def read() -> None:
+        nonlocal read_count
+        read_count += 1
+        await may_return.wait()
+
+    async def serve() -> None:
+        async with limits.admit("ann", "ann", is_urgent=False) as meter:
+            await meter.load(read, lambda _: [])
+
+    serving = asyncio.gather(*(serve() for _ in range(user_limits.MAX_READERS + 1)))
+    await asyncio.wait([serving], timeout=3 * SLOW_READ_S)
+    assert read_count == user_limits.MAX_READERS
+    may_return.set()
+    await serving
 
 
 @each_backend
