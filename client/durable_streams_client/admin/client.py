@@ -18,7 +18,7 @@ from durable_streams_client.admin.backup.coordinator import CheckpointCoordinato
 from durable_streams_client.admin.purge import PurgeProgress, describe_progress
 from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.advice import find_advice
-from durable_streams_client.transport.grpc.codec import was_not_sent
+from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.process import find_grpc_obstacle, prepare_grpc
 from durable_streams_client.transport.grpc.transport import create_metadata_provider
 from durable_streams_client.transport.tls import Tls
@@ -534,9 +534,7 @@ class Admin:
         except grpc.aio.AioRpcError as error:
             _raise_if_unauthorized(error)
             _raise_if_invalid(error)
-            if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.RESOURCE_EXHAUSTED):
-                return _describe_error(error)
-            if was_not_sent(error):
+            if not decode_status(target, error, is_write=True).maybe_applied:
                 return _describe_error(error)
             raise AdminError(f"outcome unknown: {target}: {_describe_error(error)}. {_CHECK_MEMBERS_HINT}") from error
         except OSError as error:

@@ -27,10 +27,11 @@ from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.fields import PARSED_REQUEST_BYTES, decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
+from durable_streams_cluster.grpc_api.heartbeats import MAX_UNANNOUNCED_BYTES, RESPONSE_BYTES_KEY
 from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection, current_connection
-from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
+from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER, Context, RpcRunner
 from durable_streams_cluster.grpc_api.sender import ResponseSender
-from durable_streams_proto.v1.streams_pb2 import FollowRequestBatch, WriteRequestBatch, WriteResponseBatch
+from durable_streams_proto.v1.streams_pb2 import Error, FollowRequestBatch, WriteRequestBatch, WriteResponseBatch
 
 SLOW_REQUEST_THRESHOLD_S = 0.1
 """A request that takes longer than this to arrive is slow. Few slow requests may be arriving at once."""
@@ -125,7 +126,9 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         if self._relay is not None and (connection := self._relay.by_peer.get(context.peer())) is not None:
             _CallInput(context, connection).track()
             connection.count_rejected_call()
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "unknown method")
+        # Without the trailer, a client would take the status for that of a proxy, and retry.
+        error = Error(message="unknown method; the server may be an older version")
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, error.message, ((ERROR_TRAILER, error.SerializeToString()),))
 
     async def _serve(self, method: "_Method", context: Context) -> Any:
         connection = None
@@ -212,7 +215,8 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             if handler.response_streaming:
                 return await handler.unary_stream(request, context)
             response = await handler.unary_unary(request, context)
-            await self._sender.send(response.ByteSize(), context.write(response))
+            response_bytes = response.ByteSize()
+            await self._sender.send(response_bytes, context.write_only_response(response, response_bytes))
         return None
 
     async def _read_request(self, context: "_CallContext", *, has_credentials: bool) -> Any:
@@ -322,6 +326,12 @@ class _CallContext:
         self._headers_sent.add_done_callback(retrieve_exception)
         await asyncio.wait([self._headers_sent])
         self._headers_sent.result()
+
+    async def write_only_response(self, response: Message, size: int) -> None:
+        """Send the response of a unary call, and announce its size first if it is large."""
+        if size > MAX_UNANNOUNCED_BYTES:
+            await self.send_initial_metadata(((RESPONSE_BYTES_KEY, str(size)),))
+        await self.write(response)
 
     async def abort(self, *status: Any) -> None:
         """End the call with an error status, after any headers that are being sent."""

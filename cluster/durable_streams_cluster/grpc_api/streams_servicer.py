@@ -13,6 +13,7 @@ from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal, r
 from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size, is_heartbeat
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
+from durable_streams_cluster.grpc_api.heartbeats import HeartbeatCall
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
 from durable_streams_cluster.routing.messages import ANY_SHARD
@@ -87,18 +88,20 @@ class _StreamsServicer(StreamsServicer):
 
     async def Follow(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def follow(caller: Caller) -> None:
-            await context.send_initial_metadata(
-                ((MAX_READS_KEY, str(MAX_READS_PER_CALL)), (DEPLOYMENT_KEY, self._handlers.deployment()))
-            )
-            await self._handlers.follow(caller, context.read, context.write)
+            with HeartbeatCall(context, pb.FollowResponseBatch) as call:
+                await call.accept(
+                    (MAX_READS_KEY, str(MAX_READS_PER_CALL)), (DEPLOYMENT_KEY, self._handlers.deployment())
+                )
+                await self._handlers.follow(caller, call.read, call.write)
 
         # Each read is charged and authorized on its own.
         await self._runner.run_streaming("Follow", context, allow_any_principal, follow, requests=0)
 
     async def WatchPrefix(self, request: pb.WatchPrefixRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def watch(caller: Caller) -> None:
-            await context.send_initial_metadata(())
-            await self._handlers.watch_prefix(caller, request, context.write)
+            with HeartbeatCall(context, pb.WatchPrefixResponse) as call:
+                await call.accept()
+                await self._handlers.watch_prefix(caller, request, call.write)
 
         await self._runner.run_streaming(
             "WatchPrefix", context, lambda principal: principal.check_list(request.prefix), watch
@@ -106,8 +109,9 @@ class _StreamsServicer(StreamsServicer):
 
     async def WatchTopology(self, request: pb.TopologyRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def watch(_caller: Caller) -> None:
-            await context.send_initial_metadata(())
-            await self._handlers.watch_topology(context.write)
+            with HeartbeatCall(context, pb.TopologyResponse) as call:
+                await call.accept()
+                await self._handlers.watch_topology(call.write)
 
         await self._runner.run_streaming("WatchTopology", context, allow_any_principal, watch)
 
@@ -126,15 +130,14 @@ class _StreamsServicer(StreamsServicer):
             await self._runner.reject("Write", context, ShuttingDown("this node is shutting down; nothing was stored"))
 
         async def write(caller: Caller) -> None:
-            # Advertise the limit, because a single oversized message would fail the whole call.
-            await context.send_initial_metadata(
-                (
+            with HeartbeatCall(context, pb.WriteResponseBatch) as call:
+                # Advertise the limit, because a single oversized message would fail the whole call.
+                await call.accept(
                     (MAX_APPEND_BYTES_KEY, str(self._handlers.max_append_bytes)),
                     (LAST_STREAM_ID_KEY, ",".join(map(str, self._handlers.last_stream_ids))),
                     (DEPLOYMENT_KEY, self._handlers.deployment()),
                 )
-            )
-            await self._handlers.write(caller, context.read, context.write)
+                await self._handlers.write(caller, call.read, call.write)
 
         # The call is admitted before the client sends anything, so a rejected client knows that no write was applied.
         # Each of its requests is then charged and authorized on its own.

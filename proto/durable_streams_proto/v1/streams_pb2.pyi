@@ -16,6 +16,15 @@ call or a single read of a Follow call fails, its response carries the Error and
 
 A call may carry the request metadata "ds-deployment". A server of another deployment rejects it with BAD_REQUEST.
 Write and Follow report the deployment ID under the same key in their initial metadata.
+
+A proxy answers HTTP/2 pings itself, so Follow, Write, WatchPrefix and WatchTopology offer heartbeats. If the request
+metadata has "ds-heartbeats", the server confirms it under the same key in its initial metadata, and then sends an empty
+message every 10 seconds. The client should cancel a call that stays silent for much longer. On Follow and Write, the
+client may send empty batches, so that a proxy does not close the call as idle. The server ignores them, and reads at
+most ten per second.
+
+A response above 256 KiB may take long on a slow network, so the server announces its size: for Read in the initial
+metadata "ds-response-bytes", and for Follow with heartbeats in `next_message_bytes`.
 """
 
 from collections import abc as _abc
@@ -1320,6 +1329,9 @@ class FollowResponseBatch(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RESPONSES_FIELD_NUMBER: _builtins.int
+    NEXT_MESSAGE_BYTES_FIELD_NUMBER: _builtins.int
+    next_message_bytes: _builtins.int
+    """Set only on a call with heartbeats, in a message without responses: the size of the next message."""
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FollowResponse]:
         """The responses of each read are in order."""
@@ -1328,10 +1340,11 @@ class FollowResponseBatch(_message.Message):
         self,
         *,
         responses: _abc.Iterable[Global___FollowResponse] | None = ...,
+        next_message_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_message_bytes", b"next_message_bytes", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,5 +6,6 @@
 - ``subscriptions``: the ``Subscriptions`` service.
 - ``routing``: the choice of a shard and a node.
 - ``discovery``: the watch on the deployment's nodes, shards and leaders.
+- ``liveness``: heartbeats and the limit on silence.
 - ``codec``: protobuf conversion and error mapping.
 """

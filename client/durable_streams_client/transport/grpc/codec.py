@@ -15,6 +15,12 @@ ERROR_TRAILER = "ds-error-bin"
 
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 """Prefixes of gRPC's status details for a call that failed before it was sent."""
+_UNREACHABLE_CODES = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.CANCELLED,
+    grpc.StatusCode.UNIMPLEMENTED,
+)
 
 WriteOutcome = types.AppendResult | types.CreateResult | bool | int | str | DurableStreamError
 """The outcome of a write.
@@ -278,30 +284,53 @@ def _decode_code(message: pb.Error) -> DurableStreamError:
     return errors.OutcomeUnknownError(message.message) if message.maybe_applied else DurableStreamError(message.message)
 
 
-def was_not_sent(error: grpc.aio.AioRpcError) -> bool:
+def was_reset(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether a call has the status that gRPC reports after a proxy has reset or truncated it.
+
+    gRPC also replaces any status with INTERNAL if the call ends during a write.
+    """
+    if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
+        return "RST_STREAM" in (error.details() or "")  # The HTTP/2 error ENHANCE_YOUR_CALM.
+    return error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
+
+
+def _was_not_sent(error: grpc.aio.AioRpcError) -> bool:
     """Return whether a call certainly never reached a node."""
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(_NOT_CONNECTED)
 
 
-def decode_status(target: str, error: grpc.aio.AioRpcError, *, is_write: bool = False) -> DurableStreamError:
-    """Return the exception for the gRPC status of a call. ``is_write`` means that the call changes state."""
+def decode_status(
+    target: str, error: grpc.aio.AioRpcError, *, is_write: bool = False, has_answered: bool = False
+) -> DurableStreamError:
+    """Return the exception for the gRPC status of a call.
+
+    Only a status with the error trailer is the server's answer. Any other status comes from gRPC or from a proxy, and
+    most of those report a broken link.
+
+    Args:
+        target: The address of the call.
+        error: The status.
+        is_write: Whether the call changes state.
+        has_answered: Whether a server has answered at this address before. UNIMPLEMENTED then means that a proxy has
+            no route at present. Otherwise it means that the address is wrong.
+    """
     trailers = dict(error.trailing_metadata() or ())
     trailer = trailers.get(ERROR_TRAILER)
     if isinstance(trailer, bytes):
         return decode_error(pb.Error.FromString(trailer))
     detail = f"{target}: {error.details()}"
-    match error.code():
-        case grpc.StatusCode.RESOURCE_EXHAUSTED:
+    match code := error.code():
+        case grpc.StatusCode.RESOURCE_EXHAUSTED if not was_reset(error):
             return errors.OverloadedError(detail)
         case grpc.StatusCode.UNAUTHENTICATED:
             return errors.AuthenticationError(detail)
         case grpc.StatusCode.PERMISSION_DENIED:
             return errors.PermissionDeniedError(detail)
-        case grpc.StatusCode.UNIMPLEMENTED:
+        case grpc.StatusCode.UNIMPLEMENTED if not has_answered:
             return DurableStreamError(f"{detail}; check that this is a node's --grpc address and its version is recent")
-        case _ if is_write and not was_not_sent(error):
+        case _ if is_write and not _was_not_sent(error):
             return errors.OutcomeUnknownError(f"{detail}; the request may or may not have taken effect")
-        case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.DEADLINE_EXCEEDED | grpc.StatusCode.CANCELLED:
+        case _ if code in _UNREACHABLE_CODES or was_reset(error):
             return errors.UnavailableError(f"no node responded; last tried {with_advice(detail)}")
-        case code:
+        case _:
             return DurableStreamError(f"{detail} ({code.name})")

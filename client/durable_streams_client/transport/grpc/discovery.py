@@ -11,6 +11,7 @@ Discovery therefore probes each new address and uses it only if the expected nod
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import grpc
@@ -18,6 +19,7 @@ import grpc
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.grpc.liveness import HeartbeatCall
 from durable_streams_client.transport.grpc.routing import MetadataProvider, RoutingTable, StubFactory
 from durable_streams_proto.slots import SlotMap, SlotRange
 from durable_streams_proto.topology import pinned_id_of
@@ -116,7 +118,7 @@ class NodeDiscovery:
             try:
                 await self._read_reports(target, backoff)
             except grpc.aio.AioRpcError as error:
-                if error.code() is grpc.StatusCode.UNAVAILABLE:
+                if isinstance(self._table.default.endpoint(target).decode_status(error), UnavailableError):
                     for routes in self._table.all_routes():
                         routes.mark_failed(target, loop_time())
             except UnavailableError:
@@ -141,9 +143,9 @@ class NodeDiscovery:
     async def _read_reports(self, target: str, backoff: Backoff) -> None:
         """Apply the responses of one ``WatchTopology`` call, until it ends or the wrong node responds."""
         # A probe is not repeated soon, so it must outlast the reconnect delay that an earlier failure may have left.
-        call = self._stub(target).WatchTopology(
-            pb.TopologyRequest(), metadata=self._metadata(), wait_for_ready=not self._is_known(target)
-        )
+        watch = self._stub(target).WatchTopology
+        start = partial(watch, pb.TopologyRequest(), wait_for_ready=not self._is_known(target))
+        call = HeartbeatCall[pb.TopologyResponse](self._table.default.endpoint(target), start, self._metadata())
         timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._on_silence, target)
         try:
             async for report in call:

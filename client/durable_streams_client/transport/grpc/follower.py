@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from itertools import count
-from typing import Any
 
 import grpc
 
@@ -18,6 +17,7 @@ from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY
 from durable_streams_client.transport.grpc import codec
+from durable_streams_client.transport.grpc.liveness import HeartbeatCall
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
 from durable_streams_client.types import UNBOUNDED, Offset, Page, ReadBounds
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -90,7 +90,10 @@ class Follower:
         key = _, target, metadata = routes, routes.choose(loop_time()), self._metadata()
         call = self._calls.get(key)
         if call is None or call.has_ended or call.is_full:
-            call = self._calls[key] = _Call(routes, target, self._stub(target).Follow(metadata=metadata))
+            rpc = HeartbeatCall[pb.FollowResponseBatch](
+                routes.endpoint(target), self._stub(target).Follow, metadata, pb.FollowRequestBatch
+            )
+            call = self._calls[key] = _Call(routes, target, rpc)
             self._running[call.task] = call
             call.task.add_done_callback(partial(self._forget, key))
         return call.start(start)
@@ -151,7 +154,7 @@ class _LiveRead:
 class _Call:
     """One ``Follow`` call. It ends with its last read."""
 
-    def __init__(self, routes: Routes, target: str, rpc: Any) -> None:
+    def __init__(self, routes: Routes, target: str, rpc: HeartbeatCall[pb.FollowResponseBatch]) -> None:
         self._routes = routes
         self.target = target
         self._rpc = rpc
@@ -200,9 +203,7 @@ class _Call:
             async with self._routes.interrupt_if_stale(self.target):
                 await self._exchange()
         except grpc.aio.AioRpcError as error:
-            # gRPC replaces the status with INTERNAL if the call fails during a write.
-            if error.code() is not grpc.StatusCode.INTERNAL:
-                create_error = partial(codec.decode_status, self.target, error)
+            create_error = partial(self._routes.endpoint(self.target).decode_status, error)
             self._mark_if_unavailable(create_error())
         except errors.UnavailableError as error:  # The node is stale.
             create_error = partial(errors.UnavailableError, str(error))
@@ -211,7 +212,7 @@ class _Call:
 
     async def _exchange(self) -> None:
         # Write only after the node has accepted the call. A failed write would hide the reason for a rejection.
-        metadata = dict(await self._rpc.initial_metadata() or ())
+        metadata = await self._rpc.initial_metadata()
         if MAX_READS_KEY not in metadata:
             await self._rpc.read()  # Raises the call's status.
             return
@@ -221,7 +222,7 @@ class _Call:
         # Mark a send failure as retrieved. The next read reports it.
         sender.add_done_callback(discard_exception)
         try:
-            while isinstance(batch := await self._rpc.read(), pb.FollowResponseBatch):
+            async for batch in self._rpc:
                 await self._dispatch(batch)
                 del batch  # Do not hold the pages in memory while waiting for the next ones.
         finally:

@@ -10,8 +10,11 @@ from contextlib import asynccontextmanager
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from durable_streams_client.errors import OutcomeUnknownError, UnavailableError
+import grpc
+
+from durable_streams_client.errors import DurableStreamError, OutcomeUnknownError, UnavailableError
 from durable_streams_client.transport.deployment import DeploymentPin
+from durable_streams_client.transport.grpc import codec
 from durable_streams_proto.slots import SlotMap
 
 if TYPE_CHECKING:
@@ -26,6 +29,26 @@ StubFactory = Callable[[str], "StreamsAsyncStub"]
 """A function that returns the stub for a target."""
 MetadataProvider = Callable[[], tuple[tuple[str, str], ...]]
 """A function that returns the metadata for one call."""
+
+
+class Endpoint:
+    """The state that all calls of a client to one address share.
+
+    Attributes:
+        has_answered: Whether a server has ever answered at this address.
+        incoming_bytes: The total size of the large messages that were announced and have not arrived yet.
+    """
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+        self.has_answered = False
+        self.incoming_bytes = 0
+
+    def decode_status(self, error: grpc.aio.AioRpcError, *, is_write: bool = False) -> DurableStreamError:
+        """Return the exception for the status of a call to this address."""
+        if codec.ERROR_TRAILER in dict(error.trailing_metadata() or ()):
+            self.has_answered = True
+        return codec.decode_status(self._target, error, is_write=is_write, has_answered=self.has_answered)
 
 
 class Routes:
@@ -49,6 +72,13 @@ class Routes:
         """The leader's target, if known. Writing to the leader saves a hop."""
         self.pin = DeploymentPin()
         """Shared by all routes of a client."""
+        self._endpoints: dict[str, Endpoint] = {}
+
+    def endpoint(self, target: str) -> Endpoint:
+        """Return the state of an address, which all routes of a client share."""
+        if target not in self._endpoints:
+            self._endpoints[target] = Endpoint(target)
+        return self._endpoints[target]
 
     def add(self, target: str) -> None:
         """Add a target with the lowest priority, unless it is already known."""
@@ -56,8 +86,10 @@ class Routes:
             self._targets.append(target)
 
     def copy_targets(self) -> "Routes":
-        """Return new routes that have the same targets in the same order, and know nothing else about them."""
-        return Routes(self._targets)
+        """Return new routes that have the same targets in the same order, and no record of their failures."""
+        routes = Routes(self._targets)
+        routes._endpoints = self._endpoints
+        return routes
 
     def set_members(self, targets: Sequence[str]) -> None:
         """Prefer these targets, in this order, because they belong to the shard. The others need a hop to reach it."""
@@ -133,6 +165,7 @@ class Routes:
     def mark_healthy(self, target: str) -> None:
         """Record that a node responded."""
         self._failed_at_s.pop(target, None)
+        self.endpoint(target).has_answered = True
 
 
 class RoutingTable:

@@ -1,9 +1,11 @@
 """The gRPC transport: one channel per node, reads from the stream's shard, and writes through ``writer``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -16,11 +18,16 @@ from durable_streams_client.transport.base import EmitEvent, OnChange
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
 from durable_streams_client.transport.grpc import codec
-from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.discovery import NodeDiscovery
 from durable_streams_client.transport.grpc.follower import Follower
+from durable_streams_client.transport.grpc.liveness import (
+    RESPONSE_BYTES_KEY,
+    HeartbeatCall,
+    SilenceTimer,
+    deadline_exceeded,
+)
 from durable_streams_client.transport.grpc.process import find_grpc_obstacle, prepare_grpc
-from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable
+from durable_streams_client.transport.grpc.routing import Endpoint, MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import HeartbeatWriter, Writer, WriterPool
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
@@ -63,6 +70,8 @@ CONNECT_TIMEOUT_MS = 2000
 """The timeout of one TCP connection attempt."""
 MAX_MESSAGE_BYTES = 65 * 1024 * 1024
 """The largest append that a server can be configured to accept, plus protocol overhead."""
+MAX_WATCHES_PER_CHANNEL = 100
+"""The lowest limit on the concurrent streams of a connection that is common in proxies (RFC 9113, section 6.5.2)."""
 
 CHANNEL_OPTIONS = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -85,6 +94,8 @@ CHANNEL_OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT_MS),
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Resolve a name again soon after its address has failed. The default of 30 seconds outlasts writer leases.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
 ]
 
 _READ = f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/Read"
@@ -117,7 +128,10 @@ class GrpcTransport:
         self._tls_reload: asyncio.Task[None] | None = None
         self._table = RoutingTable(targets, RANDOM.randrange(len(targets)))
         self.pin = self._table.default.pin
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels: dict[tuple[str, int], grpc.aio.Channel] = {}
+        """The channels by target and number. Channel 0 carries all calls except ``WatchPrefix``."""
+        self._watch_counts = Counter[tuple[str, int]]()
+        """The number of open ``WatchPrefix`` calls on each channel."""
         self._retired_channels: list[grpc.aio.Channel] = []
         """Channels from before the last TLS reload. They may still carry calls."""
         self._stubs: dict[grpc.aio.Channel, StreamsAsyncStub] = {}
@@ -247,12 +261,12 @@ class GrpcTransport:
     ) -> None:
         routes = self._table.default
         target = routes.choose(loop_time())
-        call = self._stub(target).WatchPrefix(request, metadata=self._metadata())
         try:
-            async with routes.interrupt_if_stale(target):
-                await receive(call)
+            with self._open_watch(target, request) as call:
+                async with routes.interrupt_if_stale(target):
+                    await receive(call)
         except grpc.aio.AioRpcError as error:
-            failure = decode_status(target, error)
+            failure = self._endpoint(target).decode_status(error)
             if isinstance(failure, errors.UnavailableError) or is_other_deployment(failure):
                 routes.mark_failed(target, loop_time())
             raise failure from None
@@ -260,9 +274,25 @@ class GrpcTransport:
             if not self._closed.is_set():
                 raise
             raise errors.ClientClosedError("this client was closed") from None
-        finally:
-            call.cancel()
         routes.mark_failed(target, loop_time())
+
+    @contextmanager
+    def _open_watch(
+        self, target: str, request: pb.WatchPrefixRequest
+    ) -> Iterator[HeartbeatCall[pb.WatchPrefixResponse]]:
+        """Start a ``WatchPrefix`` call on a channel that carries only such calls, and cancel it after the block.
+
+        A client can have any number of watches. At a proxy's limit on streams, gRPC would queue all further calls.
+        """
+        number = next(each for each in count(1) if self._watch_counts[target, each] < MAX_WATCHES_PER_CHANNEL)
+        start = partial(self._stub(target, number).WatchPrefix, request)
+        call = HeartbeatCall[pb.WatchPrefixResponse](self._endpoint(target), start, self._metadata())
+        self._watch_counts[target, number] += 1
+        try:
+            yield call
+        finally:
+            self._watch_counts[target, number] -= 1
+            call.cancel()
 
     def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
         """Start a ``Link`` call for a shard on one node. Only gateways use this."""
@@ -270,14 +300,15 @@ class GrpcTransport:
 
     async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
         """Yield the topology that one node reports, until the call ends. Only gateways use this."""
-        call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
+        start = partial(self._stub(target).WatchTopology, pb.TopologyRequest())
+        call = HeartbeatCall[pb.TopologyResponse](self._endpoint(target), start, self._metadata())
         try:
             async for report in call:
                 if not self.pin.accept(pinned_id_of(report)):
                     return  # The call began before the transport was pinned. The next one carries the pin.
                 yield report
         except grpc.aio.AioRpcError as error:
-            raise decode_status(target, error) from None
+            raise self._endpoint(target).decode_status(error) from None
         finally:
             call.cancel()
 
@@ -322,7 +353,7 @@ class GrpcTransport:
             async with routes.interrupt_if_stale(target, is_write=is_write):
                 response = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            failure = decode_status(target, error, is_write=is_write)
+            failure = self._endpoint(target).decode_status(error, is_write=is_write)
             if isinstance(failure, errors.UnavailableError | errors.OutcomeUnknownError) or is_other_deployment(
                 failure
             ):
@@ -340,24 +371,29 @@ class GrpcTransport:
 
     # -------------------------------------------------------------------------------------------------------- channels
 
-    def _stub(self, target: str) -> "StreamsAsyncStub":
-        channel = self._channel(target)
+    def _endpoint(self, target: str) -> Endpoint:
+        return self._table.default.endpoint(target)
+
+    def _stub(self, target: str, number: int = 0) -> "StreamsAsyncStub":
+        channel = self._channel(target, number)
         if channel not in self._stubs:  # Creating a stub takes about as long as a call.
             stub = self._stubs[channel] = StreamsStub(channel)
-            stub.Read = partial(_read_page, channel)  # type: ignore[assignment]
+            stub.Read = partial(_read_page, channel, self._endpoint(target))  # type: ignore[assignment]
         return self._stubs[channel]
 
-    def _channel(self, target: str) -> grpc.aio.Channel:
+    def _channel(self, target: str, number: int = 0) -> grpc.aio.Channel:
         if self._closed.is_set():
             raise errors.ClientClosedError("this client was closed")
-        channel = self._channels.get(target)
+        channel = self._channels.get((target, number))
         if channel is None:
+            # By default, all channels of a process with the same target and options share one connection.
+            options = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", int(number > 0))]
             if self._tls_files is not None:
                 credentials = grpc.ssl_channel_credentials(*self._tls_files)
-                channel = grpc.aio.secure_channel(target, credentials, options=CHANNEL_OPTIONS)
+                channel = grpc.aio.secure_channel(target, credentials, options=options)
             else:
-                channel = grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
-            self._channels[target] = channel
+                channel = grpc.aio.insecure_channel(target, options=options)
+            self._channels[target, number] = channel
             self._discovery.start()
         elif self._reloads_tls and self._tls_reload is None and _has_failed(channel):
             self._tls_reload = asyncio.create_task(self._reload_tls_after_failure())
@@ -380,7 +416,7 @@ class GrpcTransport:
                 await check(b"", timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 if find_advice(error.details() or ""):
-                    failures.append(decode_status(target, error))
+                    failures.append(self._endpoint(target).decode_status(error))
                     continue
             return
         raise failures[-1]
@@ -470,6 +506,7 @@ async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], on_change
 
 async def _read_page(
     channel: grpc.aio.Channel,
+    endpoint: Endpoint,
     request: pb.ReadRequest,
     *,
     timeout: float,  # noqa: ASYNC109  # The signature of a stub method.
@@ -477,22 +514,23 @@ async def _read_page(
 ) -> pb.Page:
     """Call ``Read``, and apply the timeout only until the response begins.
 
-    A page can hold the largest append, which may need minutes on a slow network. Keepalives detect a link that dies
-    meanwhile. A unary call reports nothing until it is complete, so this uses a streaming call, which is the same on
+    A page can hold the largest append, which may need minutes on a slow network. The wait for it therefore depends on
+    its size. A unary call reports nothing until it is complete, so this uses a streaming call, which is the same on
     the wire.
     """
     method = channel.unary_stream(_READ, pb.ReadRequest.SerializeToString, pb.Page.FromString)
     call = method(request, metadata=metadata)
+    silence = SilenceTimer(endpoint)
     try:
         async with asyncio.timeout(timeout):
-            await call.initial_metadata()
-        page = await call.read()
+            headers = dict(await call.initial_metadata() or ())
+        page = await silence.wait(call.read(), int(headers.get(RESPONSE_BYTES_KEY, 0)))
         async with asyncio.timeout(timeout):
             await call.read()  # Raises the call's status if it failed.
     except TimeoutError:
-        empty = grpc.aio.Metadata()
-        raise grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, empty, empty, "Deadline Exceeded") from None
+        raise deadline_exceeded("Deadline Exceeded") from None
     finally:
+        silence.close()
         call.cancel()
     assert isinstance(page, pb.Page)
     return page

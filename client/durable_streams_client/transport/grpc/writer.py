@@ -33,7 +33,7 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import with_advice
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
 from durable_streams_client.transport.grpc import codec
-from durable_streams_client.transport.grpc.codec import decode_status
+from durable_streams_client.transport.grpc.liveness import HeartbeatCall
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, RenewLeaseRequest
 from durable_streams_proto.slots import SlotMap
@@ -65,6 +65,11 @@ MAX_TENANT_BYTES = 8 * 1024 * 1024
 """The size of one tenant's larger appends in flight above which the next one waits, so that others can overtake it."""
 TIMER_DELAY_S = 0.25
 """An operation's timeout timer is created up to this long after its submission. Most finish sooner and need none."""
+BODY_LIMIT_HINT = (
+    "a proxy may have reset the call because it limits the size of request bodies (in nginx, set "
+    "client_max_body_size 0)"
+)
+"""A proxy sees all requests of a ``Write`` RPC as one body, and gives no reason when it resets the call."""
 
 
 class _Operation:
@@ -527,8 +532,12 @@ class Writer:
                     ended_cleanly = await self._run_stream(target, connect_timeout_s)
             except grpc.aio.AioRpcError as error:
                 self._last_error = with_advice(f"{target}: {error.details()}")
-                failure = decode_status(target, error)
-                is_denied = error.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
+                failure = self._routes.endpoint(target).decode_status(error)
+                if codec.was_reset(error):
+                    self._last_error += f"; {BODY_LIMIT_HINT}"
+                elif not failure.retryable:
+                    self._last_error = str(failure)
+                is_denied = isinstance(failure, errors.AuthenticationError | errors.PermissionDeniedError)
                 if is_denied or is_other_deployment(failure):
                     self._fail_all(failure)
             except TimeoutError:
@@ -560,11 +569,13 @@ class Writer:
 
         Return whether the node ended it cleanly, in which case it responded to every request that it accepted.
         """
-        call = self._stub(target).Write(metadata=self._metadata())
+        call = HeartbeatCall[pb.WriteResponseBatch](
+            self._routes.endpoint(target), self._stub(target).Write, self._metadata(), pb.WriteRequestBatch
+        )
         tasks: list[asyncio.Future[Any]] = []
         try:
             async with asyncio.timeout(connect_timeout_s) as self._connecting:
-                metadata = dict(await call.initial_metadata() or ())
+                metadata = await call.initial_metadata()
                 if MAX_APPEND_BYTES_KEY not in metadata:
                     await call.read()  # The node rejected the call. This raises its status.
                     return False
@@ -598,10 +609,10 @@ class Writer:
         if self._is_draining and not any(pending.in_flight for pending in self._pending.values()):
             self._disconnect.set()
 
-    async def _read_all(self, call: Any) -> None:
+    async def _read_all(self, call: HeartbeatCall[pb.WriteResponseBatch]) -> None:
         """Handle responses until the node ends the RPC. Raises AioRpcError if the RPC fails."""
         now = asyncio.get_running_loop().time
-        while isinstance(batch := await call.read(), pb.WriteResponseBatch):
+        async for batch in call:
             self._last_response_s = now()
             self._unresponsive_since_s = 0.0
             self._set_last_stream_ids(tuple(batch.last_stream_ids) or (batch.last_stream_id,))
@@ -611,7 +622,7 @@ class Writer:
                 self._is_draining = self._is_planned_switch = True
             self._disconnect_if_drained()
 
-    async def _send_all(self, call: Any, target: str) -> None:
+    async def _send_all(self, call: HeartbeatCall[pb.WriteResponseBatch], target: str) -> None:
         """Send batches until a write fails, then give the reader time to receive the call's status."""
         now = asyncio.get_running_loop().time
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):

@@ -44,11 +44,8 @@ class FakeWatch:
             raise AioRpcError(response, Metadata(), Metadata(), "injected failure")
         return response
 
-    def __aiter__(self) -> "FakeWatch":
-        return self
-
-    async def __anext__(self) -> Any:
-        return await self.read()
+    async def initial_metadata(self) -> Metadata:
+        return Metadata()
 
     def cancel(self) -> None:
         self.cancelled = True

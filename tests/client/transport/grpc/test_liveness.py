@@ -1,0 +1,293 @@
+"""Heartbeats, the limit on silence, and the statuses that a proxy reports."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from grpc import StatusCode
+from grpc.aio import EOF, AioRpcError, Metadata
+
+from durable_streams_client import errors
+from durable_streams_client.transport.grpc import liveness
+from durable_streams_client.transport.grpc.liveness import (
+    HEARTBEAT_INTERVAL_S,
+    HEARTBEATS_KEY,
+    MIN_TRANSFER_BYTES_PER_S,
+    RESPONSE_BYTES_KEY,
+    SILENCE_LIMIT_S,
+    HeartbeatCall,
+)
+from durable_streams_client.transport.grpc.routing import Endpoint, RoutingTable
+from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_client.types import NOW, AppendRequest
+from durable_streams_cluster.common import limits
+from durable_streams_cluster.grpc_api import heartbeats
+from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.client.fake_transport import settle
+from tests.client.transport.grpc.test_routing import make_topology
+
+pytestmark = pytest.mark.loop("virtual")
+
+ACCEPTED = Metadata((HEARTBEATS_KEY, "1"), ("ds-max-reads", "10"), ("ds-max-append-bytes", "100"))
+BATCH = pb.FollowResponseBatch(responses=[pb.FollowResponse(read_id=1, page=pb.Page(next_offset="1"))])
+LARGE_BYTES = 100 * MIN_TRANSFER_BYTES_PER_S
+"""The size of a message that takes 100 seconds on the slowest network."""
+
+
+class ScriptedCall:
+    """A call that returns the queued responses. With None as ``headers``, it is never accepted."""
+
+    def __init__(self, headers: Metadata | None = ACCEPTED) -> None:
+        self._headers = headers
+        self.responses: asyncio.Queue[Any] = asyncio.Queue()
+        self.requests: list[Any] = []
+
+    def start(self, *_: object, **__: object) -> "ScriptedCall":
+        return self
+
+    def respond_after(self, delay_s: float, response: object) -> None:
+        asyncio.get_running_loop().call_later(delay_s, self.responses.put_nowait, response)
+
+    async def initial_metadata(self) -> Metadata | None:
+        if self._headers is None:
+            await asyncio.Event().wait()
+        return self._headers
+
+    async def read(self) -> Any:
+        response = await self.responses.get()
+        if isinstance(response, Exception):
+            raise response
+        return response
+
+    async def write(self, request: object) -> None:
+        self.requests.append(request)
+
+    def cancel(self) -> None:
+        pass
+
+
+def status(code: StatusCode, details: str = "from the proxy") -> AioRpcError:
+    return AioRpcError(code, Metadata(), Metadata(), details)
+
+
+@asynccontextmanager
+async def following(
+    server: ScriptedCall, endpoint: Endpoint | None = None
+) -> AsyncIterator[HeartbeatCall[pb.FollowResponseBatch]]:
+    call = HeartbeatCall[pb.FollowResponseBatch](endpoint or Endpoint("a:1"), server.start, (), pb.FollowRequestBatch)
+    try:
+        yield call
+    finally:
+        call.cancel()
+
+
+@asynccontextmanager
+async def transport_to(server: ScriptedCall) -> AsyncIterator[GrpcTransport]:
+    """Return a transport whose streaming calls all use ``server``. It does not run discovery."""
+    transport = GrpcTransport(["a:1"])
+
+    class Channel:
+        def unary_unary(self, *_: object, **__: object) -> object:
+            return server.start
+
+        unary_stream = stream_stream = unary_unary
+
+    channel: Any = Channel()
+    transport._channel = lambda *_: channel  # type: ignore[method-assign]
+    async with aclosing(transport):
+        yield transport
+
+
+async def ignore(_: object) -> None:
+    pass
+
+
+Read = Callable[[GrpcTransport], Awaitable[object]]
+READS: dict[str, Read] = {
+    "Follow": lambda transport: anext(transport.follow("s", NOW, 0)),
+    "WatchPrefix": lambda transport: transport.watch_prefix("p/", NOW, {}, ignore),
+    "WatchPrefix for changes": lambda transport: transport.watch_changes("p/", lambda _: None),
+    "WatchTopology": lambda transport: anext(transport.watch_topology("a:1")),
+    "Read": lambda transport: transport.read("s", NOW, 0, 0.001),
+}
+
+
+async def test_client_and_server_agree_on_the_wire_rule() -> None:
+    for name in ("HEARTBEATS_KEY", "RESPONSE_BYTES_KEY", "HEARTBEAT_INTERVAL_S"):
+        assert getattr(liveness, name) == getattr(heartbeats, name)
+    assert MIN_TRANSFER_BYTES_PER_S == limits.MIN_TRANSFER_BYTES_PER_S
+    assert HEARTBEAT_INTERVAL_S + limits.transfer_time_s(heartbeats.MAX_UNANNOUNCED_BYTES) < SILENCE_LIMIT_S
+
+
+@pytest.mark.parametrize("name", READS)
+@pytest.mark.parametrize("code", [StatusCode.INTERNAL, StatusCode.UNKNOWN, StatusCode.CANCELLED])
+async def test_broken_link_is_transient(name: str, code: StatusCode) -> None:
+    server = ScriptedCall(Metadata())
+    server.responses.put_nowait(status(code))
+    async with transport_to(server) as transport:
+        with pytest.raises(errors.UnavailableError, match="from the proxy"):
+            await READS[name](transport)
+
+
+@pytest.mark.parametrize("name", READS)
+async def test_unimplemented_is_transient_only_after_an_answer(name: str) -> None:
+    server = ScriptedCall(Metadata())
+    rejection = Metadata(("ds-error-bin", pb.Error(code=pb.Error.NOT_FOUND).SerializeToString()))
+    steps = [
+        (status(StatusCode.UNIMPLEMENTED), errors.DurableStreamError),
+        (AioRpcError(StatusCode.NOT_FOUND, Metadata(), rejection), errors.StreamNotFoundError),
+        (status(StatusCode.UNIMPLEMENTED), errors.UnavailableError),
+        (status(StatusCode.UNAUTHENTICATED), errors.AuthenticationError),
+        (status(StatusCode.PERMISSION_DENIED), errors.PermissionDeniedError),
+    ]
+    async with transport_to(server) as transport:
+        for failure, expected in steps:
+            server.responses.put_nowait(failure)
+            with pytest.raises(errors.DurableStreamError) as raised:
+                await READS[name](transport)
+            assert type(raised.value) is expected
+
+
+async def test_all_shards_know_that_an_address_has_answered() -> None:
+    table = RoutingTable(["a:1", "b:1"])
+    table.routes_of(1).mark_healthy("a:1")
+    assert [table.default.endpoint(target).has_answered for target in ("a:1", "b:1")] == [True, False]
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        status(StatusCode.INTERNAL),
+        status(StatusCode.UNKNOWN),
+        status(StatusCode.UNIMPLEMENTED),
+        status(StatusCode.RESOURCE_EXHAUSTED, "Received RST_STREAM with error code 11"),
+    ],
+)
+async def test_broken_link_leaves_outcome_of_write_unknown(failure: AioRpcError) -> None:
+    endpoint = Endpoint("a:1")
+    endpoint.has_answered = True
+    assert isinstance(endpoint.decode_status(failure, is_write=True), errors.OutcomeUnknownError)
+
+
+@pytest.mark.parametrize("name", READS)
+async def test_read_from_silent_server_fails(name: str) -> None:
+    async with transport_to(ScriptedCall()) as transport, asyncio.timeout(SILENCE_LIMIT_S + 1):
+        with pytest.raises(errors.UnavailableError, match="sent nothing"):
+            await READS[name](transport)
+
+
+@pytest.mark.parametrize("name", [name for name in READS if name != "Read"])
+async def test_call_that_is_never_accepted_fails(name: str) -> None:
+    async with transport_to(ScriptedCall(None)) as transport, asyncio.timeout(SILENCE_LIMIT_S + 1):
+        with pytest.raises(errors.UnavailableError, match="concurrent streams"):
+            await READS[name](transport)
+
+
+async def test_write_to_silent_server_has_unknown_outcome() -> None:
+    async with transport_to(ScriptedCall()) as transport:
+        with pytest.raises(errors.OutcomeUnknownError, match="sent nothing"):
+            await transport.begin_append(AppendRequest("s", b"x", "text/plain"), 120)
+
+
+async def test_reset_of_write_call_names_body_limit() -> None:
+    server = ScriptedCall()
+    server.respond_after(1, status(StatusCode.INTERNAL, "Internal error from Core"))
+    async with transport_to(server) as transport:
+        with pytest.raises(errors.OutcomeUnknownError, match="client_max_body_size"):
+            await transport.begin_append(AppendRequest("s", b"x", "text/plain"), 120)
+
+
+async def test_heartbeats_do_not_hide_that_writes_get_no_response() -> None:
+    server = ScriptedCall()
+    server.respond_after(HEARTBEAT_INTERVAL_S, pb.WriteResponseBatch())
+    async with transport_to(server) as transport:
+        with pytest.raises(errors.OutcomeUnknownError, match="unresponsive"):
+            await transport.begin_append(AppendRequest("s", b"x", "text/plain"), HEARTBEAT_INTERVAL_S + 1)
+
+
+async def test_heartbeats_keep_idle_call_open_in_both_directions() -> None:
+    server = ScriptedCall()
+    for number in range(1, 11):
+        server.respond_after(number * HEARTBEAT_INTERVAL_S, pb.FollowResponseBatch())
+    server.respond_after(10.5 * HEARTBEAT_INTERVAL_S, BATCH)
+    server.respond_after(10.6 * HEARTBEAT_INTERVAL_S, EOF)
+    async with following(server) as call:
+        assert [batch async for batch in call] == [BATCH]
+    await asyncio.sleep(SILENCE_LIMIT_S)
+    assert server.requests == [pb.FollowRequestBatch()] * 10
+
+
+async def test_server_without_heartbeats_may_stay_silent() -> None:
+    server = ScriptedCall(Metadata())
+    server.respond_after(10 * SILENCE_LIMIT_S, BATCH)
+    async with following(server) as call:
+        assert await call.read() == BATCH
+    assert not server.requests
+
+
+async def test_pause_of_consumer_is_not_silence() -> None:
+    server = ScriptedCall()
+    server.responses.put_nowait(BATCH)
+    async with following(server) as call:
+        await call.read()
+        await asyncio.sleep(10 * SILENCE_LIMIT_S)
+        server.respond_after(HEARTBEAT_INTERVAL_S, BATCH)
+        assert await call.read() == BATCH
+
+
+@pytest.mark.loop("asyncio")
+async def test_blocked_event_loop_is_not_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    real_time = loop.time
+    server = ScriptedCall()
+    async with following(server) as call:
+        read = asyncio.ensure_future(call.read())
+        await settle()
+        monkeypatch.setattr(loop, "time", lambda: real_time() + 10 * SILENCE_LIMIT_S)
+        await settle()
+        server.responses.put_nowait(BATCH)
+        assert await read == BATCH
+
+
+async def test_announcement_extends_limit_for_one_message() -> None:
+    server = ScriptedCall()
+    server.responses.put_nowait(pb.FollowResponseBatch(next_message_bytes=LARGE_BYTES))
+    server.respond_after(100, BATCH)
+    async with following(server) as call:
+        assert await call.read() == BATCH
+        server.respond_after(SILENCE_LIMIT_S + 1, BATCH)
+        with pytest.raises(AioRpcError, match="sent nothing"):
+            await call.read()
+
+
+async def test_concurrent_large_pages_share_slow_network() -> None:
+    server = ScriptedCall(Metadata((RESPONSE_BYTES_KEY, str(LARGE_BYTES))))
+    for delay_s in (298, 299, 300):
+        server.respond_after(delay_s, pb.Page(up_to_date=True))
+        server.respond_after(delay_s + 5, EOF)
+    async with transport_to(server) as transport:
+        pages = await asyncio.gather(*(transport.read("s", NOW, 0, 60) for _ in range(3)))
+        assert all(page.up_to_date for page in pages)
+        async with asyncio.timeout(100 + SILENCE_LIMIT_S + 1):
+            with pytest.raises(errors.UnavailableError, match="sent nothing"):
+                await transport.read("s", NOW, 0, 0.001)
+
+
+async def test_discovery_leaves_silent_node() -> None:
+    transport = GrpcTransport(["a:1"])
+    calls: list[ScriptedCall] = []
+
+    def watch(*_: object, **__: object) -> ScriptedCall:
+        calls.append(ScriptedCall())
+        calls[-1].responses.put_nowait(make_topology("n1"))
+        return calls[-1]
+
+    stub: Any = SimpleNamespace(WatchTopology=watch)
+    transport._discovery._stub = lambda _: stub
+    async with aclosing(transport):
+        transport._discovery.start()
+        await asyncio.sleep(1.5 * SILENCE_LIMIT_S)
+    assert len(calls) == 2
