@@ -111,7 +111,7 @@ test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed
 		unit-group-1 unit-group-2 unit-rest lint conformance types sim SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
-	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
+	@$(REQUIRE) chromium=chromium nginx=nginx-light $(COMPILER) $(NETNS) $(POSTGRES)
 	@$(MAKE) --jobs 2 --output-sync types-tests sim SEEDS=4 ARGS=
 	$(PYTEST) -m '$(INTEGRATION) and not serial' --seeds 10 -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
@@ -168,6 +168,10 @@ nightly-interop: node ## Every read method of the official clients, compared wit
 nightly-failover: node ## The official clients through nodes, gateways and nginx while servers or disks fail
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(COMPILER) $(NETNS)
 	$(NIGHTLY)
+
+nightly-grpc-proxies: dev .cache/traefik/.installed ## The gRPC SDK behind nginx, HAProxy and Traefik while servers or proxies fail; needs micromamba
+	@$(REQUIRE) nginx=nginx-light haproxy=haproxy
+	$(NIGHTLY) -n 2
 
 nightly-browser: node $(VENV)/.nightly ## Example applications, the Python tutorial, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
@@ -441,6 +445,10 @@ helm-binaries: dev
 	@touch $@
 
 .cache/seaweedfs/.installed: tests/e2e/bucket/install.sh
+	@sh $< $(@D)
+	@touch $@
+
+.cache/traefik/.installed: tests/e2e/grpc_proxies/install.sh
 	@sh $< $(@D)
 	@touch $@
 

@@ -91,6 +91,7 @@ nav:
           - guides/migrating.md
   - Operations:
       - operations/deployment.md
+      - operations/grpc-proxy.md
       - operations/kubernetes.md
       - operations/security.md
       - operations/sizing.md
