@@ -417,4 +417,5 @@ metrics:
       grafana_dashboard: "1"
 
 # -- Additional Kubernetes objects to deploy. Each is a map or a string, and is rendered as a template.
+# The namespace defaults to that of the release.
 extraObjects: []

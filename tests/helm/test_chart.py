@@ -247,7 +247,7 @@ def test_ingress_and_route_lead_to_the_gateways() -> None:
     assert backends == dict.fromkeys(["streams.example.com", "rel.example.com"], "rel-durable-streams-gateway")
     assert ingress["tls"] == [{"hosts": ["streams.example.com"], "secretName": "streams-tls"}]
     (rule,) = find_one(render(values=CHART / "ci" / "gateway-api-values.yaml"), "HTTPRoute")["spec"]["rules"]
-    assert rule["backendRefs"] == [{"name": "streams-gateway", "port": 80}]
+    assert rule["backendRefs"] == [{"group": "", "kind": "Service", "name": "streams-gateway", "port": 80, "weight": 1}]
     assert rule["timeouts"] == {"request": "120s", "backendRequest": "120s"}, "must outlast a live read"
 
 
@@ -353,10 +353,13 @@ def test_schema_exposes_all_settings_except_chart_managed_ones() -> None:
 def test_schema_matches_values_yaml() -> None:
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     schema = json.loads((CHART / "values.schema.json").read_text())
+    # Only a parent chart sets these.
+    del schema["properties"]["global"]
+    del schema["properties"]["enabled"]
 
     def compare(values_by_key: dict[str, Any], rule: dict[str, Any], path: str) -> None:
         assert rule["additionalProperties"] is False, path
-        assert set(values_by_key) == set(rule["properties"]) - {"global"}, path
+        assert set(values_by_key) == set(rule["properties"]), path
         for key, value in values_by_key.items():
             inner = rule["properties"][key]
             if inner.get("$ref") == "#/$defs/serviceAccount":
@@ -399,6 +402,7 @@ INVALID_VALUES = {
     "gateway.enabled=false,ingress.enabled=true": ("gateway.enabled is false",),
     "gateway.autoscaling.enabled=true,gateway.autoscaling.minReplicas=50": ("minReplicas must not exceed maxReplicas",),
     "fullnameOverride=My_App": ("fullnameOverride",),
+    "extraObjects[0]=text": ("extraObjects[0] is not a valid YAML object",),
 }
 
 

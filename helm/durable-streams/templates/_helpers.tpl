@@ -1,36 +1,3 @@
-{{/* Names are truncated to 47 characters: labels and DNS names allow 63, and the longest suffix has 16. */}}
-{{- define "ds.name" -}}
-{{- default .Chart.Name .Values.nameOverride | trunc 47 | trimSuffix "-" -}}
-{{- end -}}
-
-{{- define "ds.fullname" -}}
-{{- $name := printf "%s-%s" .Release.Name (include "ds.name" .) -}}
-{{- if .Values.fullnameOverride -}}
-{{- $name = .Values.fullnameOverride -}}
-{{- else if contains (include "ds.name" .) .Release.Name -}}
-{{- $name = .Release.Name -}}
-{{- end -}}
-{{- /* A Service name must start with a letter and contain no dots. */ -}}
-{{- regexReplaceAll "^[0-9]" $name "r${0}" | replace "." "-" | trunc 47 | trimSuffix "-" -}}
-{{- end -}}
-
-{{- define "ds.gatewayName" -}}{{ include "ds.fullname" . }}-gateway{{- end -}}
-{{- define "ds.headlessServiceName" -}}{{ include "ds.fullname" . }}-nodes{{- end -}}
-
-{{/* Name of the Secret in which cert-manager stores the Ingress certificate. */}}
-{{- define "ds.ingressSecretName" -}}
-{{ .Values.certificate.secretName | default (printf "%s-tls" (include "ds.fullname" .)) }}
-{{- end -}}
-
-{{- define "ds.serviceAccountName" -}}
-{{- default (ternary (include "ds.fullname" .) "default" .Values.serviceAccount.create) .Values.serviceAccount.name -}}
-{{- end -}}
-
-{{/* DNS suffix of the nodes. A node's host name is POD.SUFFIX. */}}
-{{- define "ds.nodeDomain" -}}
-{{ include "ds.headlessServiceName" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
-{{- end -}}
-
 {{/* Selector labels, which must never change. Callers add the component label. */}}
 {{- define "ds.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "ds.name" . | quote }}
@@ -41,7 +8,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ include "ds.selectorLabels" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service | quote }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | quote }}
+helm.sh/chart: {{ printf "durable-streams-%s" .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." | quote }}
 {{- with .Values.commonLabels }}
 {{ toYaml . }}
 {{- end }}
@@ -72,4 +39,15 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- if kindIs "float64" $value }}{{ $_ := set $ $key (int64 $value) }}{{ end -}}
 {{- if kindIs "map" $value }}{{ include "ds.restoreIntegers" $value }}{{ end -}}
 {{- end -}}
+{{- end -}}
+
+{{/* The alerting rules. They find backup CronJobs by a pattern, which does not match an alias or an overridden name. */}}
+{{- define "ds.alerts" -}}
+{{- $rules := .Files.Get "files/alerts.yaml" -}}
+{{- $pattern := ".*durable-streams.*-backup" -}}
+{{- $cronJob := include "ds.backupName" . -}}
+{{- if not (regexMatch $pattern $cronJob) -}}
+{{- $rules = replace $pattern (printf "%s|%s" $pattern $cronJob) $rules -}}
+{{- end -}}
+{{- $rules -}}
 {{- end -}}

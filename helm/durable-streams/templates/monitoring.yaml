@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "{{ include "ds.fullname" $ }}-ops"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" $ | nindent 4 }}
     app.kubernetes.io/component: ops
@@ -20,10 +21,11 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: "{{ include "ds.fullname" $ }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labelsWith" (dict "root" $ "labels" .serviceMonitor.labels) | nindent 4 }}
 spec:
-  jobLabel: app.kubernetes.io/instance
+  {{- /* Without jobLabel, `job` is the Service's name, so the alerts distinguish the clusters of one release. */}}
   selector:
     matchLabels:
       {{- include "ds.selectorLabels" $ | nindent 6 }}
@@ -50,10 +52,11 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: "{{ include "ds.fullname" $ }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labelsWith" (dict "root" $ "labels" .prometheusRule.labels) | nindent 4 }}
 spec:
-  {{- $.Files.Get "files/alerts.yaml" | nindent 2 }}
+  {{- include "ds.alerts" $ | nindent 2 }}
 ---
 {{- end }}
 {{- if .dashboard.enabled }}
@@ -61,6 +64,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: "{{ include "ds.fullname" $ }}-dashboard"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labelsWith" (dict "root" $ "labels" .dashboard.labels) | nindent 4 }}
 data:

@@ -13,6 +13,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ .name | quote }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" $ | nindent 4 }}
   {{- with .values.annotations }}

@@ -13,6 +13,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-gateway
+  namespace: ns
 ---
 apiVersion: v1
 data:
@@ -30,6 +31,7 @@ metadata:
     durable-streams/shard-count: '2'
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-members
+  namespace: ns
 ---
 apiVersion: v1
 data:
@@ -47,6 +49,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
+  namespace: ns
 ---
 apiVersion: v1
 data:
@@ -64,6 +67,7 @@ metadata:
     durable-streams/shard-count: '2'
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-s1-members
+  namespace: ns
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -76,6 +80,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-backup
+  namespace: ns
 spec:
   concurrencyPolicy: Forbid
   failedJobsHistoryLimit: 3
@@ -208,6 +213,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-gateway
+  namespace: ns
 spec:
   replicas: 2
   selector:
@@ -536,6 +542,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-gateway
+  namespace: ns
 spec:
   ingress:
   - ports:
@@ -567,6 +574,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
+  namespace: ns
 spec:
   ingress:
   - from:
@@ -658,6 +666,7 @@ metadata:
     app.kubernetes.io/instance: rel
     app.kubernetes.io/name: durable-streams-job
   name: rel-durable-streams-test
+  namespace: ns
 spec:
   automountServiceAccountToken: false
   containers:
@@ -744,6 +753,7 @@ metadata:
     durable-streams/shard-count: '2'
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 spec:
   maxUnavailable: 1
   selector:
@@ -765,6 +775,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-gateway
+  namespace: ns
 spec:
   maxUnavailable: 1
   selector:
@@ -787,6 +798,7 @@ metadata:
     durable-streams/shard-count: '2'
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-s1
+  namespace: ns
 spec:
   maxUnavailable: 1
   selector:
@@ -808,6 +820,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 spec:
   ports:
   - appProtocol: https
@@ -835,6 +848,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-gateway
+  namespace: ns
 spec:
   ports:
   - appProtocol: http
@@ -862,6 +876,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
+  namespace: ns
 spec:
   clusterIP: None
   ports:
@@ -896,6 +911,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 ---
 apiVersion: v1
 automountServiceAccountToken: false
@@ -908,6 +924,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-gateway
+  namespace: ns
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -922,6 +939,7 @@ metadata:
     durable-streams/shard-count: '2'
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 spec:
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
@@ -1135,7 +1153,9 @@ spec:
       partition: 0
     type: RollingUpdate
   volumeClaimTemplates:
-  - metadata:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel
@@ -1163,6 +1183,7 @@ metadata:
     durable-streams/shard-count: '2'
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-s1
+  namespace: ns
 spec:
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
@@ -1376,7 +1397,9 @@ spec:
       partition: 0
     type: RollingUpdate
   volumeClaimTemplates:
-  - metadata:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel

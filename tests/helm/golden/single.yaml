@@ -11,6 +11,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-members
+  namespace: ns
 ---
 apiVersion: v1
 data:
@@ -26,6 +27,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
+  namespace: ns
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -38,6 +40,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 spec:
   maxUnavailable: 1
   selector:
@@ -57,6 +60,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 spec:
   ports:
   - appProtocol: kubernetes.io/h2c
@@ -84,6 +88,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
+  namespace: ns
 spec:
   clusterIP: None
   ports:
@@ -118,6 +123,7 @@ metadata:
     app.kubernetes.io/version: 0.1.0
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams
+  namespace: ns
 spec:
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
@@ -246,7 +252,9 @@ spec:
       partition: 0
     type: RollingUpdate
   volumeClaimTemplates:
-  - metadata:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel

@@ -3,6 +3,7 @@ apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:
   name: "{{ include "ds.fullname" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: gateway
@@ -11,8 +12,11 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
+  {{- /* The references spell out the API server's defaults, which Argo CD would report as a difference. */}}
   parentRefs:
-    {{- toYaml .Values.httpRoute.parentRefs | nindent 4 }}
+    {{- range .Values.httpRoute.parentRefs }}
+    - {{ mergeOverwrite (dict "group" "gateway.networking.k8s.io" "kind" "Gateway") . | toJson }}
+    {{- end }}
   {{- with .Values.httpRoute.hostnames }}
   hostnames:
     {{- tpl (toYaml .) $ | nindent 4 }}
@@ -24,6 +28,9 @@ spec:
         request: {{ .Values.httpRoute.timeout | quote }}
         backendRequest: {{ .Values.httpRoute.timeout | quote }}
       backendRefs:
-        - name: "{{ include "ds.gatewayName" . }}"
+        - group: ""
+          kind: Service
+          name: "{{ include "ds.gatewayName" . }}"
           port: {{ .Values.gateway.service.port }}
+          weight: 1
 {{- end }}

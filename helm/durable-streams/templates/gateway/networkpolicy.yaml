@@ -4,6 +4,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: "{{ include "ds.gatewayName" $ }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" $ | nindent 4 }}
     app.kubernetes.io/component: gateway

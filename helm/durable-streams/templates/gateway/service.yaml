@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "{{ include "ds.gatewayName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: gateway

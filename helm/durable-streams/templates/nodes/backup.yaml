@@ -6,8 +6,8 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  # CronJob names are limited to 52 characters.
-  name: "{{ include "ds.fullname" . | trunc 45 | trimSuffix "-" }}-backup"
+  name: "{{ include "ds.backupName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: backup

@@ -3,6 +3,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: "{{ include "ds.fullname" . }}-nodes"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: node
@@ -17,6 +18,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: "{{ include "ds.shardName" . }}-members"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.shardObjectLabels" . | nindent 4 }}
 data:

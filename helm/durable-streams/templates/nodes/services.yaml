@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "{{ include "ds.headlessServiceName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: node
@@ -21,6 +22,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: "{{ include "ds.fullname" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: node

@@ -7,6 +7,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: "{{ include "ds.shardName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.shardObjectLabels" . | nindent 4 }}
 spec:
@@ -55,7 +56,10 @@ spec:
         {{- include "ds.secretVolumes" $keys | nindent 8 }}
         {{- include "ds.items" .Values.nodes.extraVolumes | nindent 8 }}
   volumeClaimTemplates:
-    - metadata:
+    {{- /* The API server adds apiVersion and kind, and Argo CD would report them as a difference. */}}
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: {{ include "ds.dataVolume" . }}
         labels:
           {{- include "ds.shardSelectorLabels" . | nindent 10 }}

@@ -5,6 +5,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: "{{ include "ds.postgresName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: postgres-sync
@@ -16,6 +17,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: "{{ include "ds.postgresName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: postgres-sync

@@ -3,6 +3,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: "{{ include "ds.postgresName" . }}"
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: postgres-sync

@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: "{{ include "ds.fullname" . }}-test"
+  namespace: {{ $.Release.Namespace | quote }}
   {{- include "ds.podMetadata" (dict "root" . "component" .Values.tests "labels" (include "ds.jobLabels" .) "annotations" $hook) | nindent 2 }}
 spec:
   restartPolicy: Never
