@@ -13,6 +13,7 @@ from tests.support import doc_blocks
 
 pytestmark = pytest.mark.integration
 
+PAGE = (doc_blocks.ROOT / "docs/operations/kubernetes.md").read_text()
 ENVIRONMENT = {"DURABLE_STREAMS_ADVERTISE": "node.test", "DURABLE_STREAMS_PROXY_SECRET": 32 * "s"}
 
 
@@ -34,7 +35,13 @@ def test_documented_values_are_valid(tmp_path: Path) -> None:
 
 def test_commands_do_not_wait_for_the_deletion_of_node_pods() -> None:
     """kubectl can mistake a StatefulSet's new pod for the deleted one, and wait forever (Kubernetes issue 135562)."""
-    commands = re.findall(r"kubectl .*delete pod .*", (doc_blocks.ROOT / "docs/operations/kubernetes.md").read_text())
+    commands = re.findall(r"kubectl .*delete pod .*", PAGE.replace("\\\n", ""))
     node_commands = [command for command in commands if "component=debug" not in command]
     assert node_commands
     assert [command for command in node_commands if "--wait=false" not in command] == []
+
+
+def test_selectors_exclude_other_charts_of_the_release() -> None:
+    selectors = re.findall(r"app\.kubernetes\.io/instance=.*", PAGE)
+    assert selectors
+    assert [selector for selector in selectors if "app.kubernetes.io/name" not in selector] == []
