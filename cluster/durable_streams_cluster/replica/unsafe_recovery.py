@@ -145,7 +145,8 @@ def plan_recovery(directories: Sequence[DataDirInfo], requested: str | None = No
             f"{_format_names(intact_voters)} {_is_or_are(intact_voters)} intact, which is a majority of the voters "
             f"({_format_names(voters)}), so no recovery is needed. "
             "Next step: start these nodes. A corrupt node then restores itself from them. "
-            "To replace a lost node, start an empty one under its name with --join",
+            "To replace a lost node, start an empty one under its name with --join. "
+            "If a directory is an older copy, see docs/operations/backup.md#restore-a-volume-snapshot first",
         )
     if best.summary.last.index == 0:
         return RecoveryPlan(None, "the intact directories are empty, so there is nothing to recover")

@@ -1,4 +1,4 @@
-"""The limits of proxies on request bodies and on concurrent streams."""
+"""The limits of proxies on request bodies and on concurrent streams, and missing routes."""
 
 import asyncio
 import contextlib
@@ -28,6 +28,16 @@ async def test_error_names_body_limit_of_nginx(tmp_path: Path) -> None:
             await producer.append(LARGE_RECORD)
             with pytest.raises(DurableStreamError, match="client_max_body_size"):
                 await producer.flush()
+
+
+@pytest.mark.parametrize("response", ["200 '<!DOCTYPE html><p>Welcome</p>'", "302 /login", "400", "404"])
+async def test_reader_reports_address_without_grpc_route(tmp_path: Path, response: str) -> None:
+    async with running_deployment(tmp_path, has_gateway=False) as deployment:
+        edits = {"location / {": f"location ~ Watch {{ return {response}; }} location / {{"}
+        target = await deployment.add_proxy("nginx", Nginx, edits)
+        async with Client(target) as client:
+            with pytest.raises(DurableStreamError, match="--grpc address"):
+                await anext(client.follow_prefix("users/"))
 
 
 @pytest.mark.parametrize("kind", [Nginx, HaProxy, Traefik])

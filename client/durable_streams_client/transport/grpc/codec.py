@@ -1,5 +1,6 @@
 """Conversions between SDK values and protobuf messages, and from gRPC statuses to SDK exceptions."""
 
+import re
 from collections.abc import Callable, Mapping
 
 import grpc
@@ -15,6 +16,9 @@ ERROR_TRAILER = "ds-error-bin"
 
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 """Prefixes of gRPC's status details for a call that failed before it was sent."""
+_WEB_RESPONSE = re.compile(r"http2 header with status: (?!408|429)[234]|Data frame with END_STREAM")
+"""gRPC's status details for an ordinary HTTP response, such as a page, a redirect or a refusal."""
+_WRONG_ADDRESS_HINT = "check that this is a node's --grpc address and its version is recent"
 _UNREACHABLE_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -311,8 +315,8 @@ def decode_status(
         target: The address of the call.
         error: The status.
         is_write: Whether the call changes state.
-        has_answered: Whether a server has answered at this address before. UNIMPLEMENTED then means that a proxy has
-            no route at present. Otherwise it means that the address is wrong.
+        has_answered: Whether a server has answered at this address before. UNIMPLEMENTED or an ordinary HTTP response
+            then means that a proxy has no route at present. Otherwise it means that the address is wrong.
     """
     trailers = dict(error.trailing_metadata() or ())
     trailer = trailers.get(ERROR_TRAILER)
@@ -327,9 +331,11 @@ def decode_status(
         case grpc.StatusCode.PERMISSION_DENIED:
             return errors.PermissionDeniedError(detail)
         case grpc.StatusCode.UNIMPLEMENTED if not has_answered:
-            return DurableStreamError(f"{detail}; check that this is a node's --grpc address and its version is recent")
+            return DurableStreamError(f"{detail}; {_WRONG_ADDRESS_HINT}")
         case _ if is_write and not _was_not_sent(error):
             return errors.OutcomeUnknownError(f"{detail}; the request may or may not have taken effect")
+        case _ if not has_answered and _WEB_RESPONSE.search(detail):
+            return DurableStreamError(f"{detail}; {_WRONG_ADDRESS_HINT}")
         case _ if code in _UNREACHABLE_CODES or was_reset(error):
             return errors.UnavailableError(f"no node responded; last tried {with_advice(detail)}")
         case _:

@@ -93,6 +93,7 @@ class _Operation:
         "size",
         "timeout_s",
         "timer",
+        "was_reset",
         "was_retried_after_not_found",
     )
 
@@ -126,6 +127,7 @@ class _Operation:
         )
         """Whether a second attempt has no further effect."""
         self.is_first_batch = isinstance(request, AppendRequest) and request.is_first_batch
+        self.was_reset = False
         self.was_retried_after_not_found = False
         """Whether this first batch was already retried with a higher ``max_stream_id``."""
         self.has_waited_for_first_batch = False
@@ -347,6 +349,8 @@ class Writer:
     def _abort(self, operation: _Operation, reason: str, error_type: type[DurableStreamError]) -> None:
         # The reason may quote the rejection of an earlier attempt, which says nothing about the outcome of this one.
         reason = reason.removesuffix("; nothing was stored")
+        if operation.was_reset:
+            reason += f"; {BODY_LIMIT_HINT}"
         if operation.in_flight or operation.maybe_applied:
             self._complete(
                 operation, errors.OutcomeUnknownError(f"{reason}; the request may or may not have taken effect")
@@ -533,10 +537,11 @@ class Writer:
             except grpc.aio.AioRpcError as error:
                 self._last_error = with_advice(f"{target}: {error.details()}")
                 failure = self._routes.endpoint(target).decode_status(error)
-                if codec.was_reset(error):
-                    self._last_error += f"; {BODY_LIMIT_HINT}"
-                elif not failure.retryable:
+                if not failure.retryable:
                     self._last_error = str(failure)
+                elif codec.was_reset(error):
+                    for operation in self._pending.values():
+                        operation.was_reset = True
                 is_denied = isinstance(failure, errors.AuthenticationError | errors.PermissionDeniedError)
                 if is_denied or is_other_deployment(failure):
                     self._fail_all(failure)

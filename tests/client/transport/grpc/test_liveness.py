@@ -22,7 +22,7 @@ from durable_streams_client.transport.grpc.liveness import (
 )
 from durable_streams_client.transport.grpc.routing import Endpoint, RoutingTable
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_client.types import NOW, AppendRequest
+from durable_streams_client.types import NOW, AppendRequest, ProducerBatch
 from durable_streams_cluster.common import limits
 from durable_streams_cluster.grpc_api import heartbeats
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -133,13 +133,21 @@ async def test_broken_link_is_transient(name: str, code: StatusCode) -> None:
 
 
 @pytest.mark.parametrize("name", READS)
-async def test_unimplemented_is_transient_only_after_an_answer(name: str) -> None:
+@pytest.mark.parametrize(
+    "no_route",
+    [
+        status(StatusCode.UNIMPLEMENTED),
+        status(StatusCode.UNKNOWN, "Received http2 header with status: 302"),
+        status(StatusCode.UNKNOWN, "Stream removed (Data frame with END_STREAM flag received)"),
+    ],
+)
+async def test_missing_route_is_transient_only_after_an_answer(name: str, no_route: AioRpcError) -> None:
     server = ScriptedCall(Metadata())
     rejection = Metadata(("ds-error-bin", pb.Error(code=pb.Error.NOT_FOUND).SerializeToString()))
     steps = [
-        (status(StatusCode.UNIMPLEMENTED), errors.DurableStreamError),
+        (no_route, errors.DurableStreamError),
         (AioRpcError(StatusCode.NOT_FOUND, Metadata(), rejection), errors.StreamNotFoundError),
-        (status(StatusCode.UNIMPLEMENTED), errors.UnavailableError),
+        (no_route, errors.UnavailableError),
         (status(StatusCode.UNAUTHENTICATED), errors.AuthenticationError),
         (status(StatusCode.PERMISSION_DENIED), errors.PermissionDeniedError),
     ]
@@ -198,6 +206,15 @@ async def test_reset_of_write_call_names_body_limit() -> None:
     async with transport_to(server) as transport:
         with pytest.raises(errors.OutcomeUnknownError, match="client_max_body_size"):
             await transport.begin_append(AppendRequest("s", b"x", "text/plain"), 120)
+
+
+async def test_error_names_body_limit_although_retry_gets_no_response() -> None:
+    server = ScriptedCall()
+    server.respond_after(1, status(StatusCode.INTERNAL, "Internal error from Core"))
+    request = AppendRequest("s", b"x", "text/plain", producer=ProducerBatch("p", 0, 0))
+    async with transport_to(server) as transport:
+        with pytest.raises(errors.OutcomeUnknownError, match=r"no response within.*client_max_body_size"):
+            await transport.begin_append(request, 120)
 
 
 async def test_heartbeats_do_not_hide_that_writes_get_no_response() -> None:
