@@ -1,6 +1,6 @@
 // Keeps a page's list of chats up to date, through the routes of a JavaScript chat handler.
 
-import { throwIfAborted } from "./connection/abort.js";
+import { sleep, throwIfAborted } from "./connection/abort.js";
 import { closeDeadConnections, sendWithTimeouts } from "./connection/timeouts.js";
 
 /** The pause between two requests. One response covers all changes during the pause. */
@@ -69,7 +69,7 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
         if (!request.signal.aborted) onRetry(/** @type {Error} */ (error));
         delayMs = RETRY_DELAY_MS;
       }
-      await new Promise((resolve) => setTimeout(resolve, delayMs));
+      await sleep(delayMs);
     }
   }
 

@@ -2,7 +2,7 @@
 //
 // One loop makes all requests, one at a time. A load therefore never races with the page's own request, and a tab holds
 // only one of the six connections that a browser opens to a host over HTTP/1.1.
-import { throwIfAborted } from "../connection/abort.js";
+import { sleep, throwIfAborted } from "../connection/abort.js";
 import { ConnectionStatus } from "./connection-status.js";
 import { Conversation, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
@@ -250,7 +250,7 @@ export class Synchronizer {
 
   /** @param {AbortSignal} signal */
   async #delay(signal) {
-    await waitForAbort(signal, RETRY_DELAY_MS);
+    await sleep(RETRY_DELAY_MS, signal).catch(() => {});
     this.#backgroundState = "loading";
   }
 
@@ -407,7 +407,7 @@ export class Synchronizer {
   async #receive(signal) {
     // Otherwise, a user who switches between chats would soon use up the browser's connections.
     if (this.#connection.isReleased) this.#delivery?.cancel();
-    await waitForAbort(signal);
+    await new Promise((resolve) => signal.addEventListener("abort", resolve));
   }
 
   /** @param {AbortSignal} signal */
@@ -450,19 +450,4 @@ export class Synchronizer {
     }
     this.#callbacks.onRetry(error);
   }
-}
-
-/**
- * @param {AbortSignal} signal
- * @param {number} [timeoutMs]
- * @returns {Promise<void>}
- */
-function waitForAbort(signal, timeoutMs) {
-  return new Promise((resolve) => {
-    const timer = timeoutMs === undefined ? undefined : setTimeout(resolve, timeoutMs);
-    signal.addEventListener("abort", () => {
-      clearTimeout(timer);
-      resolve();
-    });
-  });
 }

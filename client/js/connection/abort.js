@@ -1,4 +1,4 @@
-// Replacements for `signal.reason` and `signal.throwIfAborted`, which React Native and Expo do not have.
+// Helpers for abort signals. React Native and Expo have neither `signal.reason` nor `signal.throwIfAborted`.
 
 /** @param {AbortSignal | null} [signal] */
 export function abortReason(signal) {
@@ -8,4 +8,25 @@ export function abortReason(signal) {
 /** @param {AbortSignal | null} [signal] */
 export function throwIfAborted(signal) {
   if (signal?.aborted) throw abortReason(signal);
+}
+
+/**
+ * Wait for a time. Throw the signal's reason as soon as the signal is aborted.
+ * @param {number} delayMs
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<void>}
+ */
+export function sleep(delayMs, signal) {
+  return new Promise((resolve, reject) => {
+    throwIfAborted(signal);
+    const timer = setTimeout(() => {
+      signal?.removeEventListener("abort", abort);
+      resolve();
+    }, delayMs);
+    function abort() {
+      clearTimeout(timer);
+      reject(abortReason(signal));
+    }
+    signal?.addEventListener("abort", abort, { once: true });
+  });
 }

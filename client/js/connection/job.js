@@ -1,6 +1,6 @@
 // The status and the messages of a job. See docs/reference/http.md#job-streams.
 
-import { throwIfAborted } from "./abort.js";
+import { sleep, throwIfAborted } from "./abort.js";
 import { backoffMs } from "./backoff.js";
 import { ReadError } from "./errors.js";
 import { encodePath, iterate } from "./read.js";
@@ -128,7 +128,7 @@ export class JobReader {
         if (signal?.aborted || (error instanceof ReadError && !this.#transport.isTransient(error))) throw error;
         this.#transport.onRetry(/** @type {Error} */ (error));
       }
-      await new Promise((resolve) => setTimeout(resolve, backoffMs(failures)));
+      await sleep(backoffMs(failures), signal);
     }
   }
 

@@ -1,5 +1,6 @@
 // Listings, and the live page of the newest streams.
 
+import { sleep } from "./abort.js";
 import { backoffMs } from "./backoff.js";
 import { ReadError } from "./errors.js";
 import { PrefixRead } from "./prefix.js";
@@ -85,7 +86,7 @@ export async function* followNewest(transport, changes, limit, signal) {
       if (changes.hasEnded) break;
       if (!page) {
         changes.hasMissedChanges = true;
-        await changes.pause(REFRESH_INTERVAL_MS + backoffMs(++failures));
+        await sleep(REFRESH_INTERVAL_MS + backoffMs(++failures), changes.ended).catch(() => {});
         continue;
       }
       failures = 0;
@@ -93,7 +94,7 @@ export async function* followNewest(transport, changes, limit, signal) {
       const json = JSON.stringify(page);
       if (json !== previousJson) yield page;
       previousJson = json;
-      await changes.pause(REFRESH_INTERVAL_MS);
+      await sleep(REFRESH_INTERVAL_MS, changes.ended).catch(() => {});
     }
     if (changes.error && !signal?.aborted) throw changes.error;
   } finally {
@@ -164,20 +165,6 @@ export class ChangeTracker extends PrefixRead {
     this.hasMissedChanges = false;
     this.#highestPath = "";
     return !this.hasEnded;
-  }
-
-  /**
-   * Wait for a duration, or until the read ends.
-   * @param {number} durationMs
-   */
-  async pause(durationMs) {
-    if (this.hasEnded) return;
-    let timer;
-    await new Promise((resolve) => {
-      timer = setTimeout(resolve, durationMs);
-      this.wake = () => this.hasEnded && resolve(undefined);
-    });
-    clearTimeout(timer);
   }
 
   /** @param {ReadError} [error] */

@@ -5,8 +5,9 @@
 // - The answer's start chunk. Pages show the failure of a later append only if the answer has started.
 // - The first text of a part, because the user is waiting for it. This happens at most once between two ticks, so a
 //   source with many small parts can at most double the rate of appends.
+import { sleep } from "../connection/abort.js";
 import { ChunkBatch } from "./chunk-batch.js";
-import { ClusterError, sleep } from "./cluster.js";
+import { ClusterError } from "./cluster.js";
 import { WRITE_TIMEOUT_MS } from "./lease-keeper.js";
 
 const FLUSH_INTERVAL_MS = 50;

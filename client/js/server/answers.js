@@ -1,6 +1,7 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
+import { sleep } from "../connection/abort.js";
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
-import { ClusterError, createJsonStream, sleep } from "./cluster.js";
+import { ClusterError, createJsonStream } from "./cluster.js";
 import { LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";

@@ -1,6 +1,7 @@
 // A claim in progress: its lease, its acknowledgements, and the turns of its streams.
+import { sleep } from "../connection/abort.js";
 import { StreamAttempts } from "./attempts.js";
-import { ClusterError, sleep } from "./cluster.js";
+import { ClusterError } from "./cluster.js";
 import { keepAlive } from "./keep-alive.js";
 import { encodePath } from "./paths.js";
 

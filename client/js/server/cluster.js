@@ -1,4 +1,5 @@
 // A backend's connection to the cluster: its URLs, its credentials, and requests with retries and failover.
+import { sleep } from "../connection/abort.js";
 import { connect } from "../connection/connect.js";
 import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
@@ -298,25 +299,4 @@ export async function createJsonStream(cluster, path, options) {
  */
 function describe(error) {
   return error?.cause?.message || error?.cause?.code || error?.message || error?.code;
-}
-
-/**
- * Wait for a time, or throw the signal's reason.
- * @param {number} delayMs
- * @param {AbortSignal} [signal]
- * @returns {Promise<void>}
- */
-export function sleep(delayMs, signal) {
-  return new Promise((resolve, reject) => {
-    signal?.throwIfAborted();
-    const timer = setTimeout(() => {
-      signal?.removeEventListener("abort", abort);
-      resolve();
-    }, delayMs);
-    function abort() {
-      clearTimeout(timer);
-      reject(signal?.reason);
-    }
-    signal?.addEventListener("abort", abort, { once: true });
-  });
 }

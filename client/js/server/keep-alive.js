@@ -1,5 +1,6 @@
 // Renewal of a stream's TTL while work on the stream is running.
-import { ClusterError, sleep } from "./cluster.js";
+import { sleep } from "../connection/abort.js";
+import { ClusterError } from "./cluster.js";
 
 const RENEWALS_PER_TTL = 3;
 /** The interval for the shortest possible TTL, which is one second. Shorter work causes no request. */

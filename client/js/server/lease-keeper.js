@@ -1,5 +1,5 @@
 // The heartbeats of a writer lease.
-import { sleep } from "./cluster.js";
+import { sleep } from "../connection/abort.js";
 
 /** A heartbeat also finds out that a silent answer was stopped. */
 const HEARTBEAT_INTERVAL_MS = 1000;

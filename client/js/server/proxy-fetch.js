@@ -1,5 +1,6 @@
 // A `fetch` function for model clients that sends requests through the durable proxy.
-import { Cluster, sleep } from "./cluster.js";
+import { sleep } from "../connection/abort.js";
+import { Cluster } from "./cluster.js";
 
 const REQUEST_NAME = "durable-request";
 /** How long an abort is retried. */

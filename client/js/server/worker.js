@@ -1,6 +1,7 @@
 // Subscriptions, and the worker that claims their work (PROTOCOL 6, 7.2).
+import { sleep } from "../connection/abort.js";
 import { Claim, PAUSE_MS, REQUEST_TIMEOUT_MS, resolveOptions, subscriptionUrl } from "./claim.js";
-import { ClusterError, createJsonStream, sleep } from "./cluster.js";
+import { ClusterError, createJsonStream } from "./cluster.js";
 
 /** An idle worker checks for work after this time without a response from the wake stream. */
 const POLL_INTERVAL_MS = 30_000;

@@ -1,5 +1,6 @@
 // The events of a Durable State stream, as one sequence that continues after the stream was lost or replaced.
 
+import { sleep } from "../connection/abort.js";
 import { ReadError } from "../connection/errors.js";
 
 /** @import { ChangeEvent } from "@durable-streams/state/db" */
@@ -60,8 +61,8 @@ export async function* followState(connection, path, url, types, signal) {
  */
 async function pollWhile(connection, url, isUnchanged, signal) {
   while (!signal.aborted) {
-    await sleep(POLL_INTERVAL_MS, signal);
     try {
+      await sleep(POLL_INTERVAL_MS, signal);
       const response = await connection.fetch(url, { cache: "no-store", signal });
       await response.body?.cancel();
       if (!isUnchanged(response.status)) return;
@@ -69,22 +70,6 @@ async function pollWhile(connection, url, isUnchanged, signal) {
       return; // The live read retries after a network error, and reports the state of the connection.
     }
   }
-}
-
-/**
- * @param {number} delayMs
- * @param {AbortSignal} signal Ends the delay early.
- */
-function sleep(delayMs, signal) {
-  return new Promise((resolve) => {
-    const timer = setTimeout(wake, delayMs);
-    signal.addEventListener("abort", wake);
-    function wake() {
-      clearTimeout(timer);
-      signal.removeEventListener("abort", wake);
-      resolve(undefined);
-    }
-  });
 }
 
 /**

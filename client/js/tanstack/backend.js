@@ -1,5 +1,5 @@
 // The HTTP requests of a TanStack AI page.
-import { throwIfAborted } from "../connection/abort.js";
+import { sleep } from "../connection/abort.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 import { connect, ReadError } from "../durable-streams.js";
 import { encodeReferences } from "../references.js";
@@ -232,13 +232,4 @@ async function parseEvents(page) {
 async function checkStatus(response) {
   if (response.ok) return response;
   throw new ReadError({ status: response.status, message: (await response.text()) || undefined });
-}
-
-/**
- * @param {number} durationMs
- * @param {AbortSignal} [signal]
- */
-async function sleep(durationMs, signal) {
-  await new Promise((resolve) => setTimeout(resolve, durationMs));
-  throwIfAborted(signal);
 }

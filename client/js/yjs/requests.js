@@ -1,6 +1,6 @@
 // The requests for one document, with retries.
 
-import { throwIfAborted } from "../connection/abort.js";
+import { sleep, throwIfAborted } from "../connection/abort.js";
 import { backoffMs } from "../connection/backoff.js";
 import { StreamingResponse } from "../connection/response.js";
 import { getTransport } from "../connection/transport.js";
@@ -16,7 +16,10 @@ const BINARY = { "content-type": "application/octet-stream" };
 export class DocumentClient {
   /** @type {Set<object>} The requests for the document's content whose last attempt has failed. */
   #failing = new Set();
-  /** Aborted and replaced when the live reads recover. A request from before may hang on a dead connection. */
+  /**
+   * Aborted and replaced when the live reads recover, because a request from before may hang on a dead connection.
+   * `stop` aborts it too.
+   */
   #recovery = new AbortController();
   #stopped = new AbortController();
   /** The ID of the document that was read first. Updates are stored only in that document. */
@@ -69,6 +72,7 @@ export class DocumentClient {
   /** End all requests. */
   stop() {
     this.#stopped.abort();
+    this.#recovery.abort();
   }
 
   /** Create the document, unless it exists. */
@@ -108,7 +112,7 @@ export class DocumentClient {
     // With `keepalive`, the update that announces a departure outlives the page.
     const init = { method: "POST", headers: BINARY, body, keepalive: body.length <= MAX_KEEPALIVE_BYTES };
     if (!this.#stopped.signal.aborted) return this.#request("publish the awareness state in", query, init);
-    return this.#send(query, init, []);
+    return this.#send(query, init);
   }
 
   /**
@@ -123,10 +127,10 @@ export class DocumentClient {
         throwIfAborted(stopped);
         const recovery = this.#recovery.signal;
         // The connection itself restarts a live read.
-        const attemptSignals = query.has("live") ? [stopped] : [stopped, recovery];
+        const attemptSignal = query.has("live") ? stopped : recovery;
         let delayMs = backoffMs(failures);
         try {
-          const response = await this.#send(query, init, attemptSignals);
+          const response = await this.#send(query, init, attemptSignal);
           if (isSuccess(response)) return response;
           delayMs = Math.max(delayMs, 1000 * Number(response.headers.get("retry-after")) || 0);
           if (response.ok) throw new Error(`cannot ${verb} ${this.#label}: the response is not from a stream server`);
@@ -143,7 +147,7 @@ export class DocumentClient {
           // A long-poll read would not reveal the recovery until the next update.
           query.delete("live");
         }
-        await sleep(delayMs, [stopped, recovery]);
+        await sleep(delayMs, recovery).catch(() => {});
       }
     } finally {
       if (this.#failing.delete(init)) this.#onChange();
@@ -154,15 +158,16 @@ export class DocumentClient {
    * Send one request. Receive the whole body, so that a broken response is retried too.
    * @param {URLSearchParams} query
    * @param {RequestInit} init
-   * @param {AbortSignal[]} signals
+   * @param {AbortSignal} [signal]
    */
-  async #send(query, init, signals) {
+  async #send(query, init, signal) {
     const path = `${this.#path}?${query}`.replace(/\?$/, "");
     const url = new URL(path, this.#root).href;
     if (query.get("live") === "sse") return this.#connection.fetch(url, { ...init, signal: this.#stopped.signal });
 
     const request = new AbortController();
-    const unlink = onAbort(signals, (reason) => request.abort(reason));
+    const abort = () => request.abort(signal?.reason);
+    signal?.addEventListener("abort", abort);
     const options = { ...init, signal: request.signal };
     try {
       // Yjs ignores an update that arrives twice.
@@ -171,7 +176,7 @@ export class DocumentClient {
         : this.#connection.fetch(url, options));
       return new StreamingResponse(new Uint8Array(await response.arrayBuffer()), response);
     } finally {
-      unlink();
+      signal?.removeEventListener("abort", abort);
     }
   }
 }
@@ -182,36 +187,4 @@ export class DocumentClient {
  */
 function isSuccess({ ok, headers }) {
   return ok && (headers.has("stream-next-offset") || headers.get("content-type")?.startsWith("text/event-stream"));
-}
-
-/**
- * Call `listener` when one of the signals is aborted. Return a function that removes it.
- * @param {AbortSignal[]} signals
- * @param {(reason: unknown) => void} listener
- */
-function onAbort(signals, listener) {
-  const notify = () => listener(signals.find((signal) => signal.aborted)?.reason);
-  for (const signal of signals) signal.addEventListener("abort", notify);
-  return () => {
-    for (const signal of signals) signal.removeEventListener("abort", notify);
-  };
-}
-
-/**
- * Wait for a time, or until one of the signals is aborted.
- * @param {number} delayMs
- * @param {AbortSignal[]} signals
- * @returns {Promise<void>}
- */
-async function sleep(delayMs, signals) {
-  if (signals.some((signal) => signal.aborted)) return;
-  return new Promise((resolve) => {
-    const timer = setTimeout(wake, delayMs);
-    const unlink = onAbort(signals, wake);
-    function wake() {
-      clearTimeout(timer);
-      unlink();
-      resolve();
-    }
-  });
 }

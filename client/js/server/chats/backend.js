@@ -1,5 +1,5 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
-import { sleep } from "../cluster.js";
+import { sleep } from "../../connection/abort.js";
 import { RequestError, toErrorResponse } from "./errors.js";
 import { requireJsonContentType, respond } from "./json.js";
 import { Notification } from "./notification.js";

@@ -2,7 +2,7 @@
 //
 // It reports creations, closures, deletions and new metadata, but no appends, so each commit replaces its chat's
 // metadata. An event is only a hint to read again. If one is lost, the page's next poll finds the change.
-import { sleep } from "../cluster.js";
+import { sleep } from "../../connection/abort.js";
 
 /** @import { Cluster } from "../cluster.js" */
 /** @import { Notification } from "./notification.js" */

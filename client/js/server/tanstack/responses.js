@@ -1,8 +1,9 @@
 // The writing of one response to a chat's stream.
+import { sleep } from "../../connection/abort.js";
 import { AnswerWriter, hasEnded } from "../answer-writer.js";
 import { ignoreMissing } from "../chats/errors.js";
 import { childPath } from "../chats/store.js";
-import { ClusterError, sleep } from "../cluster.js";
+import { ClusterError } from "../cluster.js";
 import { LeaseKeeper } from "../lease-keeper.js";
 import { isDiscardable } from "./compaction.js";
 import { FAILED, ResponseEncoder } from "./events.js";
