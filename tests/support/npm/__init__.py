@@ -126,9 +126,10 @@ def workspace(*sources: Path, project: Path = JS_PACKAGE) -> Iterator[Path]:
     """Yield a temporary directory with copies of ``sources``. Node.js finds the packages in its parent.
 
     It also finds ``client/js`` by its package name, ``durable-streams-cluster``.
+    Every script can import the polling helper as ``./eventually.mjs``.
     """
     with tempfile.TemporaryDirectory(dir=packages(project), prefix="run-") as folder:
-        for source in sources:
+        for source in (HERE.parent / "eventually.mjs", *sources):
             shutil.copy(source, folder)
         # Through a symbolic link, the package would not find its peer dependencies.
         copy_package(Path(folder, "node_modules", "durable-streams-cluster"))
