@@ -17,7 +17,7 @@ from durable_streams_client.streams import process_guard
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_S = 0.05
 GRACE_PERIOD_S = 2.0
-"""The time that a command has after SIGTERM, and that its background processes have after it has exited."""
+"""The time between SIGTERM and SIGKILL, and between a command's exit and SIGTERM for its background processes."""
 MAX_LATE_BYTES = 4 * 1024 * 1024
 """The most output that is read after the command has exited."""
 
@@ -94,7 +94,7 @@ class ProcessGroup:
         self._cleanup.close()
 
     async def forward_output(self, write: Callable[[bytes], Awaitable[None]]) -> None:
-        """Pass the output to ``write`` until it ends. After a failure or a cancellation, terminate the command.
+        """Pass the output to ``write`` until it ends or fails, and then terminate the remaining processes.
 
         Raises:
             subprocess.CalledProcessError: The exit status is not 0.
@@ -109,6 +109,7 @@ class ProcessGroup:
             await self._terminate()
             raise
         data = await self._read_late_output()
+        await self._terminate()
         self._request(process_guard.KILL)
         await write(data)
         if isinstance(self._result, Exception):

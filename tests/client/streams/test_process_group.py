@@ -142,6 +142,17 @@ async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int, monkeypat
 
 
 @needs_setsid
+async def test_daemon_can_clean_up_after_the_command_has_exited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
+    monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)  # This skips the wait for late output.
+    daemon = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
+    await run(["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *daemon], tmp_path)
+    assert (tmp_path / "terminated").exists()
+
+
+@needs_setsid
 async def test_daemon_that_keeps_forking_ends_with_the_command(
     tmp_path: Path, fifo: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
