@@ -18,7 +18,7 @@ from durable_streams_client import Client, Stream, StreamNotFoundError, Tls, Wor
 from durable_streams_client.ai import AiSdkChats, GenerateContext, chat_completions_prompt, ui_message_chunks
 
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your identity provider.
-MODEL = os.environ.get("OPENAI_MODEL", "gpt-5-mini")
+MODEL = os.environ.get("OPENAI_MODEL", "gpt-5.4-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "wakes/"]

@@ -10,7 +10,7 @@ const provider = createOpenAICompatible({
   apiKey: process.env.OPENAI_API_KEY,
 })
 
-export const model = provider(process.env.OPENAI_MODEL || "gpt-5-mini")
+export const model = provider(process.env.OPENAI_MODEL || "gpt-5.4-mini")
 
 export const tools = {
   timer: tool({
