@@ -19,11 +19,26 @@ BUNDLE = Path("cluster/durable_streams_cluster/http_api/durable-streams.js")
 BUNDLE_BANNER = "// Generated from client/js by `make js`; do not edit. SPDX-License-Identifier: Apache-2.0"
 
 
+def find_tool(name: str) -> Path:
+    """Return the path of a program from the pinned npm packages."""
+    return npm.packages() / "node_modules" / ".bin" / name
+
+
 def run_tool(name: str, *arguments: str | Path, directory: Path = npm.ROOT) -> None:
     """Run a program from the pinned npm packages. Exit if it fails, after it has printed the cause."""
-    program = npm.packages() / "node_modules" / ".bin" / name
-    if subprocess.run([program, *arguments], cwd=directory, env=npm.environment(), check=False).returncode:
+    if subprocess.run([find_tool(name), *arguments], cwd=directory, env=npm.environment(), check=False).returncode:
         sys.exit(f"{name} failed; `make js` fixes formatting and simple lint errors")
+
+
+def delete_unreachable_declarations(package: Path) -> None:
+    """Delete the declaration files that no entry point imports, directly or indirectly."""
+    entry_points = [files["types"] for files in npm.read_manifest(package)["exports"].values()]
+    command = [find_tool("tsc"), "--ignoreConfig", "--listFilesOnly", "--module", "nodenext", *entry_points]
+    listing = subprocess.check_output(command, cwd=package, env=npm.environment(), text=True)
+    reachable = {Path(line).resolve() for line in listing.splitlines()}
+    for path in list(package.rglob("*.d.ts")):
+        if path.resolve() not in reachable:
+            path.unlink()
 
 
 def generate(directory: Path) -> None:
@@ -31,6 +46,7 @@ def generate(directory: Path) -> None:
     npm.copy_package(directory / PACKAGE)
     shutil.rmtree(directory / DECLARATIONS)
     run_tool("tsc", "--project", PACKAGE, directory=directory)
+    delete_unreachable_declarations(directory / PACKAGE)
     options = ["--bundle", "--format=esm", "--log-level=warning", f"--banner:js={BUNDLE_BANNER}", f"--outfile={BUNDLE}"]
     run_tool("esbuild", PACKAGE / "durable-streams.js", *options, directory=directory)
 

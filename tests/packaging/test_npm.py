@@ -42,6 +42,8 @@ await db.actions.add("ann").isPersisted.promise;
 db.collections.todos;
 
 const cluster = new Cluster({ url: "https://example.com/v1/stream/", signingKey: "key" });
+// @ts-expect-error The method is internal.
+cluster.send;
 async function* generate(signal: AbortSignal) {}
 await toDurableStreamResponse(await protectAnswer(cluster, "answers/1", generate));
 await toDurableChatSessionResponse({ ...(await protectChatRun(cluster, "chats/1", generate)), newMessages: [] });
@@ -80,3 +82,24 @@ def test_tarball_installs_loads_and_has_types() -> None:
 
         (directory / "main.mts").write_text(CONSUMER)
         npm.run_tsc("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext", directory / "main.mts")
+
+
+def test_tarball_has_exactly_the_public_declarations() -> None:
+    node, npm_command = npm.commands()
+    with npm.workspace() as directory:
+        tarball = run(directory, *npm_command, "pack", "--silent", str(npm.JS_PACKAGE)).strip()
+        run(directory, "tar", "--extract", "--file", tarball)
+        package = directory / "package"
+        published = set(package.rglob("*.d.ts"))
+        assert [path for path in published if "@internal" in path.read_text()] == []
+
+        # --skipLibCheck would hide the errors in our declarations. Without it, those of the peers have errors.
+        entry_points = [files["types"] for files in npm.read_manifest(package)["exports"].values()]
+        compiler = directory.parent / "node_modules" / "typescript" / "bin" / "tsc"
+        options = ["--ignoreConfig", "--strict", "--noEmit", "--listFiles", "--module", "nodenext"]
+        command = [*node, compiler, *options, *entry_points]
+        lines = subprocess.run(
+            command, cwd=package, env=npm.environment(), stdout=subprocess.PIPE, text=True, timeout=120, check=False
+        ).stdout.splitlines()
+        assert {Path(line) for line in lines if line.startswith(f"{package}/")} == published
+        assert [line for line in lines if line.startswith("types/") and "Cannot find module" in line] == []

@@ -118,11 +118,6 @@ export declare class ChangeTracker extends PrefixRead {
      * @param {string} lowestPath
      */
     waitForChange(lowestPath: string): Promise<boolean>;
-    /**
-     * Wait for a duration, or until the read ends.
-     * @param {number} durationMs
-     */
-    pause(durationMs: number): Promise<void>;
     /** @param {ReadError} [error] */
     end(error?: ReadError): void;
 }

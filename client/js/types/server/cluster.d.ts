@@ -117,14 +117,6 @@ export declare class Cluster {
      */
     request(method: string, target: string | URL, options?: RequestOptions): Promise<Response>;
     /**
-     * Send a request like `request`, but without the cost of creating a `Response`.
-     * @internal
-     * @param {string} method
-     * @param {string | URL} target
-     * @param {RequestOptions} [options]
-     */
-    send(method: string, target: string | URL, options?: RequestOptions): Promise<import("./exchange.js").Reply>;
-    /**
      * Revoke every token that was issued to a user before this call. Within five seconds, the user's live reads end.
      * @param {string} subject The `subject` of the user's tokens.
      * @throws {ClusterError} The tokens may still be valid. The backend's token needs the `revoke` scope.
@@ -137,15 +129,6 @@ export declare class Cluster {
      * @throws {ClusterError} Some streams may remain. Repeat the call.
      */
     deleteTenant(tenant: string): Promise<void>;
-    /**
-     * Create a connection for live reads, with the backend's credentials.
-     * @internal
-     * @param {{headers?: Record<string, string>, onRetry?: (error: Error) => void}} [options]
-     */
-    connect({ headers: extraHeaders, onRetry }?: {
-        headers?: Record<string, string>;
-        onRetry?: (error: Error) => void;
-    }): import("../connection/connect.js").Connection;
 }
 /**
  * Create a JSON stream unless it exists. An existing stream may have other settings, such as a TTL.
@@ -154,10 +137,3 @@ export declare class Cluster {
  * @param {RequestOptions} [options]
  */
 export declare function createJsonStream(cluster: Cluster, path: string, options?: RequestOptions): Promise<void>;
-/**
- * Wait for a time, or throw the signal's reason.
- * @param {number} delayMs
- * @param {AbortSignal} [signal]
- * @returns {Promise<void>}
- */
-export declare function sleep(delayMs: number, signal?: AbortSignal): Promise<void>;
