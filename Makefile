@@ -7,8 +7,8 @@ PYTHON ?=
 ARGS ?=
 # Parts of the nightly tier to run, separated by spaces. Default: every nightly-* target below.
 PART ?= $(shell sed -n 's/^nightly-\([a-z0-9-]*\):.*/\1/p' Makefile)
-# The slowest parts, which the nightly workflow runs only once a week.
-WEEKLY_PARTS = simulation planted bucket ai-frontends
+# The parts that the nightly workflow runs only once a week: the slowest ones, and the one that follows npm releases.
+WEEKLY_PARTS = simulation planted bucket ai-frontends newest
 # Number of simulation seeds, and the first seed: a number, or "commit" to derive it from the commit hash.
 SEEDS ?= 200
 FROM ?= commit
@@ -51,6 +51,9 @@ NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 LOWEST = .cache/lowest
 LOWEST_INSTALL = $(BIN)/uv pip install --quiet --python $(LOWEST) --requirements -
 LOWEST_PYTEST = $(LOWEST)/bin/python -m pytest --seeds 1 -n 2 --dist worksteal $(call ABORT_AFTER,600) $(ARGS)
+# Runs the JavaScript tests and the chat scenarios, which use the peer dependencies of the npm package.
+PEER_TESTS = $(PYTEST) -m 'not nightly' -n 2 --dist worksteal $(ARGS) tests/client/js \
+	$(addprefix tests/interop/,test_ai_sdk*.py test_ai_frontends.py test_tanstack*.py)
 AGENT_FRAMEWORKS = ^(mcp|openai-agents)==
 AGENT_TESTS = $(addprefix tests/client/integrations/,test_mcp.py test_openai_agents.py)
 # Checks that programs are installed. Each argument is PROGRAM=DEBIAN-PACKAGE.
@@ -229,6 +232,9 @@ nightly-packaging: node ## Install the npm tarball, and the wheel and the sdist 
 
 nightly-lowest: lowest-python lowest-npm ## Python dependencies and npm peers at the lowest versions that their ranges allow
 
+nightly-newest: node ## The JavaScript tests and the chat scenarios with the newest npm peers that their ranges allow
+	PEER_VERSIONS=newest $(PEER_TESTS)
+
 nightly-benchmark: node ## Check that the benchmark runs; too short to be a measurement
 	@$(REQUIRE) $(COMPILER) wrk=wrk
 	$(BIN)/python -m benchmarks --quick
@@ -404,8 +410,7 @@ lowest-python: node
 	$(LOWEST_PYTEST) $(AGENT_TESTS)
 
 lowest-npm: node
-	LOWEST_PEERS=1 $(PYTEST) -m 'not nightly' -n 2 --dist worksteal $(ARGS) tests/client/js \
-		$(addprefix tests/interop/,test_ai_sdk*.py test_ai_frontends.py test_tanstack*.py)
+	PEER_VERSIONS=lowest $(PEER_TESTS)
 
 # Prerequisites
 

@@ -3,7 +3,7 @@ name: Nightly
 on:
   schedule:
     - cron: "17 2 * * 1-6"
-    - cron: "17 2 * * 0" # On Sundays, and when started by hand, the slowest parts run too.
+    - cron: "17 2 * * 0" # On Sundays, and when started by hand, the weekly parts run too.
   workflow_dispatch:
 
 permissions:
@@ -41,6 +41,18 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       # This tier creates namespaces, mounts file systems and installs packages. sudo resets PATH.
-      - run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-nightly PART="$NIGHTLY_PART"
+      # tee runs without sudo, so the runner's user owns the log.
+      - name: Run the part
+        shell: bash # Enables pipefail.
+        timeout-minutes: 85 # Leaves time to save the log of a part that hangs.
+        run: |
+          sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-nightly PART="$NIGHTLY_PART" 2>&1 |
+            tee "$RUNNER_TEMP/$NIGHTLY_PART.log"
         env:
           NIGHTLY_PART: ${{ matrix.part }}
+      - name: Save the log
+        if: always()
+        uses: actions/upload-artifact@v6
+        with:
+          name: nightly-${{ matrix.part }}-attempt-${{ github.run_attempt }}
+          path: ${{ runner.temp }}/${{ matrix.part }}.log

@@ -4,7 +4,6 @@ import contextlib
 import json
 import secrets
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +18,7 @@ from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environm
 pytestmark = pytest.mark.integration
 
 PROJECT = Path(__file__).parent / "ai_sdk"
+SCRIPTS = list(PROJECT.glob("*.mjs"))
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
 SHARED_MODULES = [PROJECT / "support.mjs", PROJECT / "network.mjs"]
 SMOKE_SEQUENCE_COUNT = 10
@@ -49,7 +49,7 @@ NIGHTLY_BACKENDS = [
 @contextlib.contextmanager
 def versioned_workspace() -> Iterator[Path]:
     """Yield a directory with the scripts, and with one copy of the package for each version of the AI SDK."""
-    with npm.workspace(*PROJECT.glob("*.mjs"), project=PROJECT) as folder:
+    with npm.workspace(*SCRIPTS, project=PROJECT) as folder:
         for version, package in [("v6", "ai"), ("v7", "ai-7")]:
             modules = folder / version / "node_modules"
             shutil.copytree(folder / "node_modules", modules)
@@ -92,10 +92,11 @@ def application(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
 
 
 def run(script: str, **config: Any) -> None:
+    __tracebackhide__ = True
+    pattern = npm.case_pattern()
+    assert script == "scenarios.mjs" or not pattern, f"JS_CASE cannot select a case of {script}"
     with versioned_workspace() as folder:
-        command = [*npm.commands()[0], script, json.dumps(config)]
-        result = subprocess.run(command, cwd=folder, env=npm.environment(), timeout=400, check=False)
-    assert result.returncode == 0, f"{script} has failed; see its output"
+        npm.run_node(folder, [script, json.dumps(config | {"only": pattern})], 400, SCRIPTS)
 
 
 @pytest.mark.parametrize("group", ["concurrent", "virtual time"])

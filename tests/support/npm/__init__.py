@@ -1,7 +1,7 @@
 """Node.js and the pinned npm packages, for tests and benchmarks that run the official JavaScript programs.
 
 The default project is ``client/js``. The project in this directory has the reference server and the official suite.
-With ``LOWEST_PEERS=1``, every project gets the lowest versions that the peer dependencies of ``client/js`` allow.
+With ``PEER_VERSIONS=lowest`` or ``newest``, every project gets those ends of the peer ranges of ``client/js``.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ import hashlib
 import importlib.util
 import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -18,15 +19,21 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.support.npm.lowest import lower_pins
+from tests.support.npm.peers import replace_pins, select_lowest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 CACHE = ROOT / ".cache" / "npm"
 JS_PACKAGE = ROOT / "client" / "js"
+POLLING_HELPER = HERE.parent / "eventually.mjs"
 MIN_NODE_VERSION = 20
 PINNED_FIELDS = ("dependencies", "devDependencies")
 INSTALLED_FIELDS = (*PINNED_FIELDS, "overrides", "type")
+PASSED_CASE = re.compile(r"^PASSED .*\n", re.MULTILINE)
+INTERNAL_FRAME = re.compile(r"\n +at (?:.* \()?(?:async )?node:\S+")
+WORKSPACE_PATH = re.compile(
+    rf"(?:{re.escape(CACHE.as_uri())}|{re.escape(str(CACHE))})/\w+/(?:run-\w+/)?(?P<path>[\w@./-]+)"
+)
 
 
 class NoNodeError(RuntimeError):
@@ -71,16 +78,28 @@ def read_manifest(project: Path) -> dict[str, Any]:
     return manifest
 
 
+@functools.cache
+def select_newest(package: str, lower_bound: str) -> str:
+    """Ask the registry for the newest version that ``^lower_bound`` allows."""
+    command = [*commands()[1], "view", "--json", f"{package}@^{lower_bound}", "version"]
+    found = json.loads(subprocess.check_output(command, env=environment(), timeout=120))
+    # npm prints a single match as a string, and does not sort several matches.
+    versions: list[str] = [found] if isinstance(found, str) else found
+    return max(versions, key=lambda version: [int(number) for number in version.split(".")])
+
+
 def packages(project: Path = JS_PACKAGE) -> Path:
     """Install the packages in a project's lock file, cached by its hash. Return the parent of node_modules."""
     # Other fields, such as `exports`, would apply to the scripts that run below the installation.
     fields = {key: value for key, value in read_manifest(project).items() if key in INSTALLED_FIELDS}
     command = "ci"
-    if os.environ.get("LOWEST_PEERS") == "1":
+    if peer_versions := os.environ.get("PEER_VERSIONS"):
+        select = {"lowest": select_lowest, "newest": select_newest}[peer_versions]
         command = "install"  # The other packages keep their locked versions.
         peers = read_manifest(JS_PACKAGE)["peerDependencies"]
         for key in fields.keys() & PINNED_FIELDS:
-            fields[key] = lower_pins(fields[key], peers)
+            fields[key] = replace_pins(fields[key], peers, select)
+            print(f"{key} of {project.name}: {fields[key]}")  # pytest shows this if the test fails.
     manifest = json.dumps(fields).encode()
     versions = (project / "package-lock.json").read_bytes()
     directory = CACHE / hashlib.sha256(manifest + versions).hexdigest()[:16]
@@ -129,7 +148,7 @@ def workspace(*sources: Path, project: Path = JS_PACKAGE) -> Iterator[Path]:
     Every script can import the polling helper as ``./eventually.mjs``.
     """
     with tempfile.TemporaryDirectory(dir=packages(project), prefix="run-") as folder:
-        for source in (HERE.parent / "eventually.mjs", *sources):
+        for source in (POLLING_HELPER, *sources):
             shutil.copy(source, folder)
         # Through a symbolic link, the package would not find its peer dependencies.
         copy_package(Path(folder, "node_modules", "durable-streams-cluster"))
@@ -148,22 +167,71 @@ def run_script(
 
     The script can import ``imports`` from its own directory, and the package ``durable-streams-cluster``.
     """
-    with workspace(script, *imports, project=project) as folder:
-        command = [*commands()[0], str(folder / script.name), *arguments]
-        try:
-            result = subprocess.run(
-                command,
-                cwd=folder,
-                env=environment(),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-                timeout=timeout_s,
-                check=False,
-            )
-        except subprocess.TimeoutExpired as error:
-            output = error.output.decode(errors="replace") if isinstance(error.output, bytes) else error.output
-            raise AssertionError(f"{script.name} did not finish within {timeout_s:g} s:\n{output}") from None
-    assert result.returncode == 0, f"{script.name} exited with code {result.returncode}:\n{result.stdout}"
-    return result.stdout
+    __tracebackhide__ = True
+    sources = [script, *imports]
+    with workspace(*sources, project=project) as folder:
+        return run_cases(folder, [script.name, *arguments], timeout_s, sources)
+
+
+def case_pattern() -> str:
+    """Return the regular expression that selects JavaScript cases by name. An empty one selects all cases."""
+    return os.environ.get("JS_CASE", "")
+
+
+def run_cases(folder: Path, arguments: Sequence[str], timeout_s: float, sources: Sequence[Path] = ()) -> str:
+    """Like ``run_node``, but run only the node:test cases that ``JS_CASE`` selects, and fail if there are none."""
+    __tracebackhide__ = True
+    pattern = case_pattern()
+    options = [f"--test-reporter={HERE / 'reporter.mjs'}"]
+    if pattern:
+        options.append(f"--test-name-pattern={pattern}")
+    output = run_node(folder, [*options, *arguments], timeout_s, sources)
+    if pattern and not PASSED_CASE.search(output):
+        raise AssertionError(f"JS_CASE={pattern!r} matches no node:test case that this test runs")
+    return output
+
+
+def run_node(folder: Path, arguments: Sequence[str], timeout_s: float, sources: Sequence[Path] = ()) -> str:
+    """Run Node.js in a workspace that has copies of ``sources``, and return its output.
+
+    Raises:
+        AssertionError: Node.js has failed or timed out. The message has the output, with paths in the repository.
+    """
+    __tracebackhide__ = True
+    try:
+        result = subprocess.run(
+            [*commands()[0], *arguments],
+            cwd=folder,
+            env=environment(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=timeout_s,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        # The passed cases show how far the script has come.
+        output = (error.output or b"").decode(errors="replace")
+        failure = f"Node.js did not finish within {timeout_s:g} s:\n{output}"
+    else:
+        if result.returncode == 0:
+            return result.stdout
+        failure = f"Node.js exited with code {result.returncode}:\n{PASSED_CASE.sub('', result.stdout)}"
+    raise AssertionError(_restore_paths(INTERNAL_FRAME.sub("", failure), sources))
+
+
+def _restore_paths(output: str, sources: Sequence[Path]) -> str:
+    """Replace the path of each copy in a workspace with the path of its original, relative to the repository."""
+    originals = {source.name: source for source in (POLLING_HELPER, *sources)}
+
+    def restore(match: re.Match[str]) -> str:
+        path = match["path"]
+        _, package, module = path.rpartition("node_modules/durable-streams-cluster/")
+        if package:
+            return os.path.relpath(JS_PACKAGE / module, ROOT)
+        if original := originals.get(Path(path).name):
+            return str(original).removeprefix(f"{ROOT}/")
+        return path
+
+    return WORKSPACE_PATH.sub(restore, output)

@@ -1,10 +1,13 @@
-"""The lowest versions that the peer dependencies of the JavaScript package allow."""
+"""The replacement of pinned versions with others that the peer dependencies of the JavaScript package allow."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 CARET_RANGE = re.compile(r"\^(\d+\.\d+\.\d+)")
 PIN = re.compile(r"(?:npm:(?P<package>.+)@)?(?P<version>\d+\.\d+\.\d+)")
+
+VersionSelector = Callable[[str, str], str]
+"""A function that takes a package and the lower bound of a caret range, and returns a version in that range."""
 
 
 def lower_bounds(version_range: str) -> list[str]:
@@ -26,18 +29,27 @@ def parse_pin(name: str, pin: str) -> tuple[str, str]:
     return match["package"] or name, match["version"]
 
 
-def lower_pins(pins: Mapping[str, str], peers: Mapping[str, str]) -> dict[str, str]:
-    """Replace the pinned version of each peer with the lower bound of its release series."""
-    lowered = dict(pins)
+def replace_pins(pins: Mapping[str, str], peers: Mapping[str, str], select: VersionSelector) -> dict[str, str]:
+    """Replace the pinned version of each peer with the version that ``select`` returns for its release series.
+
+    An alias outside the peer range keeps its version. It installs an old release for tests without our adapters.
+    """
+    replaced = dict(pins)
     for name, pin in pins.items():
         package, version = parse_pin(name, pin)
         if package not in peers:
             continue
         bounds = {_series(bound): bound for bound in lower_bounds(peers[package])}
-        if _series(version) not in bounds:
+        if _series(version) in bounds:
+            replaced[name] = pin.removesuffix(version) + select(package, bounds[_series(version)])
+        elif name == package:
             raise ValueError(f"{package} is pinned to {version}, which is outside its peer range {peers[package]!r}")
-        lowered[name] = pin.removesuffix(version) + bounds[_series(version)]
-    return lowered
+    return replaced
+
+
+def select_lowest(_package: str, lower_bound: str) -> str:
+    """Return the lowest version that ``^lower_bound`` allows."""
+    return lower_bound
 
 
 def _series(version: str) -> str:
