@@ -312,6 +312,24 @@ test("does not replay a tool that has thrown, even after clearError", async () =
   await page.respond("/api/chat/c/changes?after=r1", Response.json({ responseId: "r1" }));
 });
 
+test("does not run a tool again after its result was rate-limited", async () => {
+  const onToolCall = mock.fn(() => void page.chat.addToolOutput({ tool: "pay", toolCallId: "call", output: "paid" }));
+  const page = await new Page({ onToolCall, sendAutomaticallyWhen: () => true }).load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.write(toEvent(CALL_CHUNK) + toEvent({ type: "finish", messageMetadata: { responseStatus: "finished" } }));
+  writer.close();
+  await page.respond("/api/chat", new Response("", { status: 429 }));
+  page.chat.clearError();
+  const parts = [{ type: "tool-pay", toolCallId: "call", state: "input-available", input: 1 }];
+  await page.reload([page.chat.messages[0], { ...page.chat.lastMessage, parts }]);
+  // A request for the answer's stream would replay the call.
+  await page.respond("/api/chat/c/changes?after=r1", Response.json({ responseId: "r1" }));
+  page.chat.sendMessage();
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.messages.at(-1).parts[0].output, onToolCall.mock.callCount()], ["paid", 1]);
+});
+
 test("sends an approval automatically once an interrupted answer has been recovered", async () => {
   const page = await new Page({ sendAutomaticallyWhen: () => true }).load();
   page.chat.sendMessage({ text: "one" });

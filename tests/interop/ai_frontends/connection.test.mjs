@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
-import { Application, eventually, textOf, url, waitForText } from "./application.mjs";
+import { Application, callStatesOf, eventually, textOf, url, waitForText } from "./application.mjs";
 
 const FAILURE = "The answer was interrupted.";
 
@@ -320,6 +320,29 @@ test("TanStack AI's paging fails instead of removing the messages that it omits"
   await page.sendMessage("text");
   await waitForText([page], [...stored, "text", "An answer"]);
 });
+
+for (const status of [429, 503]) {
+  test(`a client tool does not run again after its result has failed with status ${status}`, async (t) => {
+    const app = new Application(t);
+    let isRefusing = false;
+    const page = await app.open("chat", {}, async ({ body }, send) => {
+      if (!body) return send();
+      if (isRefusing) return new Response(null, { status });
+      isRefusing = true;
+      return send();
+    });
+    await page.sendMessage("client_tool");
+    // The page returns to the stored messages, in which the call has no result.
+    await eventually(() => {
+      assert.equal(page.currentError()?.status, status);
+      assert.deepEqual(callStatesOf(page.getMessages()), ["input-complete"]);
+    });
+    isRefusing = false;
+    await page.sendMessage("text");
+    await waitForText([page], ["client_tool", "text", "An answer"]);
+    assert.deepEqual(app.executed, ["client_tool"]);
+  });
+}
 
 test("a client tool's result does not upload the results of the backend's tools", async (t) => {
   const bodies = [];
