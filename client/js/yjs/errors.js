@@ -3,7 +3,6 @@
 /** @type {Record<number, string>} By status. */
 const HINTS = {
   403: " (a viewer needs the option `readOnly: true`)",
-  404: " (to save local content, connect it under another name)",
   410: " (it was recreated or restored; connect again with the same Y.Doc)",
 };
 
@@ -14,7 +13,9 @@ export class DocumentError extends Error {
    * @param {{status: number, code?: string, message?: string}} fields
    */
   constructor(operation, { status, code = "http_error", message = `the server responded with status ${status}` }) {
-    super(`cannot ${operation}: ${message}${HINTS[status] ?? ""}`);
+    // Pages show this text to their users, and the server's text for a missing document is advice for developers.
+    const cause = code.toLowerCase() === "document_not_found" ? "it was deleted, or has never existed" : message;
+    super(`cannot ${operation}: ${cause}${HINTS[status] ?? ""}`);
     this.name = "DocumentError";
     /** The HTTP status, such as 404 if the document was deleted. */
     this.status = status;

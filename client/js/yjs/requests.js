@@ -135,6 +135,8 @@ export class DocumentClient {
           delayMs = Math.max(delayMs, 1000 * Number(response.headers.get("retry-after")) || 0);
           if (response.ok) throw new Error(`cannot ${verb} ${this.#label}: the response is not from a stream server`);
           const problem = await response.json().catch(() => null);
+          // A multiplexed read has the error code of a plain stream.
+          if (query.has("live") && problem?.error?.code === "not_found") problem.error.code = "document_not_found";
           throw new DocumentError(`${verb} ${this.#label}`, { ...problem?.error, status: response.status });
         } catch (error) {
           throwIfAborted(stopped);

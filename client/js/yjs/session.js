@@ -235,7 +235,7 @@ class Session {
     const { doc } = this.#options;
     const serverSources = readSources(this.#replica, this.#path);
     if (readSources(doc, this.#path).every((source) => serverSources.includes(source))) return;
-    const message = "the local copy came from another document of this name";
+    const message = "the local copy came from another document of this name (to save it, use another name)";
     const problem = { status: 404, code: "document_replaced", message };
     this.#stop(new DocumentError(`synchronize document ${this.#path}`, problem));
   }

@@ -254,6 +254,7 @@ test("does not bring a deleted document back", async () => {
   for (const page of [online, offline]) {
     await page.reaches("failed");
     assert.equal(page.session.error.status, 404);
+    assert.match(page.session.error.message, /^cannot (read|save) document \S+: it was deleted, or has never existed$/);
   }
   for (const doc of [offline.doc, copy(offline.doc)]) await assert.rejects(open("deleted", { doc }), { status: 404 });
   await assert.rejects(open("deleted", { create: false }), { status: 404 });
