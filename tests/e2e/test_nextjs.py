@@ -218,6 +218,26 @@ async def test_large_chat_survives_early_messages_and_is_downloaded_once(url: st
         assert await tab.evaluate("traffic.fullLoads") == 1
 
 
+@pytest.mark.parametrize("word_pause_s", [0])
+async def test_accepts_inline_file_but_refuses_link_to_file(url: str, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser, httpx.AsyncClient(base_url=url, timeout=TIMEOUT_S) as backend:
+        tab = await browser.open_tab(url)
+        await log_in(tab, "alice", "wonderland")
+        (cookie,) = (await tab.call("Network.getCookies"))["cookies"]
+        backend.cookies.set(cookie["name"], cookie["value"])
+
+        async def send_file(file_url: str) -> httpx.Response:
+            parts = [{"type": "text", "text": "Hello"}, {"type": "file", "mediaType": "image/png", "url": file_url}]
+            message = {"id": "question", "role": "user", "parts": parts}
+            return await backend.post("/api/chat", json={"id": "files", "message": message})
+
+        for link in (f"http://{LOOPBACK}/image.png", f"HTTPS://{LOOPBACK}/data:image.png"):
+            response = await send_file(link)
+            assert (response.status_code, response.text) == (400, "Attach the file itself, not a link to it.")
+        assert (await backend.get("/api/chat/files")).json()["messages"] == []
+        assert (await send_file("data:image/png;base64,AAAA")).status_code == 200
+
+
 async def test_tool_edit_sidebar_sharing_and_logout(url: str, tmp_path: Path) -> None:
     (tmp_path / "guest").mkdir()
     async with (
