@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.support.npm.peers import replace_pins, select_lowest
+from tests.support.npm.peers import VersionSelector, replace_pins, select_lowest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -94,11 +94,11 @@ def packages(project: Path = JS_PACKAGE) -> Path:
     fields = {key: value for key, value in read_manifest(project).items() if key in INSTALLED_FIELDS}
     command = "ci"
     if peer_versions := os.environ.get("PEER_VERSIONS"):
-        select = {"lowest": select_lowest, "newest": select_newest}[peer_versions]
+        selectors: dict[str, VersionSelector] = {"lowest": select_lowest, "newest": select_newest}
         command = "install"  # The other packages keep their locked versions.
         peers = read_manifest(JS_PACKAGE)["peerDependencies"]
         for key in fields.keys() & PINNED_FIELDS:
-            fields[key] = replace_pins(fields[key], peers, select)
+            fields[key] = replace_pins(fields[key], peers, selectors[peer_versions])
             print(f"{key} of {project.name}: {fields[key]}")  # pytest shows this if the test fails.
     manifest = json.dumps(fields).encode()
     versions = (project / "package-lock.json").read_bytes()
