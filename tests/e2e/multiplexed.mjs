@@ -12,10 +12,6 @@ const root = `${origins[0]}/v1/stream/`;
 const report = (body) => fetch("/report", { method: "POST", body: JSON.stringify(body) });
 const sleep = (delayMs) => new Promise((resolve) => setTimeout(resolve, delayMs));
 
-async function until(predicate) {
-  while (!predicate()) await sleep(20);
-}
-
 async function followChat(connection, number) {
   const live = number % 2 ? "sse" : "long-poll";
   const response = await stream({ url: `${root}chats/${number}`, live, fetch: connection.fetch });
@@ -56,7 +52,7 @@ async function openEditor(connection) {
 
 async function checkEditors(author, viewer, text) {
   author.doc.getText().insert(0, text);
-  await until(() => viewer.doc.getText().toString().startsWith(text));
+  while (!viewer.doc.getText().toString().startsWith(text)) await sleep(20);
   // Awareness is not durable, so an update may precede the viewer's read.
   while (viewer.awareness.getStates().get(author.doc.clientID)?.text !== text) {
     author.awareness.setLocalState({ text });
@@ -93,7 +89,7 @@ async function main() {
   await report({ isReady: true });
 
   const result = { chats: await chats, runs: await runs, durationsMs };
-  await until(() => rounds.size === result.chats[0].length);
+  while (rounds.size !== result.chats[0].length) await sleep(20);
   await checkEditors(author, viewer, "after");
   await report(result);
 }

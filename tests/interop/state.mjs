@@ -2,9 +2,12 @@
 // Materializes a stream into a live database with @durable-streams/state and TanStack DB.
 
 import assert from "node:assert/strict";
-import { setTimeout as sleep } from "node:timers/promises";
 import { DurableStream } from "@durable-streams/client";
 import { createLiveQueryCollection, createStateSchema, createStreamDB, eq } from "@durable-streams/state/db";
+import { eventually } from "./eventually.mjs";
+
+/** The default of 5 seconds is too short for a busy machine. */
+const TXID_TIMEOUT_MS = 60_000;
 
 const [base] = process.argv.slice(2);
 const url = `${base}/v1/stream/npm-state`;
@@ -18,13 +21,6 @@ const stream = await DurableStream.create({ url, contentType: "application/json"
 const write = (event) => stream.append(JSON.stringify(event));
 const rows = (db, name = "users") =>
   Object.fromEntries([...db.collections[name].entries()].map(([key, row]) => [key, row.team]));
-
-async function until(predicate, description) {
-  for (let attempts = 500; !(await predicate()); attempts -= 1) {
-    assert.ok(attempts, `timed out waiting until ${description}`);
-    await sleep(20);
-  }
-}
 
 const before = crypto.randomUUID();
 await write(state.users.insert({ value: { id: "ann", team: "red" }, headers: { txid: before } }));
@@ -43,7 +39,7 @@ const db = createStreamDB({
         if (fails) throw new Error("injected failure");
         const txid = crypto.randomUUID();
         await actionStream.append(JSON.stringify(state.users.insert({ value: { id, team }, headers: { txid } })));
-        await actionDb.utils.awaitTxId(txid);
+        await actionDb.utils.awaitTxId(txid, TXID_TIMEOUT_MS);
       },
     },
   }),
@@ -54,14 +50,14 @@ assert.ok(
   events.every((event) => /^\d{16}_\d{16}$/.test(event.headers.offset)),
   "every event must have an offset header",
 );
-await db.utils.awaitTxId(before);
+await db.utils.awaitTxId(before, TXID_TIMEOUT_MS);
 
 // Live updates and upserts are applied.
 const txid = crypto.randomUUID();
 await write(state.users.update({ value: { id: "ann", team: "blue" } }));
 await write(state.users.upsert({ value: { id: "eve", team: "blue" } }));
 await write(state.notes.upsert({ value: { id: "1", team: "-" }, headers: { txid } }));
-await db.utils.awaitTxId(txid);
+await db.utils.awaitTxId(txid, TXID_TIMEOUT_MS);
 assert.deepEqual([rows(db), rows(db, "notes")], [{ ann: "blue", eve: "blue" }, { 1: "-" }]);
 
 const blue = createLiveQueryCollection((query) =>
@@ -74,7 +70,7 @@ assert.equal(blue.size, 2);
 const joining = db.actions.join({ id: "kim", team: "blue" });
 assert.equal(rows(db).kim, "blue");
 await joining.isPersisted.promise;
-await until(() => blue.size === 3, "the live query includes the new user");
+await eventually(() => assert.equal(blue.size, 3));
 const failing = db.actions.join({ id: "tom", team: "blue", fails: true });
 assert.equal(rows(db).tom, "blue");
 await assert.rejects(failing.isPersisted.promise);
@@ -85,7 +81,7 @@ const other = createStreamDB({ streamOptions: { url, contentType: "application/j
 await other.preload();
 assert.deepEqual(rows(other), { ann: "blue", eve: "blue", kim: "blue" });
 await write(state.users.delete({ key: "eve", oldValue: { id: "eve" } }));
-await until(() => rows(db).eve === undefined && rows(other).eve === undefined, "both clients see the deletion");
+for (const client of [db, other]) await eventually(() => assert.equal(rows(client).eve, undefined));
 
 db.close();
 other.close();

@@ -2,6 +2,7 @@
 // Tails a stream of each content type until it is closed, while another handle writes to it.
 import assert from "node:assert/strict";
 import { DurableStream } from "@durable-streams/client";
+import { eventually } from "./eventually.mjs";
 
 const [base, live] = process.argv.slice(2);
 let requests = 0;
@@ -27,11 +28,9 @@ for (const [contentType, { write, subscribe }] of Object.entries(kinds)) {
   const session = await reader.stream({ offset: `-1`, live });
   const received = [];
   const offsets = [];
-  let arrived;
   session[subscribe]((batch) => {
     received.push(...(batch.items ?? [batch.text ?? batch.data]));
     offsets.push(batch.offset);
-    arrived?.();
   });
   const count = () =>
     contentType === `application/json`
@@ -42,17 +41,12 @@ for (const [contentType, { write, subscribe }] of Object.entries(kinds)) {
   // The reader must receive each message before the next is written, so that every message is read live. The last
   // message is sent with the close request, and a waiting reader must receive both. The client marks its session closed
   // before it delivers the last message, so waiting for `closed` is not enough.
-  const watchdog = setTimeout(
-    () => assert.fail(`${contentType}: received ${count()} of ${size(sent.length)} within 10 s`),
-    10_000,
-  );
   for (let n = 1; n <= sent.length; n++) {
-    while (count() < size(n)) await new Promise((resolve) => (arrived = resolve));
+    await eventually(() => assert.equal(count(), size(n), contentType));
     if (n < sent.length - 1) await writer.append(sent[n]);
     else if (n < sent.length) await writer.close({ body: sent[n] });
   }
   await session.closed;
-  clearTimeout(watchdog);
 
   if (contentType === `application/json`)
     assert.deepEqual(

@@ -36,6 +36,9 @@ DOC_CITATION = re.compile(r"(?<![\w/-])(docs/[\w/.-]+\.md)\b(?:#([\w-]+))?")
 CODE_FENCE = re.compile(r"^(`{3,}).*?^\1", re.MULTILINE | re.DOTALL)
 HEADING = re.compile(r"^#+ (.+)", re.MULTILINE)
 
+MOCK_TIMERS = re.compile(r"\bmock\.timers\b")
+NETWORK_MODULE = re.compile(r'"(node:(dgram|http|http2|https|net|tls)|undici)"')
+
 
 def is_pure_module(module: str) -> bool:
     return module in PURE_MODULES or any(f"{module}.".startswith(f"{package}.") for package in PURE_PACKAGES)
@@ -250,6 +253,17 @@ def no_registry_hosts(source: Source) -> Iterator[Finding]:
     yield from matching_lines(source, REGISTRY)
 
 
+def mocked_timers_have_no_connections(source: Source) -> Iterator[Finding]:
+    """Mock timers only in client/js/test, in a file that uses a fake ``fetch`` and opens no socket.
+
+    Connections create and clear timers at any time. The mock cannot clear a real timer, so the process may never exit.
+    """
+    if not source.path.endswith((".js", ".mjs")):
+        return
+    if not source.path.startswith("client/js/test/") or NETWORK_MODULE.search(source.text):
+        yield from matching_lines(source, MOCK_TIMERS)
+
+
 def cited_docs_exist(source: Source) -> Iterator[Finding]:
     """Cite a page under docs/ by its current path and heading. ``make docs`` checks the links between pages."""
     if source.path.endswith(".md"):
@@ -399,6 +413,7 @@ RULES: tuple[Rule, ...] = (
     no_unfinished_work_markers,
     no_machine_specific_paths,
     no_registry_hosts,
+    mocked_timers_have_no_connections,
     cited_docs_exist,
     nested_coroutines_are_used,
     coroutines_are_not_wrapped,

@@ -25,6 +25,7 @@ RAFT = f"cluster/{CLUSTER}/raft/core.py"
 PARTLY_PURE = f"client/{CLIENT}/cli/admin.py"
 TEST = "tests/test_a.py"
 NESTED = "def test_a():\n    async def main(): main\n"
+JS_UNIT_TEST = "client/js/test/a.test.mjs"
 SERVER = f"cluster/{CLUSTER}/api/a.py"
 GENERATOR = "async def items():\n    with budget.hold(): yield\nasync def main():\n"
 VIOLATIONS: list[tuple[Rule, str, str]] = [
@@ -56,6 +57,8 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.no_registry_hosts, "package-lock.json", '"res' + 'olved": "https://example/x.tgz"'),
     (rules.no_registry_hosts, "Makefile", "pip --index" + "-url x"),
     (rules.no_registry_hosts, "README.md", "https://pypi." + "org/project/x"),
+    (rules.mocked_timers_have_no_connections, "tests/client/js/a.test.mjs", "t.mock.timers.enable();"),
+    (rules.mocked_timers_have_no_connections, JS_UNIT_TEST, 'import net from "node:net";\nmock.timers.enable();'),
     (rules.cited_docs_exist, RAFT, "# See docs/" + "design/missing.md."),
     (rules.cited_docs_exist, "helm/a.yaml", "runbook: docs/design/time.md" + "#missing"),
     (rules.nested_coroutines_are_used, TEST, NESTED),
@@ -84,6 +87,8 @@ def test_every_rule_has_a_violation_and_a_docstring() -> None:
 
 
 VALID = [
+    (JS_UNIT_TEST, "mock.timers.enable();"),
+    (JS_UNIT_TEST, 'import net from "node:net";'),
     (SERVER, "async def f(): await reads.run(lambda: path.read_bytes())"),
     (SERVER, f"{GENERATOR}    async with aclosing(items()) as a:\n        async for _ in a: pass"),
     (TEST, f"async {NESTED}    await main()"),

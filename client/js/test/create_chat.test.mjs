@@ -236,12 +236,17 @@ test("reconnects after a long poll that gets no response", async () => {
   assert.deepEqual(page.states, ["loading", "connected", "reconnecting", "connected"]);
 });
 
-test("fails a message that gets no response, and keeps it", async () => {
-  const { chat } = await new Page().load();
+test("fails a message that gets no response for a minute, and keeps it for a retry", async () => {
+  const page = await new Page().load();
+  const { chat } = page;
   chat.sendMessage({ text: "one" });
   await advance(61_000);
-  assert.match(chat.error.message, /silent/);
+  assert.match(chat.error.message, /silent for 60\d{3} ms/);
   assert.deepEqual(textsOf(chat.messages), ["one"]);
+  await page.reload([], "");
+  chat.regenerate();
+  const { body } = await page.beginAnswer();
+  assert.deepEqual([textsOf(body.messages), chat.error], [["one"], undefined]);
 });
 
 test("holds no other request during an answer, and ends it only after the comments have stopped", async () => {

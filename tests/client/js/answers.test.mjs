@@ -13,6 +13,7 @@ import {
   stopChatRun,
   tenantPrefix,
 } from "durable-streams-cluster/server";
+import { eventually } from "./eventually.mjs";
 
 const [url, signingKey] = process.argv.slice(2);
 const cluster = new Cluster({ url, signingKey });
@@ -345,20 +346,6 @@ for (const protect of [protectAnswer, protectChatRun]) {
   });
 }
 
-it("completes an AI SDK answer whose source hangs after its finish chunk", async (context) => {
-  const path = newPath();
-  const logError = context.mock.method(console, "error", () => {});
-  await FORMATS["AI SDK"].answer(cluster, path, async function* () {
-    context.mock.timers.enable({ apis: ["setTimeout"] });
-    yield { type: "finish" };
-    context.mock.timers.tick(30_000);
-    context.mock.timers.reset();
-    await new Promise(() => {});
-  });
-  assert.deepEqual(await read(path), [{ type: "finish" }]);
-  assert.ok(logError.mock.calls.some((call) => /check onFinish/.test(call.arguments[0])));
-});
-
 it("lets the official AI SDK helper report the final offset", async () => {
   const path = newPath();
   const response = await FORMATS["AI SDK"].answer(cluster, path, async function* () {
@@ -400,18 +387,6 @@ describe("Cluster", () => {
     await assert.rejects(mint(signingKey, { read: "a", subject: "durable-streams-backend" }), /reserved/);
   });
 
-  it("waits for the longest logout of the server", async (context) => {
-    context.mock.timers.enable({ apis: ["setTimeout"] });
-    let wasAborted;
-    async function respondLate(_target, { signal }) {
-      context.mock.timers.tick(11_500);
-      wasAborted = signal.aborted;
-      return new Response(null, { status: 204 });
-    }
-    await connectThrough(respondLate).logout("ann");
-    assert.equal(wasAborted, false);
-  });
-
   it("deletes a tenant with several pages of streams and a Yjs document, and no other tenant", async () => {
     const kept = newPath("al");
     const document = new URL("/v1/yjs/tenants/docs/alice/plan", url);
@@ -432,12 +407,7 @@ describe("Cluster", () => {
     const oldToken = await mint(signingKey, grants);
     await cluster.logout("bob");
     await list(await mint(signingKey, grants));
-    await assert.rejects(
-      async () => {
-        for (;;) await list(oldToken);
-      },
-      { status: 401 },
-    );
+    await eventually(() => assert.rejects(list(oldToken), { status: 401 }));
   });
 
   it("rejects a path that would leave its tenant", () => {

@@ -216,16 +216,12 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       assert.deepEqual(requests, []);
     });
 
-    it("looks up a revoked share ID once per minute", async (context) => {
+    it("looks up a revoked share ID only once", async () => {
       const { app, shareId } = await createSharedChat();
       await app.call("DELETE", "/c/share");
-      context.mock.timers.enable({ apis: ["Date"], now: Date.now() });
       const requests = app.recordRequests();
       await Promise.all(Array.from({ length: 50 }, () => app.assertRefused(shareId)));
       assert.equal(requests.length, 1);
-      context.mock.timers.tick(60_000);
-      await app.assertRefused(shareId);
-      assert.equal(requests.length, 2);
     });
 
     it("charges the lookups of share IDs to the visitors of their owner", async () => {

@@ -5,6 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { syncChatList } from "durable-streams-cluster/ai-sdk";
 import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
 import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
+import { eventually } from "./eventually.mjs";
 
 const [url, signingKey] = process.argv.slice(2);
 const cluster = new Cluster({ url, signingKey });
@@ -75,7 +76,6 @@ class Application {
   /** Follow the chat list, and return a function that waits until it has the expected titles and states. */
   followList(context) {
     let shown;
-    let changed = createGate();
     const fetch = async (path, { signal }) => {
       const response = await this.call("GET", path.replace("/api/chat", ""), { signal });
       // The next poll would find a change that this one has missed.
@@ -83,13 +83,11 @@ class Application {
       return response;
     };
     function onChange(chats) {
-      shown = JSON.stringify(chats.map(({ title, isGenerating }) => [title, isGenerating]));
-      changed.open();
-      changed = createGate();
+      shown = chats.map(({ title, isGenerating }) => [title, isGenerating]);
     }
     context.after(syncChatList(onChange, { fetch }));
     return async (...expected) => {
-      while (shown !== JSON.stringify(expected)) await changed.opened;
+      await eventually(() => assert.deepEqual(shown, expected));
       assert.deepEqual(this.errors, []);
     };
   }
@@ -234,7 +232,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     // This stream expires after the chat would have.
     const clock = `clocks/${app.user}`;
     await cluster.request("PUT", clock, { headers: { "Stream-TTL": "12" } });
-    while (await cluster.request("HEAD", clock).catch(() => false)) await sleep(100);
+    await eventually(() => assert.rejects(cluster.request("HEAD", clock), { status: 404 }));
     gate.open();
     await response.text();
     assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", "Hello"]);

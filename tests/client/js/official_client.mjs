@@ -1,9 +1,9 @@
 // Usage: node official_client.mjs BASE_URL multiplexed|plain [READ_ROOT]
 // Reads through the module with the official client, and checks which kind of live requests reach the server.
 import assert from "node:assert/strict";
-import { setTimeout as sleep } from "node:timers/promises";
 import { DurableStream } from "@durable-streams/client";
 import { connect } from "durable-streams-cluster";
+import { eventually } from "./eventually.mjs";
 
 const [base, expectedKind, readRoot = `${base}/v1/stream/`] = process.argv.slice(2);
 const liveMethods = new Set();
@@ -14,10 +14,6 @@ const connection = connect({
     return fetch(url, init);
   },
 });
-
-async function until(predicate) {
-  while (!predicate()) await sleep(5);
-}
 
 async function create(path, contentType) {
   return DurableStream.create({ url: `${base}/v1/stream/${path}`, contentType, fetch: connection.fetch });
@@ -39,7 +35,7 @@ async function checkBytes(live, contentType, chunks) {
   for (const chunk of chunks) {
     await stream.append(chunk);
     sent = Buffer.concat([sent, Buffer.from(chunk)]);
-    await until(() => received.length >= sent.length);
+    await eventually(() => assert.ok(received.length >= sent.length));
   }
   await stream.close();
   await response.closed;
@@ -60,7 +56,7 @@ async function checkPauseAndDeletion(live) {
     if (number === 3) setHidden(true);
     await stream.append(JSON.stringify(number));
     if (number === 3) setHidden(false);
-    await until(() => messages.length >= number);
+    await eventually(() => assert.ok(messages.length >= number));
   }
   assert.deepEqual(messages, [1, 2, 3, 4]);
   await stream.delete();

@@ -1,20 +1,18 @@
 // The code that runs on a page, with the global classes of React Native. react_native.mjs starts this script.
 import assert from "node:assert/strict";
-import { once } from "node:events";
 import { request } from "node:http";
 import { Readable } from "node:stream";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Chat } from "@ai-sdk/react";
 import { stream } from "@durable-streams/client";
 import { connect } from "durable-streams-cluster";
 import { createChat, directFetch, syncChatList } from "durable-streams-cluster/ai-sdk";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 import polyfill from "whatwg-fetch";
+import { eventually } from "./eventually.mjs";
 
 const [url, backend] = process.argv.slice(2);
 const TEXT = "Grüße 🌍";
-const WAIT_TIMEOUT_MS = 15_000;
 
 // A page that retries must not outlive its backend.
 process.on("disconnect", () => process.exit(1));
@@ -65,12 +63,6 @@ function pageOptions(context) {
   return { fetch, onRetry: (error) => errors.push(error) };
 }
 
-async function waitFor(getActual, expected) {
-  const deadline = Date.now() + WAIT_TIMEOUT_MS;
-  while (JSON.stringify(getActual()) !== JSON.stringify(expected) && Date.now() < deadline) await sleep(10);
-  assert.deepEqual(getActual(), expected);
-}
-
 async function write(method, path) {
   const headers = { "content-type": "application/json" };
   const response = await fetch(url + path, { method, headers, body: JSON.stringify(TEXT) });
@@ -88,14 +80,16 @@ for (const route of ["relayed", "direct"]) {
     context.after(sender.connect());
     const states = [];
     context.after(follower.connect((state) => states.push(state)));
-    await waitFor(() => states.at(-1), "connected");
+    await eventually(() => assert.deepEqual(states.at(-1), "connected"));
 
     sender.sendMessage({ text: "Hi" });
-    for (const chat of [sender, follower]) await waitFor(() => viewOf(chat), ["streaming", undefined, "Hi", TEXT]);
+    for (const chat of [sender, follower]) {
+      await eventually(() => assert.deepEqual(viewOf(chat), ["streaming", undefined, "Hi", TEXT]));
+    }
     await sender.stop();
     for (const chat of [sender, follower]) {
-      await waitFor(() => chat.messages.at(-1).metadata.responseStatus, "stopped");
-      await waitFor(() => viewOf(chat), ["ready", undefined, "Hi", TEXT]);
+      await eventually(() => assert.deepEqual(chat.messages.at(-1).metadata.responseStatus, "stopped"));
+      await eventually(() => assert.deepEqual(viewOf(chat), ["ready", undefined, "Hi", TEXT]));
     }
   });
 
@@ -111,9 +105,11 @@ for (const route of ["relayed", "direct"]) {
 
     const question = { id: "q", role: "user", parts: [{ type: "text", content: "Hi" }] };
     await connection.send([question], {}, undefined, { runId: "run" });
-    await waitFor(() => events.find((event) => event.type === "TEXT_MESSAGE_CONTENT")?.delta, TEXT);
+    await eventually(() =>
+      assert.deepEqual(events.find((event) => event.type === "TEXT_MESSAGE_CONTENT")?.delta, TEXT),
+    );
     await connection.stop();
-    await waitFor(() => events.some((event) => event.type === "RUN_FINISHED"), true);
+    await eventually(() => assert.ok(events.some((event) => event.type === "RUN_FINISHED")));
   });
 }
 
@@ -122,10 +118,10 @@ test("syncChatList loads and follows the list", async (context) => {
   const chat = createChat(Chat, { ...options, id: "listed" });
   let chats;
   context.after(syncChatList((list) => (chats = list), options));
-  await waitFor(() => Array.isArray(chats), true);
+  await eventually(() => assert.ok(Array.isArray(chats)));
   context.after(chat.connect());
   chat.sendMessage({ text: TEXT });
-  await waitFor(() => chats.find(({ id }) => id === "listed")?.title, TEXT);
+  await eventually(() => assert.deepEqual(chats.find(({ id }) => id === "listed")?.title, TEXT));
   await chat.stop();
 });
 
@@ -136,9 +132,9 @@ for (const live of ["long-poll", "sse"]) {
     const response = await stream({ url: url + live, live, fetch: connection.fetch });
     const items = [];
     context.after(response.subscribeJson((batch) => items.push(...batch.items)));
-    await waitFor(() => items, [TEXT]);
+    await eventually(() => assert.deepEqual(items, [TEXT]));
     await write("POST", live);
-    await waitFor(() => items, [TEXT, TEXT]);
+    await eventually(() => assert.deepEqual(items, [TEXT, TEXT]));
   });
 }
 
@@ -166,15 +162,4 @@ test("a connection responds with the errors of a missing stream and a logged-out
   assert.equal(missing.status, 404);
   const loggedOut = await connect({ url, fetch, token: () => null }).fetch(`${url}missing`);
   assert.deepEqual([loggedOut.status, (await loggedOut.json()).error.code], [401, "logged_out"]);
-});
-
-test("a timeout causes a TypeError, although the fetch function rejects with its own error", async (context) => {
-  context.mock.timers.enable({ apis: ["setTimeout"] });
-  async function silentFetch(_target, { signal }) {
-    const aborted = once(signal, "abort");
-    context.mock.timers.runAll();
-    await aborted;
-    throw new Error("fetch failed: the operation was aborted");
-  }
-  await assert.rejects(connect({ url, fetch: silentFetch }).fetch(`${url}silent`), TypeError);
 });

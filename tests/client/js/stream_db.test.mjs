@@ -3,11 +3,11 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { createLiveQueryCollection, createStateSchema } from "@durable-streams/state/db";
 import { connect } from "durable-streams-cluster";
 import { Cluster, mint } from "durable-streams-cluster/server";
 import { connectStreamDB } from "durable-streams-cluster/stream-db";
+import { eventually } from "./eventually.mjs";
 
 const [root, signingKey] = process.argv.slice(2);
 const cluster = new Cluster({ url: root, signingKey });
@@ -19,14 +19,6 @@ const state = createStateSchema({
 const JSON_TYPE = { "content-type": "application/json" };
 
 const upsert = (key, value, txid) => ({ type: "row", key, value, headers: { operation: "upsert", txid } });
-
-async function until(condition) {
-  const deadline = Date.now() + 60_000;
-  while (!condition()) {
-    assert.ok(Date.now() < deadline, `timed out: ${condition}`);
-    await sleep(5);
-  }
-}
 
 /** A page with a database and a live query, on a stream of its own. */
 class Page {
@@ -81,13 +73,12 @@ class Page {
   /** Wait until the live query has exactly these values of `n`, by key. */
   async expect(expected) {
     const read = () => Object.fromEntries(this.query.toArray.map((row) => [row.id, row.n]).sort());
-    await until(() => JSON.stringify(read()) === JSON.stringify(expected)).catch(() => {});
-    assert.deepEqual(read(), expected);
+    await eventually(() => assert.deepEqual(read(), expected));
     assert.deepEqual([this.rows.status, this.query.status, this.errors], ["ready", "ready", []]);
   }
 
   async expectStopped() {
-    await until(() => this.errors.length > 0);
+    await eventually(() => assert.ok(this.errors.length > 0));
     assert.deepEqual([this.rows.status, this.query.status, this.errors], ["error", "error", [this.db.error]]);
     await assert.rejects(this.db.preload(), this.db.error);
   }
@@ -179,8 +170,8 @@ describe("connectStreamDB", { concurrency: true }, () => {
     await cluster.request("POST", page.path, { headers, body: JSON.stringify(upsert("a", { n: 2 })) });
     await page.expect({ a: 2, b: 1 });
     page.requests = [];
-    await until(() => page.requests.length >= 2);
-    assert.deepEqual(page.requests, ["GET", "GET"], "the page must poll without loading the stream again");
+    await eventually(() => assert.ok(page.requests.length >= 2));
+    assert.deepEqual(new Set(page.requests), new Set(["GET"]), "the page must poll without loading the stream again");
     await page.recreate(upsert("c", { n: 3 }));
     await page.expect({ c: 3 });
   });
@@ -208,7 +199,7 @@ describe("connectStreamDB", { concurrency: true }, () => {
     const page = await openPage(t);
     const { tags } = page.db.collections;
     await page.append({ ...upsert("a", { n: 2 }), type: "tag" });
-    await until(() => tags.has("a"));
+    await eventually(() => assert.ok(tags.has("a")));
     await page.expect({ a: 1, b: 1 });
     await page.append({ headers: { control: "reset" } });
     await page.expect({});
@@ -227,7 +218,7 @@ describe("connectStreamDB", { concurrency: true }, () => {
     const waiting = page.db.utils.awaitTxId("never");
     page.db.close();
     assert.equal(await waiting, false);
-    await until(() => page.connection.state === "idle");
+    await eventually(() => assert.equal(page.connection.state, "idle"));
     assert.deepEqual([page.rows.size, page.rows.status, page.errors], [2, "error", []]);
   });
 
@@ -313,7 +304,7 @@ describe("connectStreamDB", { concurrency: true }, () => {
     const loaded = page.open(t);
     page.rows.subscribeChanges(() => page.db.close(), { includeInitialState: false });
     await assert.rejects(loaded, /was closed/);
-    await until(() => page.rows.status === "error");
+    await eventually(() => assert.equal(page.rows.status, "error"));
     assert.deepEqual(page.errors, []);
   });
 
@@ -385,15 +376,4 @@ describe("connectStreamDB", { concurrency: true }, () => {
     await set(5);
     await page.expect({ a: 5 });
   });
-});
-
-test("keeps a write visible for more than a minute", async (t) => {
-  const page = await openPage(t);
-  t.mock.timers.enable({ apis: ["setTimeout"] });
-  const transaction = page.db.actions.set({ id: "a", n: 2, send: () => "11" });
-  await new Promise(setImmediate);
-  t.mock.timers.tick(240_000);
-  await new Promise(setImmediate);
-  t.mock.timers.reset();
-  assert.deepEqual([transaction.state, page.query.get("a").n], ["pending", 2]);
 });

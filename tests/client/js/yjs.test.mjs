@@ -9,6 +9,7 @@ import { mint } from "durable-streams-cluster/server";
 import { connectYjs } from "durable-streams-cluster/yjs";
 import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
+import { eventually } from "./eventually.mjs";
 import { createRandom, describe, editRandomly } from "./yjs_edits.mjs";
 
 const [origin, key, expiredToken, maxAppendMib, firstSeed, seedCount] = process.argv.slice(2);
@@ -68,7 +69,7 @@ class Page {
   }
 
   reaches(state) {
-    return until(() => this.session.state === state);
+    return eventually(() => assert.equal(this.session.state, state));
   }
 
   async #send(url, init) {
@@ -106,15 +107,6 @@ async function open(name, options) {
   return page;
 }
 
-/** Poll a condition. The deadline only guards against hangs. */
-async function until(condition) {
-  const deadline = Date.now() + 60_000;
-  while (!condition()) {
-    assert.ok(Date.now() < deadline, `timed out: ${condition}`);
-    await sleep(5);
-  }
-}
-
 async function administer(method, name) {
   const headers = { authorization: `Bearer ${adminToken}` };
   return (await plainFetch(`${origin}/v1/yjs/test/docs/${name}`, { method, headers })).status;
@@ -149,23 +141,21 @@ function watchTimers(context) {
 function openWithAwareness(name, state) {
   const doc = new Y.Doc();
   const awareness = new Awareness(doc);
+  // The periodic renewal and expiry of the states would make up for a missing announcement.
+  assert.ok(awareness._checkInterval);
+  clearInterval(awareness._checkInterval);
   awareness.setLocalState(state);
   return open(name, { doc, awareness });
 }
 
-/**
- * Close all pages, and wait until their reads have ended, which can take 5 seconds.
- *
- * A read must not end during a later test that mocks the timers. The mock cannot clear the connection's real interval
- * timer, so the process would never exit.
- */
+/** Close all pages, and wait until their reads have ended, which can take 5 seconds. */
 async function closePages() {
   const closing = pages.splice(0);
   for (const page of closing) {
     await page.session.close().catch(() => {});
     page.doc.destroy();
   }
-  await until(() => closing.every((page) => ["idle", "logged-out"].includes(page.connection.state)));
+  await eventually(() => assert.ok(closing.every((page) => ["idle", "logged-out"].includes(page.connection.state))));
 }
 
 afterEach(closePages);
@@ -192,12 +182,12 @@ test("sends the edits from before the first connection and from an outage", asyn
   page.network = "up";
   await page.reaches("synced");
   const reader = await open("offline");
-  await until(() => page.connection.state === "connected");
+  await eventually(() => assert.equal(page.connection.state, "connected"));
   page.goOffline();
   await page.reaches("reconnecting");
   page.text.insert(1, "b");
   page.network = "up";
-  await until(() => `${reader.text}` === "ab");
+  await eventually(() => assert.equal(`${reader.text}`, "ab"));
   await page.reaches("synced");
 });
 
@@ -212,7 +202,7 @@ test("sends only what the server lacks from a stored copy", async () => {
   doc.getText("text").delete(0, 1);
   const page = await open("copy", { doc });
   assert.ok(page.writes.length === 1 && page.writes[0].bytes < 30);
-  await until(() => author.text.length === 98_999);
+  await eventually(() => assert.equal(author.text.length, 98_999));
 });
 
 test("uploads and loads a document that exceeds the size of a request, as one change", async () => {
@@ -222,7 +212,7 @@ test("uploads and loads a document that exceeds the size of a request, as one ch
   const doc = new Y.Doc();
   for (let index = 0; index < OVERSIZED_MIB; index++) doc.getArray("list").push([String(index % 10).repeat(MIB)]);
   await open("large", { doc });
-  await until(() => lengths.length > 0);
+  await eventually(() => assert.ok(lengths.length > 0));
   assert.deepEqual(lengths, [OVERSIZED_MIB]);
   assert.deepEqual(describe((await open("large")).doc), describe(doc));
 });
@@ -360,7 +350,7 @@ test("stops after a forbidden write", async () => {
   const page = await open("forbidden", { grant: { read: "yjs/test/" } });
   page.text.insert(0, "a");
   await assert.rejects(page.session.whenSynced(), { status: 403, message: /readOnly/ });
-  await until(() => page.connection.state === "idle");
+  await eventually(() => assert.equal(page.connection.state, "idle"));
   assert.equal(page.states.at(-1), "failed");
 });
 
@@ -379,7 +369,7 @@ test("a read-only session follows the document and writes nothing", async () => 
   const viewer = await open("viewer", { grant: { read: "yjs/test/" }, readOnly: true });
   viewer.doc.getMap("map").set("local", 1);
   author.text.insert(0, "a");
-  await until(() => `${viewer.text}` === "a");
+  await eventually(() => assert.equal(`${viewer.text}`, "a"));
   assert.deepEqual(viewer.writes, []);
 });
 
@@ -396,7 +386,7 @@ test("applies remote updates with the session as their origin, and does not send
   const origins = [];
   reader.doc.on("update", (_update, source) => origins.push(source));
   author.text.insert(0, "a");
-  await until(() => `${reader.text}` === "a");
+  await eventually(() => assert.equal(`${reader.text}`, "a"));
   await reader.session.whenSynced();
   assert.equal(origins[0], reader.session);
   assert.deepEqual(reader.writes, []);
@@ -459,7 +449,7 @@ test("continues after a rejected awareness update", async (context) => {
     return method === "POST" && url.includes("awareness=") ? new Response(null, { status: 403 }) : undefined;
   };
   page.session.awareness.setLocalState({ name: "Bob" });
-  await until(() => logged.mock.calls.some((call) => call.arguments[0].status === 403));
+  await eventually(() => assert.ok(logged.mock.calls.some((call) => call.arguments[0].status === 403)));
   page.text.insert(0, "a");
   await page.session.whenSynced();
 });
@@ -490,7 +480,7 @@ test("does not take the response of a captive portal for an acknowledgement", as
 test("repeats a write that hangs, on the next server", async (context) => {
   const expireTimer = watchTimers(context);
   const page = new Page("hang", { url: ["http://dead.invalid", origin] });
-  await until(() => page.requestCount > 0);
+  await eventually(() => assert.ok(page.requestCount > 0));
   expireTimer(10_000);
   page.text.insert(0, "a");
   await page.session.whenSynced();
@@ -499,33 +489,31 @@ test("repeats a write that hangs, on the next server", async (context) => {
 
 test("repeats a write that hangs once the live read has recovered", async () => {
   const page = await open("recovery");
-  await until(() => page.connection.state === "connected");
+  await eventually(() => assert.equal(page.connection.state, "connected"));
   page.network = "dead";
   const { requestCount } = page;
-  // The timeout for this size exceeds the deadline of `until`.
+  // The timeout for this size exceeds the timeout of `eventually`.
   page.text.insert(0, "a".repeat(3 * MIB));
-  await until(() => page.requestCount > requestCount);
+  await eventually(() => assert.ok(page.requestCount > requestCount));
   page.network = "up";
   page.breakResponses();
   await page.reaches("synced");
 });
 
-test("shows who is present on arrival, after an outage and after a departure", async (context) => {
-  // The periodic renewal and expiry of the states would make up for a missing announcement.
-  context.mock.timers.enable({ apis: ["setInterval"] });
+test("shows who is present on arrival, after an outage and after a departure", async () => {
   const sees = (page, other) => page.session.awareness.getStates().has(other.doc.clientID);
   const ann = await openWithAwareness("awareness", { name: "Ann" });
   const bob = await openWithAwareness("awareness", { name: "Bob" });
-  await until(() => sees(ann, bob) && sees(bob, ann));
+  await eventually(() => assert.ok(sees(ann, bob) && sees(bob, ann)));
 
   ann.goOffline();
   await ann.reaches("reconnecting");
   bob.session.awareness.states.delete(ann.doc.clientID); // As after 30 seconds of silence.
   ann.network = "up";
-  await until(() => sees(bob, ann));
+  await eventually(() => assert.ok(sees(bob, ann)));
 
   await ann.session.close();
-  await until(() => !sees(bob, ann));
+  await eventually(() => assert.ok(!sees(bob, ann)));
   assert.deepEqual(ann.session.awareness.getLocalState(), { name: "Ann" });
 });
 
@@ -535,7 +523,7 @@ test("an observer's exception loses no update", async (context) => {
   const reader = await open("observer");
   reader.text.observe(() => assert.fail("a bug in the application"));
   for (const letter of "abc") author.text.insert(author.text.length, letter);
-  await until(() => `${reader.text}` === "abc");
+  await eventually(() => assert.equal(`${reader.text}`, "abc"));
   assert.equal(logged.mock.callCount(), 3);
 });
 
@@ -555,7 +543,7 @@ test("close stores the last edit, or rejects", async (context) => {
 });
 
 test("leaves other requests alone, and restores the global fetch", async () => {
-  await until(() => globalThis.fetch === plainFetch);
+  await eventually(() => assert.equal(globalThis.fetch, plainFetch));
   const author = await open("global");
   const reader = await open("global");
   assert.equal((await fetch(`${origin}/v1/yjs/test/docs/global`)).status, 401);
@@ -563,10 +551,10 @@ test("leaves other requests alone, and restores the global fetch", async () => {
   globalThis.fetch = plainFetch; // An application replaces the function, and does not call the previous one.
   for (const expected of ["a", "aa", "aaa"]) {
     author.text.insert(0, "a");
-    await until(() => `${reader.text}` === expected);
+    await eventually(() => assert.equal(`${reader.text}`, expected));
   }
   await closePages();
-  await until(() => globalThis.fetch === plainFetch);
+  await eventually(() => assert.equal(globalThis.fetch, plainFetch));
 });
 
 test("rejects invalid options", () => {
@@ -610,7 +598,9 @@ for (let seed = Number(firstSeed); seed < Number(firstSeed) + Number(seedCount);
       } else {
         // Whatever a session reports as synced is on the server.
         const edits = page.session.state === "synced" ? page.doc.getArray("edits").toArray() : [];
-        await until(() => edits.every((edit) => watcher.doc.getArray("edits").toArray().includes(edit)));
+        await eventually(() =>
+          assert.ok(edits.every((edit) => watcher.doc.getArray("edits").toArray().includes(edit))),
+        );
       }
       await sleep(random(5)); // Vary the interleaving with the requests.
     }
@@ -618,7 +608,7 @@ for (let seed = Number(firstSeed); seed < Number(firstSeed) + Number(seedCount);
     for (const page of editors) page.network = "up";
     const isComplete = ({ doc, session }) => session.state === "synced" && doc.getArray("edits").length === editCount;
     const hasConverged = ({ doc }) => Y.equalSnapshots(Y.snapshot(doc), Y.snapshot(watcher.doc));
-    await until(() => editors.every((page) => isComplete(page) && hasConverged(page)));
+    await eventually(() => assert.ok(editors.every((page) => isComplete(page) && hasConverged(page))));
     const newcomer = await open(name);
     for (const page of editors) assert.deepEqual(describe(page.doc), describe(newcomer.doc));
   });

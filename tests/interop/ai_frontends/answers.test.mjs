@@ -6,7 +6,8 @@ import { test } from "node:test";
 import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 import { ChatClient } from "tanstack-1";
-import { API, Application, eventually, question, textOf, url, waitForApproval, waitForText } from "./application.mjs";
+import { API, Application, question, textOf, url, waitForApproval, waitForText } from "./application.mjs";
+import { eventually } from "./eventually.mjs";
 import { generate } from "./model.mjs";
 
 const cluster = new Cluster({ url });

@@ -1,11 +1,11 @@
 // `createChatHandler` and its pages in one process. The first argument of the process is the cluster's URL.
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Cluster } from "durable-streams-cluster/server";
 import { createChatHandler } from "durable-streams-cluster/server/tanstack";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 import { ChatClient } from "tanstack-1";
+import { eventually } from "./eventually.mjs";
 import { CLIENT_TOOLS, generate } from "./model.mjs";
 
 export const [url] = process.argv.slice(2);
@@ -15,16 +15,6 @@ const partsOf = (messages) => messages.flatMap(({ parts }) => parts);
 export const textOf = (messages) => partsOf(messages).flatMap((part) => (part.type === "text" ? part.content : []));
 export const callStatesOf = (messages) =>
   partsOf(messages).flatMap((part) => (part.type === "tool-call" ? part.state : []));
-
-export async function eventually(check) {
-  for (const deadline = Date.now() + 20_000; ; await sleep(25)) {
-    try {
-      return await check();
-    } catch (error) {
-      if (Date.now() > deadline) throw error;
-    }
-  }
-}
 
 /** A handler with one user and one chat. */
 export class Application {
@@ -43,6 +33,7 @@ export class Application {
       generate,
       clientTools: CLIENT_TOOLS,
       shareSecret: "s".repeat(32),
+      leaseSeconds: 60, // A stall of the machine must not fail an answer.
       onError: (error) => this.errors.push(error),
       ...options,
     });

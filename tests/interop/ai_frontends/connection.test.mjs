@@ -3,7 +3,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
-import { Application, callStatesOf, eventually, textOf, url, waitForText } from "./application.mjs";
+import { Application, callStatesOf, textOf, url, waitForText } from "./application.mjs";
+import { eventually } from "./eventually.mjs";
 
 const FAILURE = "The answer was interrupted.";
 

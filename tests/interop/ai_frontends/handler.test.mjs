@@ -5,17 +5,8 @@ import { once } from "node:events";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
 import { chatConnection, syncChatList } from "durable-streams-cluster/tanstack";
-import {
-  API,
-  Application,
-  callStatesOf,
-  eventually,
-  question,
-  textOf,
-  url,
-  waitForApproval,
-  waitForText,
-} from "./application.mjs";
+import { API, Application, callStatesOf, question, textOf, url, waitForApproval, waitForText } from "./application.mjs";
+import { eventually } from "./eventually.mjs";
 import { generate, PROVIDER_ERROR } from "./model.mjs";
 
 for (const approver of ["sender", "other tab", "new page"]) {
@@ -107,6 +98,7 @@ test("a crash ends the answer with an error, and the list shows the title and th
   const app = new Application(t, { cluster: new Cluster({ url, fetch: fetchUnlessDead }), leaseSeconds: 3 });
   const page = await app.open();
   const sent = page.sendMessage("text-hangs");
+  await eventually(() => assert.deepEqual(textOf(page.getMessages()), ["text-hangs", "An "]));
   await eventually(async () => assert.equal((await app.list())[0].isGenerating, true));
   isDead = true;
   await sent;
@@ -290,7 +282,9 @@ test("a request is stored once if the reply to its append is lost", async (t) =>
   let isLost = false;
   async function loseFirstAppend(target, init) {
     const response = await fetch(target, init);
-    if (isLost || init.method !== "POST") return response;
+    // The watch of the chats is also a POST request.
+    const isAppend = init.method === "POST" && !String(target).includes("live=");
+    if (isLost || !isAppend) return response;
     isLost = true;
     throw new Error("connection reset");
   }
@@ -298,6 +292,7 @@ test("a request is stored once if the reply to its append is lost", async (t) =>
   const page = await app.open();
   await page.sendMessage("text");
   await waitForText([page, await app.open()], ["text", "An answer"]);
+  assert.ok(isLost);
 });
 
 test("a page drops a question that was removed after the reply to its request was lost", async (t) => {

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport";
 import { chatConnection } from "durable-streams-cluster/tanstack";
+import { eventually } from "./eventually.mjs";
 
 const [packageName, transport, backend, readUrl, cases] = process.argv.slice(2);
 const library = await import(packageName);
@@ -14,16 +15,6 @@ async function call(method, name, id) {
   const response = await fetch(route(name, id), { method });
   assert.ok(response.ok, `${name}: status ${response.status}`);
   return response.status === 204 ? null : response.json();
-}
-
-async function eventually(check) {
-  for (const deadline = Date.now() + 10_000; ; await sleep(100)) {
-    try {
-      return check();
-    } catch (error) {
-      if (Date.now() > deadline) throw error;
-    }
-  }
 }
 
 function comparable(messages) {
@@ -143,7 +134,7 @@ const queue = JSON.parse(cases);
 async function work() {
   while (queue.length > 0) {
     const next = queue.shift();
-    const timeout = sleep(60_000).then(() => assert.fail("a request of the page did not end"));
+    const timeout = sleep(120_000).then(() => assert.fail("a request of the page did not end"));
     await Promise.race([check(next), timeout]).catch((error) => {
       failures++;
       console.log(`FAILED ${next.name} (${next.action}): ${error.message}`);

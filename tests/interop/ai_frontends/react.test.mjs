@@ -5,7 +5,8 @@ import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
 import { createElement, Fragment, StrictMode, useEffect } from "react";
 import { create } from "react-test-renderer";
-import { API, Application, eventually, textOf, url } from "./application.mjs";
+import { API, Application, textOf, url } from "./application.mjs";
+import { eventually } from "./eventually.mjs";
 import { useStoredChat } from "./hook.mjs";
 
 /** Start a backend at the relative URL that the hook uses. */

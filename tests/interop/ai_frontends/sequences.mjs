@@ -8,6 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 import { ChatClient } from "tanstack-1";
+import { eventually } from "./eventually.mjs";
 
 const [language, seeds, cluster, ...backends] = process.argv.slice(2);
 /** Only the Python backend has ReadProxy, and serves the official transport. */
@@ -158,20 +159,10 @@ function assertRemovals(before, { prompt, displayed, isPlain }) {
 }
 
 /** Return an error's message, and both values of a failed comparison, because Node.js shortens their difference. */
-function describe({ message, operator, actual, expected }) {
-  if (operator !== "deepStrictEqual") return message;
-  return `${message}\nactual: ${JSON.stringify(actual)}\nexpected: ${JSON.stringify(expected)}`;
-}
-
-async function eventually(check) {
-  for (let delayMs = 20, deadline = Date.now() + 60_000; ; delayMs = Math.min(delayMs * 1.3, 2000)) {
-    try {
-      return await check();
-    } catch (error) {
-      if (Date.now() > deadline) throw error;
-    }
-    await sleep(delayMs);
-  }
+function describe(error) {
+  const { operator, actual, expected } = error.cause ?? error;
+  if (operator !== "deepStrictEqual") return error.message;
+  return `${error.message}\nactual: ${JSON.stringify(actual)}\nexpected: ${JSON.stringify(expected)}`;
 }
 
 /** A chat, and what its users have asked for. The text of each question is unique. */

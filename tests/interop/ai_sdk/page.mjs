@@ -2,8 +2,9 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { createDurableChatTransport } from "@durable-streams/aisdk-transport";
+import { eventually } from "./eventually.mjs";
 import { Network } from "./network.mjs";
-import { callBackend, config, eventually, statusOf, storedMessages, textOf } from "./support.mjs";
+import { callBackend, config, statusOf, storedMessages, textOf } from "./support.mjs";
 import * as v6 from "./v6/frontend.mjs";
 import * as v7 from "./v7/frontend.mjs";
 

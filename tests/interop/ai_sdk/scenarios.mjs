@@ -1,12 +1,11 @@
 // Runs the scenarios of a group concurrently, each with its own chat. `config.only` selects scenarios by name.
 import assert from "node:assert/strict";
-import { mock } from "node:test";
+import { eventually } from "./eventually.mjs";
 import { NETWORK_ERROR } from "./network.mjs";
 import { assertFreshLoadShows, Page, TOOL_OUTPUT } from "./page.mjs";
 import {
   assertStored,
   config,
-  eventually,
   importTexts,
   newChatId,
   question,
@@ -732,21 +731,19 @@ scenario("a request uploads only what has changed", LATEST, async (tabs) => {
 
 // Scenarios that run alone
 
-async function timeOutRequest(tabs) {
+async function failHeldRequest(tabs) {
   const page = await tabs.unnotified();
   const send = page.network.holdRequests("send");
-  mock.timers.enable({ apis: ["setTimeout"] });
   const sent = page.send(question(0));
   await send.reached;
-  mock.timers.tick(61_000);
-  mock.timers.reset();
+  send.fail();
   await sent;
-  assert.match(page.chat.error.message, /silent for 60\d{3} ms/);
+  assert.equal(page.chat.error.message, NETWORK_ERROR);
   page.network.restore();
   await page.chat.regenerate();
   await page.waitForTexts(turns(0));
 }
-scenario("a request without a response fails after a minute", LATEST, timeOutRequest, "virtual time");
+scenario("a request that fails without a response can be retried", LATEST, failHeldRequest, "virtual time");
 
 async function killBackend(tabs) {
   const survivor = config.backends.pop();

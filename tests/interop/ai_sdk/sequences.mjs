@@ -3,12 +3,12 @@
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
+import { eventually } from "./eventually.mjs";
 import { NETWORK_ERROR } from "./network.mjs";
 import { assertAnswers, assertPrompt, isQuestion, versionOf, Witness } from "./oracle.mjs";
 import { assertFreshLoadShows, Page } from "./page.mjs";
 import {
   config,
-  eventually,
   importTexts,
   newChatId,
   question,

@@ -2,7 +2,6 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const WAIT_TIMEOUT_MS = 90_000;
 const TEST_TIMEOUT_MS = 300_000;
 const MAX_FAILURES = 8;
 
@@ -46,18 +45,6 @@ export async function assertStored(id, texts) {
 export async function stopResponse(id, message) {
   const url = `/api/chat/${id}/stop?response_id=${message.metadata.responseId}`;
   assert.equal((await callBackend(url, { method: "POST" })).status, 204);
-}
-
-export async function eventually(check) {
-  const deadline = performance.now() + WAIT_TIMEOUT_MS;
-  for (let attempt = 1; ; attempt++) {
-    try {
-      return await check();
-    } catch (error) {
-      if (performance.now() > deadline) throw error;
-      await sleep(20 * attempt);
-    }
-  }
 }
 
 /**

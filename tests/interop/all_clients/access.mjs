@@ -10,6 +10,7 @@ import { durableStreamConnection, toDurableChatSessionResponse } from "@durable-
 import { YjsProvider } from "@durable-streams/y-durable-streams";
 import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
+import { eventually } from "./eventually.mjs";
 
 const base = process.argv[2];
 const tokens = JSON.parse(process.argv[3]);
@@ -41,14 +42,6 @@ async function check(name, expectedRejections, scenario) {
 
 async function* chunks(...items) {
   yield* items;
-}
-
-/** Resolve as soon as `predicate` holds, which is checked after each event. */
-function until(emitter, event, predicate) {
-  return new Promise((resolve) => {
-    emitter.on(event, () => predicate() && resolve());
-    if (predicate()) resolve();
-  });
 }
 
 async function produce(path, scopes, message) {
@@ -142,14 +135,14 @@ await check("Yjs provider", [], async () => {
   const editor = await openDocument("demo", "plan", "read+append");
   const viewer = await openDocument("demo", "plan", "read", { hasAwareness: true });
   editor.text.insert(0, "the plan");
-  await until(viewer.doc, "update", () => `${viewer.text}` === "the plan");
+  await eventually(() => assert.equal(`${viewer.text}`, "the plan"));
   // The author subscribes to awareness in the background, so the viewer repeats its state as a heartbeat would.
   const isPresent = () => author.awareness.getStates().has(viewer.doc.clientID);
   const heartbeat = setInterval(() => viewer.awareness.setLocalState({ name: "viewer" }), 50);
-  await until(author.awareness, "change", isPresent);
+  await eventually(() => assert.ok(isPresent()));
   clearInterval(heartbeat);
   await viewer.provider.disconnect();
-  await until(author.awareness, "change", () => !isPresent());
+  await eventually(() => assert.ok(!isPresent()));
   await editor.provider.disconnect();
   await author.provider.disconnect();
   assert.deepEqual([...author.errors, ...editor.errors, ...viewer.errors], []);

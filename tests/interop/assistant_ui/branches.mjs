@@ -6,8 +6,9 @@ import { useAISDKRuntime } from "@assistant-ui/react-ai-sdk";
 import { createChat } from "durable-streams-cluster/ai-sdk";
 import { createElement, useEffect } from "react";
 import { create } from "react-test-renderer";
+import { eventually } from "./eventually.mjs";
 import { Network } from "./network.mjs";
-import { eventually, newChatId, question, storedMessages, turns } from "./support.mjs";
+import { newChatId, question, storedMessages, turns } from "./support.mjs";
 
 /** The model's prompt for each request. */
 const prompts = [];

@@ -3,10 +3,10 @@ import assert from "node:assert/strict";
 import { createElement, Fragment, StrictMode, useEffect, useRef } from "react";
 import { create } from "react-test-renderer";
 import { useStoredChat } from "./documented.mjs";
+import { eventually } from "./eventually.mjs";
 import { Network } from "./network.mjs";
 import {
   assertStored,
-  eventually,
   importTexts,
   newChatId,
   question,

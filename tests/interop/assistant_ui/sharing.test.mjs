@@ -2,7 +2,6 @@
 // The first argument of the process is the cluster's URL.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { Chat, useChat } from "@ai-sdk/react";
 import { AssistantRuntimeProvider, useAssistantTool } from "@assistant-ui/react";
 import { useAISDKRuntime } from "@assistant-ui/react-ai-sdk";
@@ -12,6 +11,7 @@ import { Cluster } from "durable-streams-cluster/server";
 import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
 import { createElement, useEffect } from "react";
 import { create } from "react-test-renderer";
+import { eventually } from "./eventually.mjs";
 
 const [url] = process.argv.slice(2);
 const API = "http://backend/api/chat";
@@ -33,16 +33,6 @@ const result = (toolCallId, fields) => ({ type: "tool-output-available", toolCal
 const approvalRequest = (toolCallId) => ({ type: "tool-approval-request", toolCallId, approvalId: toolCallId });
 const callsOf = (messages) => messages.flatMap(({ parts }) => parts).filter(isToolUIPart);
 const summarize = (calls) => calls.map(({ toolCallId, state }) => `${toolCallId} ${state}`);
-
-async function eventually(check) {
-  for (const deadline = Date.now() + 20_000; ; await sleep(10)) {
-    try {
-      return await check();
-    } catch (error) {
-      if (Date.now() > deadline) throw error;
-    }
-  }
-}
 
 /** A page whose tool never returns. */
 class Page {
@@ -86,6 +76,7 @@ class SharedChat {
       cluster: new Cluster({ url }),
       authenticate: () => this.tenant,
       shareSecret: "s".repeat(32),
+      leaseSeconds: 60, // A stall of the machine must not fail an answer.
       clientTools: ["invite"],
       generate: () => this.#answer,
     });

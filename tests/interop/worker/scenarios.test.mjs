@@ -4,8 +4,8 @@ import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import * as server from "durable-streams-cluster/server";
+import { eventually } from "./eventually.mjs";
 
 const [url, signingKey] = process.argv.slice(2);
 const cluster = new server.Cluster({ url, signingKey });
@@ -63,7 +63,7 @@ test("a stream does not expire during a handler call that outlasts its TTL", asy
   await work("expires", async (_, stop) => {
     // This stream expires after the other one would have.
     await cluster.request("PUT", "clock", { headers: { "Stream-TTL": "4" } });
-    while (await cluster.request("HEAD", "clock").catch(() => false)) await sleep(100);
+    await eventually(() => assert.rejects(cluster.request("HEAD", "clock"), { status: 404 }));
     messages = await read("expires/a").catch(String);
     stop.abort();
   });

@@ -11,6 +11,7 @@ import { ChatClient } from "@tanstack/ai-client";
 import { createOpenaiChatCompletions } from "@tanstack/ai-openai";
 import { convertToModelMessages, jsonSchema, readUIMessageStream, streamText } from "ai";
 import * as server from "durable-streams-cluster/server";
+import { eventually } from "./eventually.mjs";
 
 const [url, secret, examplesJson] = process.argv.slice(2);
 const examples = JSON.parse(examplesJson);
@@ -19,11 +20,6 @@ const proxyUrl = new URL("/v1/proxy", url);
 const EMPTY_SCHEMA = { type: "object", properties: {} };
 const AsyncFunction = (async () => {}).constructor;
 const runExample = (code, scope) => new AsyncFunction(...Object.keys(scope), code)(...Object.values(scope));
-const pause = () => new Promise((resolve) => setTimeout(resolve, 20));
-
-async function waitUntilTrue(condition) {
-  while (!(await condition())) await pause();
-}
 
 /**
  * The model. It calls a tool for the question "search", falls silent after one token for "long", and otherwise answers
@@ -55,7 +51,8 @@ process.env.DURABLE_STREAMS_PROXY_SECRET = secret;
 after(() => model.close().closeAllConnections());
 
 const read = async (path) => (await cluster.request("GET", path)).json();
-const waitForChunk = (path, type) => waitUntilTrue(async () => (await read(path)).some((chunk) => chunk.type === type));
+const waitForChunk = (path, type) =>
+  eventually(async () => assert.ok((await read(path)).some((chunk) => chunk.type === type)));
 
 function assertCallsHaveResults(prompt) {
   const callIds = prompt.flatMap((message) => message.tool_calls ?? []).map((call) => call.id);
@@ -161,7 +158,7 @@ describe("the TanStack AI example", () => {
     async function expectChat(...earlier) {
       await Promise.all(answers);
       const expected = [...earlier, `call${calls.length}`];
-      await waitUntilTrue(() => [page, watcher].every((open) => shownBy(open).at(-1) === expected.at(-1)));
+      for (const open of [page, watcher]) await eventually(() => assert.equal(shownBy(open).at(-1), expected.at(-1)));
       for (const open of [page, watcher, await openPage(context, path)]) assert.deepEqual(shownBy(open), expected);
       return expected;
     }
