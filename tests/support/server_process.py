@@ -1,5 +1,6 @@
 """Servers that run as child processes, for black-box tests."""
 
+import asyncio
 import contextlib
 import fcntl
 import functools
@@ -90,6 +91,13 @@ def wait_until(condition: Callable[[], bool], message: str | Callable[[], str]) 
     while not condition():
         assert time.monotonic() < deadline, message if isinstance(message, str) else message()
         time.sleep(0.01)
+
+
+async def wait_until_async(condition: Callable[[], bool]) -> None:
+    """Poll on the event loop until a condition holds. The timeout only guards against hangs."""
+    async with asyncio.timeout(READY_TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110  # There is no event to wait for.
+            await asyncio.sleep(0.01)
 
 
 def resident_mb(pid: int | str = "self") -> float:

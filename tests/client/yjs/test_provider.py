@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -23,8 +23,7 @@ from durable_streams_client.errors import (
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from durable_streams_client.yjs import provider as module
-from tests.support import server_process
-from tests.support.server_process import Server, running, running_server
+from tests.support.server_process import Server, running, running_server, wait_until_async
 
 pytestmark = pytest.mark.integration
 
@@ -64,10 +63,6 @@ class Participant:
 async def read_stored_text(url: str, name: str) -> str:
     async with YjsDocument(url, name) as document:
         return str(get_text(await document.read()))
-
-
-async def wait_until(condition: Callable[[], bool]) -> None:
-    await asyncio.to_thread(server_process.wait_until, condition, "the condition never became true")
 
 
 async def test_providers_converge(url: str) -> None:
@@ -326,7 +321,7 @@ async def test_survives_observer_exception(url: str, caplog: pytest.LogCaptureFi
         await second.provider.wait_synced()
         await first.provider.wait_synced()
         assert str(first.text) == "x"
-        await wait_until(lambda: first.remote_states == [{"user": "other"}])
+        await wait_until_async(lambda: first.remote_states == [{"user": "other"}])
     assert caplog.text.count("observer bug") > 1
 
 
@@ -339,16 +334,16 @@ async def test_awareness_tracks_joins_updates_and_departures(url: str) -> None:
         first.text += "the first change of all"
         await first.provider.wait_synced()
         async with second.provider:
-            await wait_until(
+            await wait_until_async(
                 lambda: first.remote_states == [{"user": "other"}] and second.remote_states == [{"user": "one"}]
             )
             second.awareness.set_local_state_field("cursor", 5)
-            await wait_until(lambda: first.remote_states == [{"user": "other", "cursor": 5}])
+            await wait_until_async(lambda: first.remote_states == [{"user": "other", "cursor": 5}])
             async with httpx.AsyncClient() as client:
                 await client.post(f"{url}/docs/{name}?awareness=default", content=b"\xff")
             second.awareness.set_local_state_field("cursor", 6)
-            await wait_until(lambda: first.remote_states == [{"user": "other", "cursor": 6}])
-        await wait_until(lambda: first.remote_states == [])
+            await wait_until_async(lambda: first.remote_states == [{"user": "other", "cursor": 6}])
+        await wait_until_async(lambda: first.remote_states == [])
         assert second.remote_states == []
         assert second.awareness.get_local_state() == {"user": "other", "cursor": 6}, "kept for reconnecting"
 

@@ -8,7 +8,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,7 @@ from durable_streams_cluster.cli.workers import WorkerPool
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.config.schema import Address
 from tests.support.cluster_process import kill
-from tests.support.server_process import LOOPBACK, free_ports
+from tests.support.server_process import LOOPBACK, free_ports, wait_until_async
 
 TIMEOUT_S = 20.0
 
@@ -67,10 +67,6 @@ class World:
 
     def start_count(self, number: int) -> int:
         return len((self.folder / str(number)).read_text())
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        while not condition():  # noqa: ASYNC110  # polls the state of another process
-            await asyncio.sleep(0.01)
 
 
 def child_pids() -> set[int]:
@@ -184,7 +180,7 @@ async def test_startup_fails_if_one_worker_fails(
 async def test_stop_interrupts_slow_startup(tmp_path: Path) -> None:
     async with open_world(tmp_path, "good", "slow") as world:
         starting = asyncio.ensure_future(world.workers.start(world.stopping))
-        await world.until(lambda: len(world.workers.pids()) == 2)
+        await wait_until_async(lambda: len(world.workers.pids()) == 2)
         world.stopping.set()
         assert len(await starting) <= 1
 
@@ -215,7 +211,7 @@ async def test_restarts_only_the_worker_that_exited(tmp_path: Path, caplog: pyte
         first, second = world.workers.pids()
         for count in range(1, 4):
             os.kill(world.workers.pids()[0], signal.SIGKILL)
-            await world.until(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
+            await wait_until_async(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
         assert world.workers.pids()[1] == second
         assert world.workers.pids()[0] != first
         assert (world.start_count(0), world.start_count(1)) == (4, 1)
@@ -230,7 +226,7 @@ async def test_restarts_workers_that_exit_together(tmp_path: Path) -> None:
         before = set(world.workers.pids())
         for pid in before:
             os.kill(pid, signal.SIGKILL)
-        await world.until(lambda: len(set(world.workers.pids()) - before) == 2)
+        await wait_until_async(lambda: len(set(world.workers.pids()) - before) == 2)
 
 
 async def test_restarts_ready_worker_while_another_is_starting(
@@ -238,7 +234,7 @@ async def test_restarts_ready_worker_while_another_is_starting(
 ) -> None:
     async with open_world(tmp_path, "crash", "slow") as world:
         starting = asyncio.ensure_future(world.workers.start(world.stopping))
-        await world.until(lambda: len(logged_fields(caplog, "worker exited; restarting")) > 1)
+        await wait_until_async(lambda: len(logged_fields(caplog, "worker exited; restarting")) > 1)
         world.stopping.set()
         await starting
 
@@ -254,13 +250,13 @@ async def test_retries_failed_restart(tmp_path: Path) -> None:
         first, second = world.workers.pids()
         world.set_behavior(0, "1")
         os.kill(first, signal.SIGKILL)
-        await world.until(lambda: world.start_count(0) > 3)
+        await wait_until_async(lambda: world.start_count(0) > 3)
         world.program.unlink()
-        await world.until(lambda: world.workers.pids() == [second])
+        await wait_until_async(lambda: world.workers.pids() == [second])
         await asyncio.sleep(0.1)
         world.set_behavior(0, "good")
         world.program.symlink_to(sys.executable)
-        await world.until(lambda: len(world.workers.pids()) == 2)
+        await wait_until_async(lambda: len(world.workers.pids()) == 2)
         assert world.workers.pids()[1] == second
 
 
@@ -284,9 +280,9 @@ async def test_stop_during_restart_leaves_no_process(
             monkeypatch.setattr(module, "RESTART_DELAY_S", TIMEOUT_S)
         os.kill(first, signal.SIGKILL)
         if when == "during restart":
-            await world.until(lambda: world.start_count(0) == 2)
+            await wait_until_async(lambda: world.start_count(0) == 2)
         else:
-            await world.until(lambda: len(world.workers.pids()) == 1)
+            await wait_until_async(lambda: len(world.workers.pids()) == 1)
 
 
 async def test_restarts_only_the_frozen_worker(
@@ -295,6 +291,6 @@ async def test_restarts_only_the_frozen_worker(
     monkeypatch.setattr(supervisor, "HEARTBEAT_INTERVAL_S", 0.05)
     async with open_world(tmp_path, "heartbeat", "heartbeat") as world, supervised(world):
         os.kill(world.workers.pids()[1], signal.SIGSTOP)
-        await world.until(lambda: world.start_count(1) == 2)
+        await wait_until_async(lambda: world.start_count(1) == 2)
         assert world.start_count(0) == 1
         assert logged_fields(caplog, "worker is not responding; killing it") == [{"worker": 1}]

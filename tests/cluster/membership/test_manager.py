@@ -1,7 +1,6 @@
 """Tests for the membership manager: peer validation, change requests and address tracking."""
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
@@ -23,6 +22,7 @@ from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.rpc_codec import TransferLeadership, members_from_wire
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.cluster.membership.harness import N1, N2, N3, N9, STORED_IDENTITY, THREE, MemberFixture, running_member
+from tests.support.server_process import wait_until_async
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
@@ -71,7 +71,7 @@ async def test_accepts_any_instance_of_member_without_instance_id() -> None:
 async def test_leader_applies_change_and_returns_new_membership() -> None:
     async with running_member(N1) as member:
         request_task = asyncio.create_task(member.change(Remove(N3)))
-        await until(lambda: Remove(N3) in member.driver.changes)
+        await wait_until_async(lambda: Remove(N3) in member.driver.changes)
         member.driver.callbacks[-1](Membership(THREE[:2], (3,)))
         response = await request_task
         assert (response.result, response.cluster) == (MemberChangeResponse.DONE, "c-1")
@@ -90,7 +90,7 @@ async def test_leader_applies_change_and_returns_new_membership() -> None:
 async def test_leader_reports_why_change_failed(result: ConfChangeResult, kind: int, expected: str) -> None:
     async with running_member(N1) as member:
         request_task = asyncio.create_task(member.change(Promote(N3)))
-        await until(lambda: Promote(N3) in member.driver.changes)
+        await wait_until_async(lambda: Promote(N3) in member.driver.changes)
         member.driver.callbacks[-1](result)
         response = await request_task
         assert response.result == kind
@@ -104,7 +104,7 @@ async def test_late_result_after_timeout_or_cancellation_is_harmless(monkeypatch
         assert (response.result, "may still be applied" in response.message) == (MemberChangeResponse.UNKNOWN, True)
         monkeypatch.setattr(module, "CHANGE_TIMEOUT_S", 60)
         request_task = asyncio.create_task(member.change(Promote(N2)))
-        await until(lambda: Promote(N2) in member.driver.changes)
+        await wait_until_async(lambda: Promote(N2) in member.driver.changes)
         request_task.cancel()
         await asyncio.wait([request_task])
         for callback in member.driver.callbacks:
@@ -158,7 +158,7 @@ async def test_unjoined_node_answers_rpcs() -> None:
     await member.endpoint.transport.start()
     try:
         waiting = asyncio.create_task(member.endpoint.bootstrap_or_join(dict.fromkeys((N1, N2), "127.0.0.1:1"), ()))
-        await until(lambda: member.endpoint.wait_reason == "waiting for n2 to bootstrap the cluster")
+        await wait_until_async(lambda: member.endpoint.wait_reason == "waiting for n2 to bootstrap the cluster")
         response = await member.change(Remove(N3))
         assert response.result == MemberChangeResponse.NO_LEADER
         assert response.message == "this node has not joined a cluster yet; see its /readyz for the reason"
@@ -175,7 +175,7 @@ async def test_unjoined_node_does_not_quote_other_responses() -> None:
     await member.endpoint.transport.start()
     try:
         waiting = asyncio.create_task(member.endpoint.bootstrap_or_join({}, ["127.0.0.1:1"]))
-        await until(lambda: "upstream reason" in member.endpoint.wait_reason)
+        await wait_until_async(lambda: "upstream reason" in member.endpoint.wait_reason)
         assert "upstream reason" not in (await member.change(Join(Member(N2, 2, "127.0.0.1:1")))).message
         waiting.cancel()
         await asyncio.wait([waiting])
@@ -295,12 +295,6 @@ async def test_starts_no_tasks_after_stop() -> None:
     member.driver.set_membership(*THREE, Member(N9, 9, "127.0.0.1:9"))
     member.endpoint.transport.add_discovered_peer(peer_at(N9, 9, "127.0.0.1:99"))
     assert asyncio.all_tasks() == before
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110  # There is no event to wait for.
-            await asyncio.sleep(0.001)
 
 
 async def test_persists_peer_addresses_after_membership_change() -> None:

@@ -27,7 +27,7 @@ from tests.robustness.chaos.cluster import Cluster, Node
 from tests.robustness.chaos.writers import PREFIX, path_on
 from tests.support.gateway_process import GatewayServer
 from tests.support.seaweedfs import SeaweedFs
-from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server, running, wait_until
+from tests.support.server_process import LOOPBACK, Server, running, wait_until, wait_until_async
 
 pytestmark = pytest.mark.nightly(part="bucket")
 
@@ -134,23 +134,17 @@ async def kill_all(cluster: Cluster, _rng: Random) -> None:
     await cluster.start()
 
 
-async def wait_for(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(READY_TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
-
 async def inject_faults(cluster: Cluster, proxy: FaultyProxy, workload: Workload) -> None:
     """Inject each process fault while the bucket is healthy, and again during a fault of the bucket."""
     rng = Random(SEED)
 
     async def wait_for_progress() -> None:
         goal = workload.completed["append"] + APPENDS_PER_PHASE
-        await wait_for(lambda: workload.completed["append"] >= goal)
+        await wait_until_async(lambda: workload.completed["append"] >= goal)
 
     async def wait_for_effect(fault: Fault) -> None:
         goal = proxy.injected[fault] + FAULTS_PER_PHASE
-        await wait_for(lambda: proxy.injected[fault] >= goal)
+        await wait_until_async(lambda: proxy.injected[fault] >= goal)
 
     process_faults = rng.sample([kill_leader, stop_leader, pause_leader, kill_all], 4)
     for process_fault, bucket_fault in zip(process_faults, get_args(Fault), strict=True):

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -25,7 +24,15 @@ from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_proto.slots import SlotMap
 from tests.support.cluster_process import kill, running_cluster, wait_for_exit
-from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server, clean_environment, running, wait_until
+from tests.support.server_process import (
+    LOOPBACK,
+    READY_TIMEOUT_S,
+    Server,
+    clean_environment,
+    running,
+    wait_until,
+    wait_until_async,
+)
 
 pytestmark = pytest.mark.nightly(part="sharding")
 
@@ -129,12 +136,6 @@ class Backups:
     outage_error: str
 
 
-async def poll(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(READY_TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
-
 @pytest.fixture(scope="module")
 def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
     repository = tmp_path_factory.mktemp("repository")
@@ -147,14 +148,14 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
             await client.subscription("logs").create("log/*", lease_s=2)
             work = [load.consume(), *map(load.append, logs), *map(load.fork, range(FAMILIES))]
             tasks = [group.create_task(each) for each in work]
-            await poll(lambda: len(load.acknowledged.kept_forks) >= FAMILIES and len(load.consumed) > LOGS)
+            await wait_until_async(lambda: len(load.acknowledged.kept_forks) >= FAMILIES and len(load.consumed) > LOGS)
             for target in targets[:BACKUPS]:
                 before.append(load.acknowledged.copy())
                 result = await asyncio.to_thread(back_up, repository, target)
                 assert result.returncode == 0, result.stderr
                 assert f"from {SHARDS} shards" in result.stdout
             counts = load.acknowledged.appends.copy()
-            await poll(lambda: all(load.acknowledged.appends[path] > counts[path] + 1 for path in logs))
+            await wait_until_async(lambda: all(load.acknowledged.appends[path] > counts[path] + 1 for path in logs))
             for task in tasks:
                 task.cancel()
             return load, {path: str((await client.stream(path).head()).offset) for path in logs}
