@@ -1,4 +1,4 @@
-// The polling helper of the JavaScript tests. `npm.workspace` copies this file beside each script.
+// The polling helper of the JavaScript tests. `npm.workspace` copies this file into every workspace.
 
 // A test may replace the global function later.
 const { setTimeout } = globalThis;
