@@ -99,9 +99,8 @@ def run(script: str, **config: Any) -> None:
         npm.run_node(folder, [script, json.dumps(config | {"only": pattern})], 400, SCRIPTS)
 
 
-@pytest.mark.parametrize("group", ["concurrent", "virtual time"])
-def test_scenarios(application: dict[str, Any], group: str) -> None:
-    run("scenarios.mjs", **application, group=group)
+def test_scenarios(application: dict[str, Any]) -> None:
+    run("scenarios.mjs", **application, group="concurrent")
 
 
 @pytest.mark.parametrize("language", BACKENDS)

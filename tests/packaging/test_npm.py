@@ -102,4 +102,4 @@ def test_tarball_has_exactly_the_public_declarations() -> None:
             command, cwd=package, env=npm.environment(), stdout=subprocess.PIPE, text=True, timeout=120, check=False
         ).stdout.splitlines()
         assert {Path(line) for line in lines if line.startswith(f"{package}/")} == published
-        assert [line for line in lines if line.startswith("types/") and "Cannot find module" in line] == []
+        assert [line for line in lines if line.startswith("types/")] == []

@@ -7,6 +7,20 @@ function abortReason(signal) {
 function throwIfAborted(signal) {
   if (signal?.aborted) throw abortReason(signal);
 }
+function sleep(delayMs, signal) {
+  return new Promise((resolve, reject) => {
+    throwIfAborted(signal);
+    const timer = setTimeout(() => {
+      signal?.removeEventListener("abort", abort);
+      resolve();
+    }, delayMs);
+    function abort() {
+      clearTimeout(timer);
+      reject(abortReason(signal));
+    }
+    signal?.addEventListener("abort", abort, { once: true });
+  });
+}
 
 // client/js/connection/errors.js
 var ReadError = class extends Error {
@@ -519,7 +533,7 @@ var JobReader = class {
           error
         );
       }
-      await new Promise((resolve) => setTimeout(resolve, backoffMs(failures)));
+      await sleep(backoffMs(failures), signal);
     }
   }
   /** @param {Response} response */
@@ -790,7 +804,8 @@ async function* followNewest(transport, changes, limit, signal) {
       if (changes.hasEnded) break;
       if (!page) {
         changes.hasMissedChanges = true;
-        await changes.pause(REFRESH_INTERVAL_MS + backoffMs(++failures));
+        await sleep(REFRESH_INTERVAL_MS + backoffMs(++failures), changes.ended).catch(() => {
+        });
         continue;
       }
       failures = 0;
@@ -798,7 +813,8 @@ async function* followNewest(transport, changes, limit, signal) {
       const json = JSON.stringify(page);
       if (json !== previousJson) yield page;
       previousJson = json;
-      await changes.pause(REFRESH_INTERVAL_MS);
+      await sleep(REFRESH_INTERVAL_MS, changes.ended).catch(() => {
+      });
     }
     if (changes.error && !signal?.aborted) throw changes.error;
   } finally {
@@ -857,19 +873,6 @@ var ChangeTracker = class extends PrefixRead {
     this.hasMissedChanges = false;
     this.#highestPath = "";
     return !this.hasEnded;
-  }
-  /**
-   * Wait for a duration, or until the read ends.
-   * @param {number} durationMs
-   */
-  async pause(durationMs) {
-    if (this.hasEnded) return;
-    let timer;
-    await new Promise((resolve) => {
-      timer = setTimeout(resolve, durationMs);
-      this.wake = () => this.hasEnded && resolve(void 0);
-    });
-    clearTimeout(timer);
   }
   /** @param {ReadError} [error] */
   end(error) {

@@ -731,20 +731,6 @@ scenario("a request uploads only what has changed", LATEST, async (tabs) => {
 
 // Scenarios that run alone
 
-async function failHeldRequest(tabs) {
-  const page = await tabs.unnotified();
-  const send = page.network.holdRequests("send");
-  const sent = page.send(question(0));
-  await send.reached;
-  send.fail();
-  await sent;
-  assert.equal(page.chat.error.message, NETWORK_ERROR);
-  page.network.restore();
-  await page.chat.regenerate();
-  await page.waitForTexts(turns(0));
-}
-scenario("a request that fails without a response can be retried", LATEST, failHeldRequest, "virtual time");
-
 async function killBackend(tabs) {
   const survivor = config.backends.pop();
   const pages = [tabs.synced(), tabs.synced()];

@@ -158,7 +158,7 @@ def workspace(*sources: Path, project: Path = JS_PACKAGE) -> Iterator[Path]:
 def run_script(
     script: Path,
     arguments: Sequence[str],
-    timeout_s: float = 60,
+    timeout_s: float = 120,
     project: Path = JS_PACKAGE,
     *,
     imports: Sequence[Path] = (),

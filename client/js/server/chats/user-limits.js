@@ -176,7 +176,7 @@ export class RequestMeter {
     await this.#turn?.take(this.#isLarge ? 3 : 2);
   }
 
-  /** @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} Return when JSON may be parsed. */
+  /** @internal @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} */
   async load(read) {
     const turn = this.#turn;
     if (!turn) return read();
@@ -185,7 +185,7 @@ export class RequestMeter {
     if (this.#lane.largeCount > 0) await this.takeTurn();
     const result = await turn.keepDuring(read());
     this.addMemory(result.body);
-    await this.takeTurn();
+    await this.takeTurn(); // The caller parses the result.
     return result;
   }
 

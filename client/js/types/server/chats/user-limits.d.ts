@@ -69,8 +69,6 @@ export declare class RequestMeter {
     beginWrite(sizeBytes: number): Promise<void>;
     /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
     takeTurn(): Promise<void>;
-    /** @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} Return when JSON may be parsed. */
-    load(read: () => Promise<T>): Promise<T>;
     /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
     addMemory(json: Uint8Array): void;
     /** Stop counting a poll that is about to wait. One change can wake many polls, so it does not count afterwards. */
