@@ -706,8 +706,6 @@ def _unreachable_error(failures: Sequence[str]) -> AdminError:
 def _describe_error(error: Exception) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            return (
-                "does not support this operation; it may be a gateway, an older version or a wrong address"
-            )
+            return "does not support this operation; it may be a gateway, an older version or a wrong address"
         return f"{error.code().name}: {error.details()}"
     return error.strerror or str(error) if isinstance(error, OSError) else str(error)
