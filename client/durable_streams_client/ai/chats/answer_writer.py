@@ -209,7 +209,10 @@ class ResponseWriter:
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            pass  # The application is shutting down, and the response is marked as stopped below.
+            # The application is shutting down, and the response is marked as stopped below. If the event loop has
+            # cancelled the transport's tasks too, no acknowledgement arrives, and the lease ends the response.
+            writing = cast("asyncio.Task[Offset]", asyncio.current_task())
+            asyncio.get_running_loop().call_later(self.lease_duration_s, writing.cancel)
         finally:
             for task in tasks:
                 task.cancel()
