@@ -105,11 +105,9 @@ class ProcessGroup:
                 if data := self._output.read(READ_BYTES):
                     await write(data)
                 await self._wait_for_output()
-        except BaseException:
+            data = await self._read_late_output()
+        finally:
             await self._terminate()
-            raise
-        data = await self._read_late_output()
-        await self._terminate()
         self._request(process_guard.KILL)
         await write(data)
         if isinstance(self._result, Exception):
@@ -158,11 +156,12 @@ class ProcessGroup:
         # The caller's thread may close the pipe during the wait, so the loop watches a descriptor of its own.
         descriptor = os.dup(self._output.fileno())
         loop.add_reader(descriptor, is_readable.set)
+        # In a cancelled task, `asyncio.timeout` raises CancelledError before Python 3.11.3.
+        timer = loop.call_later(POLL_INTERVAL_S, is_readable.set)
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL_S):
-                    await is_readable.wait()
+            await is_readable.wait()
         finally:
+            timer.cancel()
             loop.remove_reader(descriptor)
             os.close(descriptor)
 
@@ -174,10 +173,12 @@ class ProcessGroup:
             self._writer.close()
             while loop.time() < deadline_s:
                 # A shell exits at once, but the pipe stays open until its children have cleaned up.
-                is_output_closed = self._output.read(READ_BYTES) == b""
-                if is_output_closed and not self._is_running():
+                if self._output.read(READ_BYTES) != b"":
+                    await self._wait_for_output()
+                elif self._is_running():
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                else:
                     return
-                await asyncio.sleep(POLL_INTERVAL_S)
 
     def _request(self, request: bytes) -> None:
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.

@@ -109,6 +109,7 @@ def _terminate(command: subprocess.Popen[bytes]) -> None:
     if command.returncode is None:
         groups.add(command.pid)  # The command may have started a group that cannot be listed.
     _signal_groups(groups, signal.SIGTERM)
+    _signal_groups(groups, signal.SIGCONT)  # A stopped process cannot handle the signal.
 
 
 def _kill(command: subprocess.Popen[bytes], reaper: threading.Thread) -> None:

@@ -15,6 +15,8 @@ from durable_streams_client.streams.process_group import ProcessGroup
 
 QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) & wait"]
 """A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
+CLEANS_UP = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
+"""A command whose cleanup after SIGTERM outlasts the shell that has started it."""
 NEW_GROUP = [sys.executable, "-S", "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], process_group=0)"]
 """A wrapper that runs its command in another process group, as GNU ``timeout`` does in a script."""
 DAEMON = ["sh", "-c", '(setsid "$@" 2>/dev/null &) | (head -n 1; sleep 600)', "sh"]
@@ -147,8 +149,21 @@ async def test_daemon_can_clean_up_after_the_command_has_exited(
 ) -> None:
     monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)  # This skips the wait for late output.
-    daemon = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
-    await run(["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *daemon], tmp_path)
+    await run(["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *CLEANS_UP], tmp_path)
+    assert (tmp_path / "terminated").exists()
+
+
+@needs_setsid
+async def test_daemon_can_clean_up_after_cancellation_of_wait_for_late_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cancel(_: ProcessGroup) -> bytes:
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
+    monkeypatch.setattr(ProcessGroup, "_read_late_output", cancel)
+    with pytest.raises(asyncio.CancelledError):
+        await run(["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *CLEANS_UP], tmp_path)
     assert (tmp_path / "terminated").exists()
 
 
@@ -187,10 +202,8 @@ async def test_cancellation_lets_every_group_clean_up(
 ) -> None:
     monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     output: asyncio.Queue[bytes] = asyncio.Queue()
-    # The sleep is the cleanup work, which must outlast the outer shell.
-    inner = ["sh", "-c", "trap 'sleep 0.2; : >terminated; exit' TERM; (echo started; sleep 600) & wait"]
     outer = ["sh", "-c", '"$@"; echo done', "sh"]
-    with ProcessGroup([*outer, *wrapper, *inner], tmp_path, None) as group:
+    with ProcessGroup([*outer, *wrapper, *CLEANS_UP], tmp_path, None) as group:
         task = asyncio.create_task(group.forward_output(output.put))
         await output.get()
         task.cancel()
