@@ -34,14 +34,14 @@ def _sizing_rows(columns: Sequence[str]) -> Iterator[str]:
             yield f"| {LANGUAGES[system]} | {chats:,} | {tokens_per_s} | {' | '.join(cells)} |"
 
 
-CONCLUSION = (
-    "one node sustains {helper/chats} chats, three nodes {helper-cluster/chats} and Redis Streams {redis/chats},",
-    "one node needs {helper/cpu_ratio} times its server CPU time per token, and three nodes {helper-cluster/cpu_ratio}",
+CPU_RATIOS = (
+    "one node needs {helper/cpu_ratio} times its server CPU time per token, and three nodes {helper-cluster/cpu_ratio}"
 )
 PASSAGES = {
-    "README.md": CONCLUSION,
+    "README.md": (CPU_RATIOS,),
     "docs/benchmarks.md": (
-        *CONCLUSION,
+        CPU_RATIOS,
+        "one node sustains {helper/chats} chats, three nodes {helper-cluster/chats} and Redis Streams {redis/chats},",
         "a p99 latency of {python/500/20/p99_ms} ms from Python, and {typescript/500/20/p99_ms} ms from TypeScript",
         "Measured on {date} with `make bench-chart`, on {cores} cores with Python {python} and an fsync of {fsync_ms} ",
         _table_row("Chats sustained with a p99 under 150 ms", BACKEND_SYSTEMS, "chats"),

@@ -40,7 +40,7 @@ def test_reports_only_failed_case_with_its_original_path(suite: Path) -> None:
     with pytest.raises(AssertionError) as failure:
         npm.run_script(suite, [])
     report = str(failure.value)
-    assert f"FAILED subtracts ({suite}:6)" in report
+    assert f"FAILED arithmetic > subtracts ({suite}:6)" in report
     assert "1 !== 0" in report
     for noise in ("adds", "FAILED arithmetic", "node:internal", str(npm.CACHE)):
         assert noise not in report

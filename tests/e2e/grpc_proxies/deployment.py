@@ -57,7 +57,7 @@ class Deployment:
         self._backend.start()
 
     def freeze_backend(self) -> None:
-        """Freeze the backend for good, and start a gateway as the second backend.
+        """Freeze the backend permanently, and start a gateway as the second backend.
 
         The second backend did not run before, so every open call is on the frozen one. Its kernel keeps the
         connections open, and the proxies answer pings, so only an end-to-end check can reveal the fault.
