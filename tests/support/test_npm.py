@@ -42,7 +42,7 @@ def test_reports_only_failed_case_with_its_original_path(suite: Path) -> None:
     report = str(failure.value)
     assert f"FAILED arithmetic > subtracts ({suite}:6)" in report
     assert "1 !== 0" in report
-    for noise in ("adds", "FAILED arithmetic", "node:internal", str(npm.CACHE)):
+    for noise in ("adds", "FAILED arithmetic (", "node:internal", str(npm.CACHE)):
         assert noise not in report
 
 
