@@ -71,15 +71,17 @@ class Tab:
 class Browser:
     """A running browser in which tabs can be opened."""
 
-    def __init__(self, client: aiohttp.ClientSession, address: str) -> None:
+    def __init__(self, client: aiohttp.ClientSession, address: str, sockets: contextlib.AsyncExitStack) -> None:
         self._client = client
+        self._sockets = sockets
         self._address = address
 
     async def open_tab(self, url: str = "about:blank") -> Tab:
         """Open a new tab."""
         async with self._client.put(f"http://{self._address}/json/new?{url}") as response:
             target = json.loads(await response.text())
-        tab = Tab(await self._client.ws_connect(target["webSocketDebuggerUrl"], max_msg_size=0))
+        connecting = self._client.ws_connect(target["webSocketDebuggerUrl"], max_msg_size=0)
+        tab = Tab(await self._sockets.enter_async_context(connecting))
         await tab.call("Emulation.setFocusEmulationEnabled", enabled=True)  # Clients pause in background tabs.
         return tab
 
@@ -96,5 +98,6 @@ async def running_browser(directory: Path, *flags: str) -> AsyncIterator[Browser
             return bool(addresses)
 
         await asyncio.to_thread(wait_until, is_listening, "the browser did not open its DevTools port")
-        async with aiohttp.ClientSession() as client:
-            yield Browser(client, addresses[0])
+        # A WebSocket that is still open when the loop ends causes a ResourceWarning in a later test.
+        async with aiohttp.ClientSession() as client, contextlib.AsyncExitStack() as sockets:
+            yield Browser(client, addresses[0], sockets)
