@@ -1201,8 +1201,8 @@ class Attempt(_blocking.Attempt):
         """Run a command, and write its standard output and standard error to the log. POSIX only.
 
         When the command exits, its background processes may write for two more seconds, and up to 4 MiB. Then, or if
-        the attempt stops, all processes get SIGTERM, and SIGKILL at most two seconds later. What they write meanwhile is
-        discarded. They are killed at once if the call is interrupted or this process dies.
+        the attempt stops, all processes get SIGTERM, and SIGKILL at most two seconds later. What they write meanwhile
+        is discarded. They are killed at once if the call is interrupted or this process dies.
 
         The command runs in a new session. On Linux, the signals reach all of its descendants, including daemons. If
         several jobs share a daemon, start it outside of them. On other systems, the signals reach only the command's
