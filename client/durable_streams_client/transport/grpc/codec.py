@@ -16,8 +16,8 @@ ERROR_TRAILER = "ds-error-bin"
 
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 """Prefixes of gRPC's status details for a call that failed before it was sent."""
-_WEB_RESPONSE = re.compile(r"http2 header with status: (?!408|429)[234]|Data frame with END_STREAM")
-"""gRPC's status details for an ordinary HTTP response, such as a page, a redirect or a refusal."""
+_FINAL_HTTP_STATUS = re.compile(r"http2 header with status: (?!408|429)[234]")
+"""gRPC's status details for an HTTP status that a retry does not change, such as a redirect or a refusal."""
 _WRONG_ADDRESS_HINT = "check that this is a node's --grpc address and its version is recent"
 _UNREACHABLE_CODES = (
     grpc.StatusCode.UNAVAILABLE,
@@ -298,6 +298,15 @@ def was_reset(error: grpc.aio.AioRpcError) -> bool:
     return error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
 
 
+def _is_web_response(error: grpc.aio.AioRpcError) -> bool:
+    """Return whether a call got an ordinary HTTP response that does not report a temporary failure."""
+    details = error.details() or ""
+    if "Data frame with END_STREAM" in details:
+        # These details can also hide a proxy's 502. gRPC passes on the headers only if the status was 200.
+        return bool(error.initial_metadata())
+    return _FINAL_HTTP_STATUS.search(details) is not None
+
+
 def _was_not_sent(error: grpc.aio.AioRpcError) -> bool:
     """Return whether a call certainly never reached a node."""
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(_NOT_CONNECTED)
@@ -334,7 +343,7 @@ def decode_status(
             return DurableStreamError(f"{detail}; {_WRONG_ADDRESS_HINT}")
         case _ if is_write and not _was_not_sent(error):
             return errors.OutcomeUnknownError(f"{detail}; the request may or may not have taken effect")
-        case _ if not has_answered and _WEB_RESPONSE.search(detail):
+        case _ if not has_answered and _is_web_response(error):
             return DurableStreamError(f"{detail}; {_WRONG_ADDRESS_HINT}")
         case _ if code in _UNREACHABLE_CODES or was_reset(error):
             return errors.UnavailableError(f"no node responded; last tried {with_advice(detail)}")

@@ -33,6 +33,7 @@ pytestmark = pytest.mark.loop("virtual")
 
 ACCEPTED = Metadata((HEARTBEATS_KEY, "1"), ("ds-max-reads", "10"), ("ds-max-append-bytes", "100"))
 BATCH = pb.FollowResponseBatch(responses=[pb.FollowResponse(read_id=1, page=pb.Page(next_offset="1"))])
+BODY_ENDED = "Stream removed (Data frame with END_STREAM flag received)"
 LARGE_BYTES = 100 * MIN_TRANSFER_BYTES_PER_S
 """The size of a message that takes 100 seconds on the slowest network."""
 
@@ -138,7 +139,7 @@ async def test_broken_link_is_transient(name: str, code: StatusCode) -> None:
     [
         status(StatusCode.UNIMPLEMENTED),
         status(StatusCode.UNKNOWN, "Received http2 header with status: 302"),
-        status(StatusCode.UNKNOWN, "Stream removed (Data frame with END_STREAM flag received)"),
+        AioRpcError(StatusCode.UNKNOWN, Metadata(("server", "nginx")), Metadata(), BODY_ENDED),
     ],
 )
 async def test_missing_route_is_transient_only_after_an_answer(name: str, no_route: AioRpcError) -> None:
@@ -157,6 +158,10 @@ async def test_missing_route_is_transient_only_after_an_answer(name: str, no_rou
             with pytest.raises(errors.DurableStreamError) as raised:
                 await READS[name](transport)
             assert type(raised.value) is expected
+
+
+async def test_error_page_of_proxy_is_transient_before_the_first_answer() -> None:
+    assert isinstance(Endpoint("a:1").decode_status(status(StatusCode.UNKNOWN, BODY_ENDED)), errors.UnavailableError)
 
 
 async def test_all_shards_know_that_an_address_has_answered() -> None:
