@@ -154,6 +154,29 @@ async def test_daemon_can_clean_up_after_the_command_has_exited(
 
 
 @needs_setsid
+async def test_stopped_daemon_can_clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
+    monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)
+    daemon = ["sh", "-c", "trap ': >terminated; exit' TERM; echo $$; kill -s STOP $$"]
+    script = """
+        pid=$( (setsid "$@" &) | head -n 1)
+        until grep -q stopped /proc/$pid/status; do sleep 0.01; done
+    """
+    await run(["sh", "-c", script, "sh", *daemon], tmp_path)
+    assert (tmp_path / "terminated").exists()
+
+
+async def test_large_output_does_not_block_cleanup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
+    monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)
+    # With one read per poll interval, this output would outlast the grace period.
+    cleanup = "head -c 64000000 /dev/zero >&2; : >terminated; exit"
+    background = ["sh", "-c", f"trap '{cleanup}' TERM; (echo started; sleep 600) & wait"]
+    await run(["sh", "-c", '("$@" &) | head -n 1', "sh", *background], tmp_path)
+    assert (tmp_path / "terminated").exists()
+
+
+@needs_setsid
 async def test_daemon_can_clean_up_after_cancellation_of_wait_for_late_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
