@@ -41,7 +41,7 @@ INTEGRATION = (integration or slow or randomized) and not nightly
 ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 # Runs unit tests. Each target has its own temporary directory, on tmpfs if possible.
 UNIT = root="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")/$@" && mkdir -p "$$root" && \
-	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,120)
+	PYTEST_DEBUG_TEMPROOT="$$root" $(PYTEST) --unit --seeds 1 $(call ABORT_AFTER,300)
 # Two groups of directories that each take about a third of the unit tests' time.
 UNIT_GROUP_1 = tests/client tests/lint
 UNIT_GROUP_2 = $(addprefix tests/cluster/,features http_api replica routing service storage) tests/regression

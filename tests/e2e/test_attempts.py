@@ -35,7 +35,7 @@ class Job:
         self.stream.create()
         arguments = [server.stream(""), tokens.mint(KEY, read=self._path), self._path]
         pool = cleanup.enter_context(ThreadPoolExecutor())
-        self._page = pool.submit(npm.run_script, Path(__file__).with_name("job_viewer.mjs"), arguments, 180)
+        self._page = pool.submit(npm.run_script, Path(__file__).with_name("job_viewer.mjs"), arguments)
         cleanup.callback(self.stream.close)
 
     def start_worker(self, silent_after: int) -> Process:

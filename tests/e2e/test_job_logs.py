@@ -87,7 +87,7 @@ def test_late_viewer_fetches_only_the_end_of_a_large_log(deployment: Deployment)
         assert 0 < fetched_bytes < 200_000
 
     script = Path(__file__).with_name("job_log_viewer.mjs")
-    page = json.loads(npm.run_script(script, [gateway.stream(""), token, "large/1"], 180))
+    page = json.loads(npm.run_script(script, [gateway.stream(""), token, "large/1"]))
     assert 0 < page.pop("fetchedBytes") < 200_000
     assert page == {
         "status": "completed",

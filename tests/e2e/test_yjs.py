@@ -162,7 +162,7 @@ def test_editors_converge_in_nodejs(tmp_path: Path, capsys: pytest.CaptureFixtur
         urls = [f"{gateways[0].url}/v1/yjs/test"]
 
         def run_editors(options: dict[str, Any]) -> dict[str, Any]:
-            output = npm.run_script(SCRIPT, [json.dumps(options | {"urls": urls})], SECONDS + TIMEOUT_S)
+            output = npm.run_script(SCRIPT, [json.dumps(options | {"urls": urls})], timeout_s=SECONDS + TIMEOUT_S)
             result: dict[str, Any] = json.loads(output.splitlines()[-1])
             return result
 

@@ -252,7 +252,7 @@ async def test_reloaded_page_equals_live_page(server: Server, package: str, tran
         backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
         arguments = [package, transport, backend_url, read_url, json.dumps(make_cases(package))]
         try:
-            await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, 300, PROJECT)
+            await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, project=PROJECT)
         finally:
             backend.should_exit = True
             await serving

@@ -96,7 +96,7 @@ def run(script: str, **config: Any) -> None:
     pattern = npm.case_pattern()
     assert script == "scenarios.mjs" or not pattern, f"JS_CASE cannot select a case of {script}"
     with versioned_workspace() as folder:
-        npm.run_node(folder, [script, json.dumps(config | {"only": pattern})], 400, SCRIPTS)
+        npm.run_node(folder, [script, json.dumps(config | {"only": pattern})], SCRIPTS)
 
 
 def test_scenarios(application: dict[str, Any]) -> None:
@@ -114,11 +114,13 @@ def test_documented_hook_works_in_react(application: dict[str, Any], tmp_path: P
     documented = tmp_path / "documented.mjs"
     documented.write_text(block.code)
     imports = [documented, *SHARED_MODULES]
-    npm.run_script(ASSISTANT_UI / "react.mjs", [json.dumps(application)], 150, ASSISTANT_UI, imports=imports)
+    npm.run_script(ASSISTANT_UI / "react.mjs", [json.dumps(application)], project=ASSISTANT_UI, imports=imports)
 
 
 def test_assistant_ui_edits_reloads_and_switches_branches(application: dict[str, Any]) -> None:
-    npm.run_script(ASSISTANT_UI / "branches.mjs", [json.dumps(application)], 150, ASSISTANT_UI, imports=SHARED_MODULES)
+    npm.run_script(
+        ASSISTANT_UI / "branches.mjs", [json.dumps(application)], project=ASSISTANT_UI, imports=SHARED_MODULES
+    )
 
 
 def test_a_few_generated_sequences(application: dict[str, Any]) -> None:

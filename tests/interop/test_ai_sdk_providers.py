@@ -15,4 +15,4 @@ PROJECT = Path(__file__).parent / "ai_providers"
 def test_chat_continues_after_every_interruption() -> None:
     arguments = [sys.executable, str(PROJECT / "build_prompts.py")]
     imports = [PROJECT / "providers.mjs"]
-    print(npm.run_script(PROJECT / "interruptions.test.mjs", arguments, 300, PROJECT, imports=imports))
+    print(npm.run_script(PROJECT / "interruptions.test.mjs", arguments, project=PROJECT, imports=imports))

@@ -152,7 +152,7 @@ async def read_async(url: str, kind: str, method: str, live: Any) -> str:
 
 def read_with_every_method(url: str, kind: str, tail: str, *, size_bytes: int) -> dict[str, str]:
     """Return the digest of each method's result for a stream of ``size_bytes``."""
-    digests: dict[str, str] = json.loads(npm.run_script(SCRIPT, [url, kind, tail], timeout_s=120).splitlines()[-1])
+    digests: dict[str, str] = json.loads(npm.run_script(SCRIPT, [url, kind, tail]).splitlines()[-1])
     for method, live in python_reads(kind):
         if live == "sse" and size_bytes > LARGE_STREAM_BYTES:
             continue  # The client's SSE parser needs quadratic time for a long line.

@@ -14,4 +14,4 @@ PROJECT = Path(__file__).parent / "assistant_ui"
 
 def test_visitors_hold_no_executable_tool_calls() -> None:
     with running_server("--in-memory") as node:
-        npm.run_script(PROJECT / "sharing.test.mjs", [node.stream("")], 180, PROJECT)
+        npm.run_script(PROJECT / "sharing.test.mjs", [node.stream("")], project=PROJECT)

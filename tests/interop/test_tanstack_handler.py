@@ -24,11 +24,11 @@ def server() -> Iterator[Server]:
     "script", ["handler.test.mjs", "connection.test.mjs", "answers.test.mjs", "interruptions.test.mjs"]
 )
 def test_scenarios_with_real_client(server: Server, script: str) -> None:
-    print(npm.run_script(PROJECT / script, [server.url], 180, PROJECT, imports=HELPERS))
+    print(npm.run_script(PROJECT / script, [server.url], project=PROJECT, imports=HELPERS))
 
 
 def test_documented_hook_works_in_react(server: Server, tmp_path: Path) -> None:
     (block,) = doc_blocks.read_inputs("docs/reference/tanstack-ai.md", "react")
     hook = tmp_path / "hook.mjs"
     hook.write_text(block.code)
-    npm.run_script(PROJECT / "react.test.mjs", [server.url], 120, PROJECT, imports=[*HELPERS, hook])
+    npm.run_script(PROJECT / "react.test.mjs", [server.url], project=PROJECT, imports=[*HELPERS, hook])

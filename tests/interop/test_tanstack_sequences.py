@@ -48,6 +48,6 @@ def test_prompt_matches_page_and_tabs_agree(tmp_path: Path, language: str, seeds
                 stack.callback(backend.kill)
                 backend_urls.append(f"http://{LOOPBACK}:{listener.getsockname()[1]}")
         arguments = [language, os.environ.get("TANSTACK_SEEDS", seeds), server.url, *backend_urls]
-        print(npm.run_script(PROJECT / "sequences.mjs", arguments, 1800, PROJECT))
+        print(npm.run_script(PROJECT / "sequences.mjs", arguments, project=PROJECT, timeout_s=1800))
         if language == "typescript":
             assert not log_file.read_text()

@@ -23,7 +23,7 @@ SCRIPT = Path(__file__).parent / "yjs.mjs"
 
 
 def run_yjs(command: str, file: Path, *arguments: str) -> list[str]:
-    *output, last = npm.run_script(SCRIPT, [command, str(file), *arguments], 300).splitlines()
+    *output, last = npm.run_script(SCRIPT, [command, str(file), *arguments]).splitlines()
     assert last == "ok"
     return output
 

@@ -33,7 +33,7 @@ def test_runs_only_selected_case(suite: Path, monkeypatch: pytest.MonkeyPatch) -
 def test_fails_if_pattern_matches_no_case(suite: Path, monkeypatch: pytest.MonkeyPatch, options: list[str]) -> None:
     monkeypatch.setenv("JS_CASE", "divides")
     with pytest.raises(AssertionError, match="JS_CASE='divides' matches no node:test case"):
-        npm.run_cases(suite.parent, [*options, suite.name], timeout_s=60)
+        npm.run_cases(suite.parent, [*options, suite.name])
 
 
 def test_reports_only_failed_case_with_its_original_path(suite: Path) -> None:

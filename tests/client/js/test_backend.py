@@ -51,7 +51,7 @@ def test_protected_helpers_survive_faults(tmp_path: Path) -> None:
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n[tenants.overrides]\nsmall = {{ stored-bytes = "50KiB" }}\n')
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
-        npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], timeout_s=300, project=PROJECT)
+        npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], project=PROJECT)
 
 
 @pytest.mark.nightly(part="interop")
@@ -63,4 +63,4 @@ def test_reference_examples_and_proxy_work_with_real_frameworks() -> None:
     project = HERE / "frameworks"
     with running_server("--in-memory", proxy_secret=KEY, proxy_allow="http://127.0.0.1:*") as node:
         arguments = [node.stream(""), KEY, examples]
-        npm.run_script(project / "frameworks.test.mjs", arguments, timeout_s=300, project=project)
+        npm.run_script(project / "frameworks.test.mjs", arguments, project=project)

@@ -18,15 +18,15 @@ def test_chat_handler(tmp_path: Path) -> None:
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     with running_server("--in-memory", auth_file=str(auth_file), max_append_bytes="1MiB") as node:
-        npm.run_script(Path(__file__).parent / "chat_handler.test.mjs", [node.stream(""), KEY], timeout_s=300)
+        npm.run_script(Path(__file__).parent / "chat_handler.test.mjs", [node.stream(""), KEY])
 
 
 def test_handlers_control_access_to_chats() -> None:
     with running_server("--in-memory") as node:
         arguments = [node.stream(""), str(STORED_CHATS)]
-        npm.run_script(Path(__file__).parent / "chat_access.test.mjs", arguments, timeout_s=300)
+        npm.run_script(Path(__file__).parent / "chat_access.test.mjs", arguments)
 
 
 def test_backends_renew_leases_before_model_call() -> None:
     with running_server("--in-memory") as node:
-        npm.run_script(Path(__file__).parent / "leases.test.mjs", [node.stream("")], timeout_s=300)
+        npm.run_script(Path(__file__).parent / "leases.test.mjs", [node.stream("")])

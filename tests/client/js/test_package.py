@@ -23,12 +23,12 @@ def test_npm_test_passes() -> None:
         shutil.copytree(npm.JS_PACKAGE / "test", package / "test")
         shutil.copytree(npm.ROOT / VECTORS, folder / VECTORS)
         files = sorted(str(path) for path in package.glob("test/*.test.mjs"))
-        npm.run_cases(package, ["--test", *files], timeout_s=110)
+        npm.run_cases(package, ["--test", *files], timeout_s=280)  # pytest aborts a unit test after 300 s.
 
 
 @pytest.mark.slow
 def test_chat_adapter_works_with_ai_sdk_6() -> None:
-    npm.run_script(npm.JS_PACKAGE / "test" / "create_chat.test.mjs", [], timeout_s=300, project=AI_SDK_6)
+    npm.run_script(npm.JS_PACKAGE / "test" / "create_chat.test.mjs", [], project=AI_SDK_6)
 
 
 def test_lowest_peers_cover_each_alternative_of_each_range() -> None:

@@ -17,4 +17,4 @@ def test_collections_follow_the_stream_or_report_an_error(tmp_path: Path) -> Non
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
-        npm.run_script(Path(__file__).with_name("stream_db.test.mjs"), [node.stream(""), KEY], timeout_s=300)
+        npm.run_script(Path(__file__).with_name("stream_db.test.mjs"), [node.stream(""), KEY])

@@ -35,4 +35,4 @@ def test_sessions_survive_faults(tmp_path: Path, max_append_mib: int) -> None:
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     with running_server("--in-memory", auth_file=str(auth_file), max_append_bytes=str(max_append_mib * 2**20)) as node:
         arguments = [node.url, KEY, mint_expired_token(), str(max_append_mib), *SEEDS]
-        npm.run_script(HERE / "yjs.test.mjs", arguments, timeout_s=500, imports=[EDITS, COPIES])
+        npm.run_script(HERE / "yjs.test.mjs", arguments, imports=[EDITS, COPIES])

@@ -45,7 +45,7 @@ def run_worker(url: str, subscription: str, key: str = KEY, *, expected_status: 
 
 
 def test_scenarios(server: Server) -> None:
-    npm.run_script(HERE / "scenarios.test.mjs", [server.url, KEY], timeout_s=120)
+    npm.run_script(HERE / "scenarios.test.mjs", [server.url, KEY])
 
 
 class RangeError(Exception):

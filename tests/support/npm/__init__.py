@@ -27,6 +27,8 @@ CACHE = ROOT / ".cache" / "npm"
 JS_PACKAGE = ROOT / "client" / "js"
 POLLING_HELPER = HERE.parent / "eventually.mjs"
 MIN_NODE_VERSION = 20
+TIMEOUT_S = 540
+"""The time limit of a script, which only guards against hangs. pytest aborts an integration test after 600 s."""
 PINNED_FIELDS = ("dependencies", "devDependencies")
 INSTALLED_FIELDS = (*PINNED_FIELDS, "overrides", "type")
 PASSED_CASE = re.compile(r"^PASSED .*\n", re.MULTILINE)
@@ -158,10 +160,10 @@ def workspace(*sources: Path, project: Path = JS_PACKAGE) -> Iterator[Path]:
 def run_script(
     script: Path,
     arguments: Sequence[str],
-    timeout_s: float = 120,
-    project: Path = JS_PACKAGE,
     *,
+    project: Path = JS_PACKAGE,
     imports: Sequence[Path] = (),
+    timeout_s: float = TIMEOUT_S,
 ) -> str:
     """Run a script in Node.js and return its output. On failure, raise AssertionError with the output.
 
@@ -170,7 +172,7 @@ def run_script(
     __tracebackhide__ = True
     sources = [script, *imports]
     with workspace(*sources, project=project) as folder:
-        return run_cases(folder, [script.name, *arguments], timeout_s, sources)
+        return run_cases(folder, [script.name, *arguments], sources, timeout_s)
 
 
 def case_pattern() -> str:
@@ -178,20 +180,22 @@ def case_pattern() -> str:
     return os.environ.get("JS_CASE", "")
 
 
-def run_cases(folder: Path, arguments: Sequence[str], timeout_s: float, sources: Sequence[Path] = ()) -> str:
+def run_cases(
+    folder: Path, arguments: Sequence[str], sources: Sequence[Path] = (), timeout_s: float = TIMEOUT_S
+) -> str:
     """Like ``run_node``, but run only the node:test cases that ``JS_CASE`` selects, and fail if there are none."""
     __tracebackhide__ = True
     pattern = case_pattern()
     options = [f"--test-reporter={HERE / 'reporter.mjs'}"]
     if pattern:
         options.append(f"--test-name-pattern={pattern}")
-    output = run_node(folder, [*options, *arguments], timeout_s, sources)
+    output = run_node(folder, [*options, *arguments], sources, timeout_s)
     if pattern and not PASSED_CASE.search(output):
         raise AssertionError(f"JS_CASE={pattern!r} matches no node:test case that this test runs")
     return output
 
 
-def run_node(folder: Path, arguments: Sequence[str], timeout_s: float, sources: Sequence[Path] = ()) -> str:
+def run_node(folder: Path, arguments: Sequence[str], sources: Sequence[Path] = (), timeout_s: float = TIMEOUT_S) -> str:
     """Run Node.js in a workspace that has copies of ``sources``, and return its output.
 
     Raises:
