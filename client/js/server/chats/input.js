@@ -9,7 +9,9 @@ const MAX_MESSAGES = 10_000;
 const MAX_QUESTION_VALUES = 250_000;
 const MAX_CHAT_VALUES = 1_000_000;
 /** A provider reads other schemes, such as `s3:` and `gs:`, with the application's credentials. */
-const ALLOWED_FILE_URL = /^(data:|https?:\/\/)/i;
+const HTTP_URL = /^https?:\/\//i;
+/** The content must start like base64, because the AI SDK sends content such as `file-1` as a provider's file ID. */
+const DATA_URL = /^data:[^,]{0,255};base64,([a-z0-9+/=]{64}|[a-z0-9+/=]*$)/i;
 /** The keys of a message's metadata that frameworks interpret. All others belong to the application. */
 const RESERVED_METADATA_KEYS = ["tanstack", "pydantic_ai"];
 
@@ -53,8 +55,8 @@ export function validateChatValueCount(count) {
  * @param {string} url
  */
 export function validateFileUrl(url) {
-  if (!ALLOWED_FILE_URL.test(url)) {
-    throw new RequestError('the URL of a file must start with "data:", "http://" or "https://"');
+  if (!HTTP_URL.test(url) && !DATA_URL.test(url)) {
+    throw new RequestError('the URL of a file must start with "http://" or "https://", or be a base64 "data:" URL');
   }
 }
 
