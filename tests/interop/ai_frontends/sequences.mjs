@@ -229,8 +229,9 @@ class Tab {
   #displayedByRunId = new Map();
   /** The messages of each request of `chatConnection`, whose body has only the change. */
   #messagesByRunId = new Map();
-  /** The size of the largest request body. */
+  /** The size of the largest request body, except directly after a load that has timed out. */
   maxUploadBytes = 0;
+  #hasLoadTimedOut = false;
   #lag;
   catchUp = () => {};
 
@@ -320,6 +321,9 @@ class Tab {
       const response = await (init.body ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }));
       if (![200, 202, 204, 409, 429].includes(response.status)) chat.errors.push(`status ${response.status}`);
       return response;
+    } catch (error) {
+      this.#hasLoadTimedOut = error.name === "TimeoutError";
+      throw error;
     } finally {
       chat.requestCount--;
       this.#onReply();
@@ -330,7 +334,9 @@ class Tab {
     const { chat, fault } = this;
     const { messages: uploaded, resume, runId, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body);
     const messages = this.#messagesByRunId.get(runId) ?? uploaded;
-    this.maxUploadBytes = Math.max(this.maxUploadBytes, init.body.length);
+    // A page waits only five seconds for the turns of other pages. It then uploads them instead of referring to them.
+    if (!this.#hasLoadTimedOut) this.maxUploadBytes = Math.max(this.maxUploadBytes, init.body.length);
+    this.#hasLoadTimedOut = false;
     const [question] = questionsOf(messages.slice(-1));
     this.fault = undefined;
     if (fault) count(fault);
