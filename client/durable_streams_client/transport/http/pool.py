@@ -32,6 +32,8 @@ class PooledClient(httpx.AsyncClient):
 
     async def send(self, request: httpx.Request, *, stream: bool = False, **options: Any) -> httpx.Response:
         """Send a request, like ``httpx.AsyncClient.send``. A streamed response holds its connection until it closes."""
+        if request.url.scheme == "https":
+            request.extensions["trace"] = _HandshakeCleanup().trace
         await self._close_expired()
         client = await self._acquire(request)
         try:
@@ -81,6 +83,19 @@ class PooledClient(httpx.AsyncClient):
         self._idle.append((loop_time(), client))
         if self._permits is not None:
             self._permits.release()
+
+
+class _HandshakeCleanup:
+    """A ``trace`` extension that closes the socket after a cancelled TLS handshake, which httpcore 1.0 leaves open."""
+
+    def __init__(self) -> None:
+        self._stream: Any = None
+
+    async def trace(self, event: str, info: dict[str, Any]) -> None:
+        if event == "connection.connect_tcp.complete":
+            self._stream = info["return_value"]
+        elif event == "connection.start_tls.failed":
+            await self._stream.aclose()
 
 
 class _ReleasingStream(httpx.AsyncByteStream):

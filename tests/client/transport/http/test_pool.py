@@ -1,6 +1,7 @@
 """The connection pool of the HTTP transport."""
 
 import asyncio
+import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -70,3 +71,19 @@ async def test_closes_idle_connections(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(pool, "MAX_IDLE_S", -1)
         await client.get(server.url)
         await wait_until(lambda: server.closed_count == 3)
+
+
+async def test_closes_connection_after_cancelled_tls_handshake() -> None:
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        async with connect(1) as (client, _):
+            request = asyncio.create_task(client.get(f"https://127.0.0.1:{listener.getsockname()[1]}"))
+            connection, _ = await loop.sock_accept(listener)
+            with connection:
+                assert await loop.sock_recv(connection, 1)  # The handshake has started.
+                request.cancel()
+                await asyncio.wait([request])
+                while await loop.sock_recv(connection, 4096):
+                    pass
+            assert request.cancelled()
