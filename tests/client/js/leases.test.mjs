@@ -14,6 +14,8 @@ const QUESTION = { id: "q", role: "user", parts: [{ type: "text", text: "Hi", co
 const isAcquisition = ({ headers }) => headers.has("stream-lease-duration");
 const isCommit = ({ headers }) => headers.has("stream-expected-offset");
 const isRenewal = ({ headers }) => headers.get("stream-lease") === "renew";
+const isHeartbeat = (init) => isRenewal(init) && !init.body;
+const setsFinalMessage = (init) => isRenewal(init) && Boolean(init.body);
 const isRead = ({ method }) => method === "GET";
 
 async function* emptyAnswer() {}
@@ -44,7 +46,7 @@ class SlowNetwork {
     const response = await fetch(target, init);
     const leaseId = [target, init.headers.get("producer-id"), init.headers.get("producer-epoch")].join();
     if (isAcquisition(init)) this.#leaseId = leaseId;
-    if (isRenewal(init) && !init.body && response.ok && leaseId === this.#leaseId) this.#heartbeat?.open(target);
+    if (isHeartbeat(init) && response.ok && leaseId === this.#leaseId) this.#heartbeat?.open(target);
     if (this.#heartbeat || !this.#leaseId || !this.#isSlow(init)) return response;
     this.#heartbeat = createGate();
     this.renewedUrl = await this.#heartbeat.opened;
@@ -94,7 +96,7 @@ const HANDLERS = {
   "TanStack AI": {
     createHandler: createTanStackHandler,
     path: "/c",
-    steps: { acquisition: isAcquisition, commit: isCommit, read: isRead, "final message": isRenewal },
+    steps: { acquisition: isAcquisition, commit: isCommit, read: isRead, "final message": setsFinalMessage },
     finalText: "ended",
   },
 };
