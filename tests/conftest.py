@@ -15,6 +15,7 @@ from typing import Any
 import httpx
 import hypothesis
 import pytest
+from hypothesis import strategies as st
 
 from durable_streams_client.cli import main as cli_main
 from tests.support.event_loops import on_new_loop
@@ -130,6 +131,15 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
                 test = LeakChecker(patch).wrap(test)
             patch.setattr(owner, name, on_new_loop(test, *marker.args, **marker.kwargs))
         return (yield)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def initialize_hypothesis() -> None:
+    """Let Hypothesis create its random number generator before ``freeze_long_lived_objects`` first runs.
+
+    Hypothesis warns if ``gc.get_referrers`` finds no owner of the new generator. That function omits frozen objects.
+    """
+    hypothesis.find(st.none(), lambda _: True)
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -38,6 +38,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.virtual_selector.now_s
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Wait for the worker threads in real time.
+
+        Since Python 3.12, ``asyncio.Runner`` passes a timeout, which would expire at once in virtual time.
+        """
+        await super().shutdown_default_executor()
+
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
