@@ -56,3 +56,20 @@ jobs:
         with:
           name: nightly-${{ matrix.part }}-attempt-${{ github.run_attempt }}
           path: ${{ runner.temp }}/${{ matrix.part }}.log
+
+  python:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        # The supported versions that the CI workflow does not test.
+        python-version: ["3.12", "3.13"]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          python-version: ${{ matrix.python-version }}
+      - run: make test

@@ -1,9 +1,13 @@
 name: Set up
 description: Install the interpreters and tools that the Makefile expects on PATH.
+inputs:
+  python-version:
+    description: The version of Python with which the Makefile creates the virtual environment.
+    default: "3.11"
 runs:
   using: composite
   steps:
-    # The Makefile uses the oldest version. The nightly packaging tests use all of them.
+    # The nightly packaging tests use all supported versions.
     - uses: actions/setup-python@v6
       with:
         python-version: |
@@ -11,8 +15,10 @@ runs:
           3.13
           3.12
           3.11
-    - run: echo PYTHON=python3.11 >>"$GITHUB_ENV"
+    - run: echo "PYTHON=python$PYTHON_VERSION" >>"$GITHUB_ENV"
       shell: bash
+      env:
+        PYTHON_VERSION: ${{ inputs.python-version }}
     - uses: actions/setup-node@v6
       with:
         node-version: 22
