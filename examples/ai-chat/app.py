@@ -23,20 +23,21 @@ SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "wakes/"]
 
-client = Client(
-    os.environ["DURABLE_STREAMS_TARGET"],
-    token=lambda: tokens.mint(SIGNING_KEY, all=PREFIXES, allow=["revoke"], subject="app"),
-    tls=Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None,
-)
-chats = AiSdkChats(client, drain_timeout_s=2)
-model = AsyncOpenAI()
+
+def connect() -> Client:
+    return Client(
+        os.environ["DURABLE_STREAMS_TARGET"],
+        token=lambda: tokens.mint(SIGNING_KEY, all=PREFIXES, allow=["revoke"], subject="app"),
+        tls=Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None,
+    )
 
 
 async def generate(context: GenerateContext) -> AsyncIterator[Any]:
-    if (await client.measure_prefix(f"deleted/{tenant_prefix(context.user)}")).streams:
+    if (await app.state.client.measure_prefix(f"deleted/{tenant_prefix(context.user)}")).streams:
         # A request or a task was in flight during the deletion, and has stored a new chat.
         await delete_account(context.user)
         return
+    model: AsyncOpenAI = app.state.model
     call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(context.messages), stream=True)
     async for chunk in ui_message_chunks(call):
         yield chunk
@@ -45,17 +46,25 @@ async def generate(context: GenerateContext) -> AsyncIterator[Any]:
 async def run_task(work: WorkItem) -> None:
     """Answer a queued task in a chat of its own. After a failure or a crash, the subscription delivers it again."""
     for task_id, user, text in work.json():
-        await chats.send(task_id, text, generate, tenant=user, message_id=task_id)
+        await app.state.chats.send(task_id, text, generate, tenant=user, message_id=task_id)
 
 
 async def run_agent() -> None:
-    async with client.worker("wakes/agents") as worker:
+    async with app.state.client.worker("wakes/agents") as worker:
         await worker.run(run_task)
 
 
 @asynccontextmanager
-async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with client, chats, asyncio.TaskGroup() as group:
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    async with (
+        connect() as client,
+        AsyncOpenAI() as model,
+        AiSdkChats(client, drain_timeout_s=2) as chats,
+        asyncio.TaskGroup() as group,
+    ):
+        app.state.client = client
+        app.state.model = model
+        app.state.chats = chats
         for user in PASSWORDS:  # With a subscription for each user, a slow task occupies only one agent.
             await client.subscription(user).create(f"{tenant_prefix(user)}tasks", wake_stream="wakes/agents", lease_s=5)
         agents = [group.create_task(run_agent()) for _ in range(4)]
@@ -67,6 +76,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 def login_stream(session: Annotated[str, Cookie()] = "") -> Stream:
     """Return the stream that exists while a session is valid. Its path does not reveal the cookie."""
     user = session.rpartition(":")[0] or "anonymous"
+    client: Client = app.state.client
     return client.stream(f"logins/{tenant_prefix(user)}{hashlib.sha256(session.encode()).hexdigest()}")
 
 
@@ -88,18 +98,19 @@ async def log_in(user: Field, password: Field, response: Response) -> None:
         raise HTTPException(403, "The user name or the password is wrong.")
     session = f"{user}:{secrets.token_urlsafe()}"
     await login_stream(session).create(metadata={"user": user}, ttl_s=24 * 3600)
-    await client.delete_prefix(f"deleted/{tenant_prefix(user)}")  # A login opens a new, empty account.
+    await app.state.client.delete_prefix(f"deleted/{tenant_prefix(user)}")  # A login opens a new, empty account.
     response.set_cookie("session", session, httponly=True, samesite="strict")
 
 
 @app.post("/api/logout")
 async def log_out(user: User, login: Annotated[Stream, Depends(login_stream)]) -> None:
     await login.delete()  # This comes first, so that no page can replace its revoked token.
-    await client.revoke_tokens(f"user:{user}")
+    await app.state.client.revoke_tokens(f"user:{user}")
 
 
 @app.post("/api/delete-account")
 async def delete_account(user: User) -> None:
+    client: Client = app.state.client
     await client.stream(f"deleted/{tenant_prefix(user)}marker").create(ttl_s=24 * 3600)  # generate() checks this.
     await client.delete_prefix(f"logins/{tenant_prefix(user)}")
     await client.revoke_tokens(f"user:{user}")
@@ -115,14 +126,15 @@ async def get_session(user: User, response: Response) -> dict[str, str]:
     return {"user": user, "model": MODEL, "url": os.environ["DURABLE_STREAMS_URL"], "prefix": prefix, "token": token}
 
 
-@app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"])
+@app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"], include_in_schema=False)
 async def chat(request: Request, user: User) -> Response:
+    chats: AiSdkChats = app.state.chats
     return await chats.dispatch_request(request, generate, user=user, sdk_version=7)
 
 
 @app.post("/api/tasks")
 async def queue_task(text: Field, user: User) -> None:
-    tasks = client.stream(f"{tenant_prefix(user)}tasks", content_type="application/json")
+    tasks = app.state.client.stream(f"{tenant_prefix(user)}tasks", content_type="application/json")
     await tasks.create()
     await tasks.append([f"{time.time_ns() // 10**6}-task-{secrets.token_hex(8)}", user, text])  # IDs sort by time.
 
