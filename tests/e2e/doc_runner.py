@@ -107,7 +107,7 @@ def open_shell(directory: Path) -> Iterator[Shell]:
     ):
         shell = Shell(bash)
         shell.run(f"source '{Path(__file__).with_suffix('.sh')}'", check=True)
-        shell.run("pip install --editable '.[cluster]' && pwd -P > .venv/.serve", check=True)
+        shell.run(".venv/bin/pip install --editable '.[cluster]' && pwd -P > .venv/.serve", check=True)
         yield shell
 
 

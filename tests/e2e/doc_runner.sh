@@ -10,7 +10,7 @@ export HELPERS=${BASH_SOURCE[0]%/*}
 # need not end: wait until it prints PATTERN.
 run() {
     case $BLOCK_LANGUAGE in
-        python) py "$(cat)" "$@" ;;
+        python) require_virtual_environment && py "$(cat)" "$@" ;;
         js) js "$(cat)" "$@" ;;
         sql) psql --quiet --set ON_ERROR_STOP=1 ;;
         *)
@@ -120,6 +120,12 @@ replace() {
     "${@:3}" <<<"${block//"$1"/"$2"}"
 }
 
+# start_fake_model: start the terminal "llm" with a model that answers "t0 t1 t2", and point OpenAI's clients at it.
+start_fake_model() {
+    start llm ^http <<<'.venv/bin/python -m tests.support.fake_llm' || return
+    export OPENAI_API_KEY=none OPENAI_BASE_URL="$(cat llm.log)/3/v1"
+}
+
 # start_postgres: start PostgreSQL on its default port, with the empty database "app".
 start_postgres() {
     start postgres <<<"'$TEST_PYTHON' -u -c '
@@ -181,12 +187,20 @@ online() {
     eval "nsenter --net=/proc/self/fd/$HOST_NETWORK_FD env $HOST_ENVIRONMENT \"\$@\""
 }
 
-pip() {
+require_virtual_environment() {
+    [ -n "${VIRTUAL_ENV:-}" ] || { echo 'the page must activate .venv first'; return 1; }
+}
+
+pip_in_venv() {
     online "$TEST_PYTHON" -m uv pip "$@" --quiet --python "$PAGE_DIR/.venv/bin/python"
 }
 
+pip() {
+    require_virtual_environment && pip_in_venv "$@"
+}
+
 .venv/bin/pip() {
-    pip "$@"
+    pip_in_venv "$@"
 }
 
 npm() {

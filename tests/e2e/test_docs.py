@@ -10,6 +10,7 @@ from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.nightly(part="docs")
 
+ACTIVATION = "```console\n$ source .venv/bin/activate\n```\n"
 PAGES = [page for page in doc_blocks.list_pages() if any(step.is_for_runner for step in doc_blocks.read_steps(page))]
 
 
@@ -45,4 +46,10 @@ def test_runner_fails_if_server_does_not_start(tmp_path: Path) -> None:
 )
 def test_runner_fails_if_block_fails(language: str, code: str, error: str, tmp_path: Path) -> None:
     with doc_runner.open_shell(tmp_path) as shell, pytest.raises(AssertionError, match=error):
+        doc_runner.run_page(f"{ACTIVATION}<!-- test: run -->\n```{language}\n{code}\n```\n", shell)
+
+
+@pytest.mark.parametrize(("language", "code"), [("sh", "pip install fastapi"), ("python", "print(1)")])
+def test_runner_fails_if_page_omits_activation(language: str, code: str, tmp_path: Path) -> None:
+    with doc_runner.open_shell(tmp_path) as shell, pytest.raises(AssertionError, match="must activate"):
         doc_runner.run_page(f"<!-- test: run -->\n```{language}\n{code}\n```\n", shell)

@@ -32,7 +32,8 @@ async def test_agent_runs_tool_for_both_frontends(target: str, monkeypatch: pyte
     tanstack_chats = TanStackChats(client)
     ai_sdk_chats = AiSdkChats(client)
     monkeypatch.setenv("OPENAI_API_KEY", "none")
-    app = SimpleNamespace(app=FastAPI(), authenticate=lambda: "ann", chats=tanstack_chats)
+    app = SimpleNamespace(app=FastAPI(), authenticate=lambda: "ann")
+    app.app.state.chats = tanstack_chats
     monkeypatch.setitem(sys.modules, "app", app)
     tanstack_body = {"messages": [{"id": "m", "role": "user", "parts": [{"type": "text", "content": "Add"}]}]}
     ai_sdk_message = {"id": "m", "role": "user", "parts": [{"type": "text", "text": "Add"}]}
