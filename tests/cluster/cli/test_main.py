@@ -35,6 +35,12 @@ def _process_logging() -> Iterator[None]:
     root.handlers[:], root.level, logging.raiseExceptions = before
 
 
+@pytest.fixture(autouse=True)
+def _empty_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the commands from reading the ``./data`` that ``make serve`` creates in the checkout."""
+    monkeypatch.chdir(tmp_path)
+
+
 class FakeNode:
     """A node that is ready at once, then sends itself ``signals`` and raises ``error``, if given."""
 
