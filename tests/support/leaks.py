@@ -84,7 +84,8 @@ class LeakChecker:
             for limit, usage in registry.measure().items()
             if usage.used and limit not in OUTLASTING_LIMITS
         ]
-        names = {getattr(task.get_coro(), "__qualname__", "?") for task in self._tasks_of_requests}
+        # A coroutine of an extension module, such as gRPC's, may have None as its name.
+        names = {getattr(task.get_coro(), "__qualname__", None) or "?" for task in self._tasks_of_requests}
         return limits + [f"the task {name}" for name in sorted(names)]
 
     def _track_requests(self, serve: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:

@@ -76,7 +76,7 @@ class _Probe:
             families = store._disk_guard._all_families
             heap_bytes -= sum(family.property_int_value("rocksdb.size-all-mem-tables") or 0 for family in families)
             heap_bytes -= families[0].property_int_value("rocksdb.block-cache-usage") or 0
-        tasks = Counter(getattr(task.get_coro(), "__qualname__", "unknown") for task in asyncio.all_tasks())
+        tasks = Counter(getattr(task.get_coro(), "__qualname__", None) or "unknown" for task in asyncio.all_tasks())
         limits_used = {
             limit.label: float(usage.used)
             for registry in self._registries
