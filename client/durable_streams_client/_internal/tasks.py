@@ -2,7 +2,9 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
@@ -17,6 +19,17 @@ async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
     for task in tasks:
         if task in done:
             task.result()
+
+
+async def wait_shielded(future: asyncio.Future[T]) -> T:
+    """Return the result of a future, which continues if the caller is cancelled.
+
+    Use this if a failure after the cancellation is expected. In Python 3.14, ``asyncio.shield`` logs such a failure
+    with a traceback, even if its exception is retrieved.
+    """
+    if not future.done():
+        await asyncio.wait([future])
+    return future.result()
 
 
 def discard_exception(future: asyncio.Future[Any]) -> None:

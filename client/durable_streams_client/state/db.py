@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode_json
 from durable_streams_client._internal.retry import Backoff
-from durable_streams_client._internal.tasks import discard_exception
+from durable_streams_client._internal.tasks import discard_exception, wait_shielded
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
@@ -121,7 +121,7 @@ class StreamDB:
             self._loaded = asyncio.get_running_loop().create_future()
             self._reader = asyncio.create_task(self._run_reader(self._loaded), name=f"state of {self.stream.path}")
             self._reader.add_done_callback(self._on_reader_done)
-        await asyncio.shield(self._loaded)
+        await wait_shielded(self._loaded)
 
     @property
     def is_live(self) -> bool:

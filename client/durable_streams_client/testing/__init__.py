@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import IO, Any
 
 from durable_streams_client import tokens
-from durable_streams_client._internal.tasks import discard_exception
+from durable_streams_client._internal.tasks import discard_exception, wait_shielded
 from durable_streams_client.errors import NodeNotReadyError
 
 __all__ = ["NodeNotReadyError", "NodeProcess", "RunningNode", "running_node"]
@@ -98,7 +98,7 @@ class NodeProcess:
         # After a cancellation, the thread keeps waiting until the node is killed below. Discard its result.
         ready.add_done_callback(discard_exception)
         try:
-            return await asyncio.shield(ready)
+            return await wait_shielded(ready)
         except BaseException:
             self._stop(0)
             raise

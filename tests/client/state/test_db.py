@@ -197,6 +197,14 @@ async def test_waits_fail_on_timeout_and_close() -> None:
             assert list(db[Room.users]) == ["ann"]
 
 
+async def test_cancelled_load_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
+    async with room_stream() as stream:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), StreamDB(stream, Room):
+                pass
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
+
+
 async def test_preload_can_be_retried_after_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     async with room_stream() as stream:
         for name in "abc":

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 from uuid import uuid4
 
+from durable_streams_client._internal.tasks import wait_shielded
 from durable_streams_client.ai.chats.remote_calls import REMOTE_CALLS, RemoteCall
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.http import bodies
@@ -139,7 +140,7 @@ class DurableTransport(_Transport):
         sending = asyncio.create_task(self._client.send(request))
         sending.add_done_callback(_status_of)  # Retrieves the exception, even if the caller was cancelled.
         calls.append(RemoteCall(partial(self._abort, http, name, sending), is_resumable=bool(given_name)))
-        return await asyncio.shield(sending)
+        return await wait_shielded(sending)
 
     async def _abort(self, http: Any, name: str, sending: asyncio.Task[Any]) -> None:
         """Abort a request. An abort can overtake it, so repeat the abort until the proxy has answered the request."""
