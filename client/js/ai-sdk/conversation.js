@@ -8,6 +8,7 @@ import { StoredVersions, versionOf } from "./stored-versions.js";
 
 /** @import { UIMessage, UIMessageChunk } from "ai" */
 /** @import { History } from "./routes.js" */
+/** @import { ResponseMetadata } from "./stored-versions.js" */
 
 /**
  * The effect of a change from elsewhere on a request that has not been stored.
@@ -17,7 +18,11 @@ import { StoredVersions, versionOf } from "./stored-versions.js";
  * @typedef {"applicable" | "obsolete" | "conflicting"} RequestValidity
  */
 
-/** What one page knows about its stored chat. Each method that takes `page` takes the messages that the page shows. */
+/**
+ * What one page knows about its stored chat.
+ *
+ * Each method that takes `page` takes the messages that the page shows, after `restoreMetadata`.
+ */
 export class Conversation {
   /** @type {UIMessage[]} The messages of the last history. */
   #stored = [];
@@ -35,7 +40,7 @@ export class Conversation {
 
   /** @param {UIMessage[]} initialMessages */
   constructor(initialMessages) {
-    this.#base = initialMessages.filter(canBeStored);
+    this.#base = [...initialMessages];
   }
 
   get isLoaded() {
@@ -49,21 +54,34 @@ export class Conversation {
   }
 
   /**
+   * Return a message with the backend's metadata, if it is a stored answer from which the application has removed that.
+   * A `responseId` that is present stays, because it names the version to which the page's tool answers belong.
+   * @param {UIMessage} message
+   * @returns {UIMessage}
+   */
+  restoreMetadata(message) {
+    const known = this.#versions.findMetadata(message.id);
+    if (!known || metadataOf(message).responseId) return message;
+    return { ...message, metadata: { ...metadataOf(message), ...known } };
+  }
+
+  /**
    * Apply a history. Return the messages to show, and whether a request with the messages of `page` is still valid.
    * @param {History} history
    * @param {UIMessage[]} page
    * @returns {{messages: UIMessage[], hasChanged: boolean, validity: RequestValidity}}
    */
   merge(history, page) {
-    const oldBase = this.#base;
     const unsent = this.findUnsentQuestions(page);
     this.#stored = [...this.#stored.slice(0, history.keep), ...history.messages];
-    this.#base = this.#stored;
     this.cursor = history.cursor;
     this.responseId = history.responseId;
     for (const message of history.messages) this.#versions.record(message);
     // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
     for (const id of history.removedIds) this.#versions.recordId(id);
+    // Only a history can tell whether an initial answer without the backend's metadata is a stored one.
+    const oldBase = this.#base.filter((message) => canBeStored(message) || this.hasStored(message.id));
+    this.#base = this.#stored;
 
     const stored = this.#stored.map((message) =>
       message === this.answer ? this.#withToolAnswers(message, page) : message,
@@ -211,7 +229,7 @@ export class Conversation {
 /**
  * Return the fields that the backend adds to the metadata of an answer.
  * @param {{metadata?: unknown} | undefined} answer
- * @returns {{responseId?: string, responseStatus?: "streaming" | "finished" | "stopped" | "failed"}}
+ * @returns {ResponseMetadata}
  */
 export function metadataOf(answer) {
   return answer?.metadata ?? {};

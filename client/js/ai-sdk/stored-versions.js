@@ -5,6 +5,11 @@ import { isToolUIPart } from "ai";
 
 /** @import { UIMessage, UIMessageChunk } from "ai" */
 
+/**
+ * The fields that the backend adds to the metadata of an answer.
+ * @typedef {{responseId?: string, responseStatus?: "streaming" | "finished" | "stopped" | "failed"}} ResponseMetadata
+ */
+
 /** The backend drops all other fields from the parts of a page's message. That is not a change from elsewhere. */
 const STORED_PART_FIELDS = ["type", "text", "mediaType", "filename", "url", "id", "data"];
 const UNANSWERED_STATES = ["input-streaming", "input-available", "approval-requested"];
@@ -26,6 +31,8 @@ export class StoredVersions {
   #versions = new Map();
   /** @type {Map<string, Map<string, string>>} The state of each answer's tool calls, by message ID and call ID. */
   #callStates = new Map();
+  /** @type {Map<string, ResponseMetadata>} The backend's metadata of each answer, as the page last received it. */
+  #metadata = new Map();
 
   /** @param {UIMessage} message The newest stored version of a message. */
   record(message) {
@@ -34,6 +41,7 @@ export class StoredVersions {
     if (versions.at(-1) !== version) versions.push(version);
     this.#versions.set(message.id, versions);
     this.#callStates.set(message.id, listCallStates(message));
+    if (message.role === "assistant") this.#recordMetadata(message.id, message.metadata);
   }
 
   /** @param {string} id A stored message whose content is unknown. */
@@ -48,6 +56,22 @@ export class StoredVersions {
    */
   recordChunk(answerId, chunk) {
     if ("toolCallId" in chunk) this.#callStates.get(answerId)?.set(chunk.toolCallId, chunk.type.replace("tool-", ""));
+    if ("messageMetadata" in chunk) this.#recordMetadata(answerId, chunk.messageMetadata);
+  }
+
+  /**
+   * @param {string} answerId
+   * @param {unknown} metadata The metadata of a message, or the fields that a chunk changes.
+   */
+  #recordMetadata(answerId, metadata) {
+    const update = /** @type {ResponseMetadata | undefined} */ (metadata);
+    const { responseId, responseStatus } = { ...this.#metadata.get(answerId), ...update };
+    this.#metadata.set(answerId, { responseId, responseStatus });
+  }
+
+  /** @param {string} answerId */
+  findMetadata(answerId) {
+    return this.#metadata.get(answerId);
   }
 
   /** @param {string} id */

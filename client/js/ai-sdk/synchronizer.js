@@ -109,7 +109,12 @@ export class Synchronizer {
 
   /** Whether the last answer has ended, so that the page may send its tool answers. */
   get canContinue() {
-    return !this.isReceiving && !isStreaming(this.#chat.lastMessage);
+    return !this.isReceiving && !isStreaming(this.#page.at(-1));
+  }
+
+  /** The messages of the page, with the backend's metadata even if the application has replaced it. */
+  get #page() {
+    return this.#chat.messages.map((message) => this.#conversation.restoreMetadata(message));
   }
 
   /**
@@ -137,7 +142,7 @@ export class Synchronizer {
     this.#reportedId = "";
     this.#interruptedId = "";
     this.#isStopped = false;
-    if (refusedId) chat.messages = this.#conversation.discardRefused(refusedId, chat.messages);
+    if (refusedId) chat.messages = this.#conversation.discardRefused(refusedId, this.#page);
 
     const last = chat.lastMessage;
     const isContinuation = last?.role === "assistant" && options.trigger === "submit-message";
@@ -261,7 +266,7 @@ export class Synchronizer {
     throwIfAborted(signal);
     const wasCurrent = history.responseId === conversation.responseId;
     const request = this.#request;
-    const { messages, hasChanged, validity } = conversation.merge(history, this.#chat.messages);
+    const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
     if (!request) this.#finishLoad(history.errorText);
@@ -275,7 +280,7 @@ export class Synchronizer {
    * @param {RequestValidity} validity
    */
   #reviewFailure(validity) {
-    if (!this.#failure || this.#conversation.findUnsentQuestions(this.#chat.messages).length > 0) return;
+    if (!this.#failure || this.#conversation.findUnsentQuestions(this.#page).length > 0) return;
     const { error, newAnswerId = "" } = this.#failure;
     this.#failure = undefined;
     if (validity !== "conflicting" || error.message === CONFLICT_TEXT) return;
@@ -346,7 +351,7 @@ export class Synchronizer {
     // A load may have inserted messages while the request was waiting, and the user may have removed its question.
     const count = chat.messages.findIndex(({ id }) => id === request.lastId) + 1;
     if (count === 0 && request.lastId) return this.#dropRequest(request);
-    const messages = chat.messages.slice(0, count);
+    const messages = this.#page.slice(0, count);
     const { answerId } = request.delivery;
     /** @param {UIMessage | undefined} altered */
     const encode = (altered) => ({ ...this.#conversation.encodeChange(messages, altered), answerId });
@@ -358,9 +363,10 @@ export class Synchronizer {
       return;
     }
     if (this.#request === request) this.#request = undefined;
-    const answered = this.#conversation.confirm(messages, response.answer, chat.messages);
+    const page = this.#page;
+    const answered = this.#conversation.confirm(messages, response.answer, page);
     const isReplaced = this.#request !== undefined && this.#request.lastId === request.lastId;
-    if (!isReplaced) chat.messages = answered;
+    chat.messages = isReplaced ? page : answered;
     request.delivery.begin(response);
     this.#connection.report("connected");
   }
@@ -416,7 +422,7 @@ export class Synchronizer {
     const response = await this.#routes.resume(signal);
     if (!response) return;
     // The chat may have changed since the load, and a stream cannot deliver the question of a newer answer.
-    const isShown = metadataOf(response.answer).responseId === metadataOf(this.#chat.lastMessage).responseId;
+    const isShown = metadataOf(response.answer).responseId === metadataOf(this.#page.at(-1)).responseId;
     if (signal.aborted || !isShown) return response.reader.cancel();
     this.#delivery = new Delivery(response.answer.id, this.#conversation);
     this.#delivery.begin(response);

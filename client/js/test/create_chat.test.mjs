@@ -219,6 +219,72 @@ test("does not upload a tool result that it has just received", async () => {
   assert.deepEqual(textsOf(body.messages), ["two"]);
 });
 
+const APPROVAL_PART = { type: "tool-pay", toolCallId: "call", state: "approval-requested", approval: { id: "p" } };
+
+/** Return a conversation of one question and its answer. */
+function turn(responseStatus, parts = [], responseId = "r1") {
+  return [question("one"), { id: "a", role: "assistant", parts, metadata: { responseId, responseStatus } }];
+}
+
+async function openPage(messages, options) {
+  const page = new Page(options);
+  await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages, responseId: "r1" }));
+  return page;
+}
+
+function setMetadata(chat, index, metadata) {
+  chat.messages = chat.messages.with(index, { ...chat.messages[index], metadata });
+}
+
+for (const metadata of [{ vote: "up" }, undefined, null, { responseId: null }]) {
+  test(`keeps an answer whose metadata has become ${JSON.stringify(metadata)}`, async () => {
+    const page = await openPage(turn("finished"));
+    setMetadata(page.chat, 1, metadata);
+    page.chat.sendMessage({ text: "two" });
+    const { body } = await page.beginAnswer("r2");
+    assert.deepEqual([body.previousMessageId, body.removedIds], ["a", []]);
+  });
+}
+
+for (const [metadata, responseId] of [
+  [{ vote: "up" }, "r1"],
+  [{ responseId: "r0" }, "r0"],
+]) {
+  test(`uploads an approval for ${responseId} if the metadata is ${JSON.stringify(metadata)}`, async () => {
+    const page = await openPage(turn("finished", [APPROVAL_PART]), { sendAutomaticallyWhen: () => true });
+    setMetadata(page.chat, 1, metadata);
+    page.chat.addToolApprovalResponse({ id: "p", approved: true });
+    const { body } = await page.beginAnswer("r2");
+    assert.equal(body.messages[0].metadata.responseId, responseId);
+  });
+}
+
+test("continues an answer whose metadata onFinish has replaced", async () => {
+  const onFinish = () => setMetadata(page.chat, 1, {});
+  const page = await new Page({ onFinish, sendAutomaticallyWhen: () => true }).load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.write(toEvent({ type: "finish", messageMetadata: { responseStatus: "finished" } }));
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.previousMessageId, body.removedIds], [body.answerId, []]);
+});
+
+test("reports an early regeneration of an initial answer whose version is unknown", async () => {
+  const messages = turn("finished");
+  const page = new Page({ messages: messages.map((message) => ({ ...message, metadata: undefined })) });
+  page.chat.regenerate();
+  await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages, responseId: "r1" }));
+  assert.match(page.chat.error.message, /try again/);
+});
+
+test("uploads a question whose metadata has changed", async () => {
+  const page = await openPage(turn("finished"));
+  setMetadata(page.chat, 0, { isPinned: true });
+  page.chat.sendMessage({ text: "two" });
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual(body.messages[0].metadata, { isPinned: true });
+});
+
 test("reports and repeats a load that gets no response", async () => {
   const page = new Page();
   await advance(60_000);
