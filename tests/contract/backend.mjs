@@ -17,12 +17,16 @@ function record(name, { request, signal, params, ...fields }) {
   appendFileSync("calls.jsonl", `${JSON.stringify(call)}\n`);
 }
 
+async function waitForGate(name, signal) {
+  while (!existsSync(name)) await sleep(10, undefined, { signal });
+}
+
 async function* generate(context) {
   record("generate", context);
   const signal = context.signal ?? context.params.abortController.signal;
   for (const step of context.body.script ?? []) {
     if ("wait" in step) {
-      while (!existsSync(step.wait)) await sleep(10, undefined, { signal });
+      await waitForGate(step.wait, signal);
     } else if ("throw" in step) {
       throw new Error(step.throw);
     } else {
@@ -31,9 +35,10 @@ async function* generate(context) {
   }
 }
 
-function beforeSend(context) {
+async function beforeSend(context) {
   record("beforeSend", context);
-  const { refuse } = context.body;
+  const { hold, refuse } = context.body;
+  if (hold) await waitForGate(hold);
   return refuse ? new Response("Refused.", { status: refuse }) : refuse;
 }
 

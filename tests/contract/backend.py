@@ -36,20 +36,26 @@ class ErrorRecorder(logging.Handler):
         record("onError", {"text": str(entry.exc_info[1]) if entry.exc_info else entry.getMessage()})
 
 
+async def wait_for_gate(name: str) -> None:
+    while not Path(name).exists():  # noqa: ASYNC110 (another process creates the file)
+        await asyncio.sleep(0.01)
+
+
 async def generate(context: GenerateContext) -> AsyncIterator[Any]:
     record("generate", vars(context))
     for step in context.body.get("script", []):
         if "wait" in step:
-            while not Path(step["wait"]).exists():  # noqa: ASYNC110 (another process creates the file)
-                await asyncio.sleep(0.01)
+            await wait_for_gate(step["wait"])
         elif "throw" in step:
             raise RuntimeError(step["throw"])
         else:
             yield step
 
 
-def before_send(context: SendContext) -> Any:
+async def before_send(context: SendContext) -> Any:
     record("beforeSend", vars(context))
+    if "hold" in context.body:
+        await wait_for_gate(context.body["hold"])
     refusal = context.body.get("refuse")
     return PlainTextResponse("Refused.", refusal) if refusal else refusal
 

@@ -6,6 +6,7 @@ One process per language serves both frontends. Each request scripts the backend
 - The body's ``script`` has the model's chunks. The step ``{"wait": GATE}`` waits for ``Backend.open_gate``, and
   ``{"throw": TEXT}`` raises an exception.
 - With the body's ``refuse``, ``beforeSend`` returns a response with that status, or returns false.
+- With the body's ``hold``, ``beforeSend`` waits for the gate of that name.
 - ``onFinish`` raises an exception for the chat ``failing-hook``.
 - The only client tool is ``locate``.
 
@@ -18,7 +19,7 @@ import json
 import socket
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -110,13 +111,13 @@ class Page:
     """A user's requests to one frontend of one backend. Use ``dataclasses.replace`` for another login or backend.
 
     Attributes:
-        login: A user, an object with ``tenant`` and ``user``, or None. The default is a new user.
+        login: A user, an object with ``tenant`` and ``user``, or None. The default is Ann in a new tenant.
         cluster: Replacements for the backend's ``url``, ``grpc`` and ``timeoutSeconds``.
     """
 
     backend: Backend
     frontend: str
-    login: Any = field(default_factory=new_id)
+    login: Any = field(default_factory=lambda: {"tenant": new_id(), "user": "ann"})
     cluster: Json = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -125,6 +126,10 @@ class Page:
     @property
     def tenant(self) -> Any:
         return self.login.get("tenant") if isinstance(self.login, dict) else self.login
+
+    def as_member(self, user: str) -> "Page":
+        """Return the page of another user of this tenant."""
+        return replace(self, login={"tenant": self.tenant, "user": user})
 
     def request(self, method: str, path: str = "", *, stream: bool = False, **options: Any) -> httpx.Response:
         """Send a request to a path under the handler. With ``stream``, the caller must close the response."""

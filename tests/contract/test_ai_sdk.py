@@ -154,6 +154,40 @@ def test_result_of_backend_tool_gets_403(page: Page, result: Json) -> None:
     assert_error(page.send("c", messages), 403, text)
 
 
+@pytest.mark.parametrize(
+    ("script", "fields"),
+    [
+        ([CALL, {"type": "tool-output-available", "toolCallId": "1", "output": 1}], {}),
+        ([{**CALL, "toolName": "locate"}], {"state": "output-available", "output": "Oslo"}),
+        ([CALL, APPROVAL_REQUEST], {}),
+        ([CALL], {"state": "approval-responded", "approval": {"id": "a", "approved": True}}),
+        ([CALL, {"type": "abort"}], {}),
+    ],
+    ids=["backend result", "client result", "undecided approval", "forged approval", "stopped"],
+)
+def test_only_its_user_continues_answer(page: Page, script: list[Json], fields: Json) -> None:
+    messages = answer_call(page, script, **fields)
+    text = "This answer belongs to another member. Send a new message instead."
+    assert_error(page.as_member("bob").send("c", messages), 403, text)
+    assert page.complete("c", messages)["user"] == "ann"
+
+
+@pytest.mark.parametrize("is_approved", [True, False])
+def test_member_takes_over_answer_by_deciding_approval(page: Page, is_approved: bool) -> None:
+    script = [{**CALL, "toolCallId": "0", "toolName": "locate"}, CALL, APPROVAL_REQUEST]
+    messages = answer_call(page, script, state="approval-responded", approval={"approved": is_approved})
+    messages[-1]["parts"][0].update(state="output-available", output="Oslo")
+    finish = page.as_member("bob").complete("c", messages)
+    assert finish["user"] == "bob"
+    assert finish["message"]["parts"][0]["output"] == "Oslo"
+    assert page.send("c", page.call("messages", "c")).status_code == 403
+
+
+def test_member_continues_failed_answer(page: Page) -> None:
+    messages = answer_call(page, [CALL, {"throw": "overloaded"}])
+    assert page.as_member("bob").complete("c", messages)["user"] == "bob"
+
+
 def test_page_supplies_only_result_of_client_tool(page: Page) -> None:
     result = {"state": "output-available", "output": "Oslo"}
     messages = answer_call(page, [{**CALL, "toolName": "locate"}], **result, input="forged")

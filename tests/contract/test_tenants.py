@@ -24,7 +24,7 @@ def test_every_route_requires_user(page: Page, login: Any) -> None:
 
 @pytest.mark.parametrize("fields", [{}, {"tenant": ""}, {"tenant": None}, {"tenant": 7}], ids=str)
 def test_invalid_tenant_never_falls_back_to_user(page: Page, fields: dict[str, Any]) -> None:
-    invalid = replace(page, login={"user": page.login, **fields})
+    invalid = replace(page, login={"user": page.tenant, **fields})
     response = invalid.send("c", [page.question("Hi")])
     assert response.status_code == 500
     assert response.text.startswith("the user and the tenant must be non-empty strings, got ")
@@ -41,7 +41,7 @@ def test_methods_require_tenant(page: Page, tenant: str | None) -> None:
 
 def test_tenants_cannot_reach_each_others_chats(page: Page) -> None:
     page.complete("c", [page.question("secret")], script=page.answer("Hello"))
-    other = replace(page, login={"tenant": new_id(), "user": page.login})
+    other = replace(page, login={"tenant": new_id(), "user": page.tenant})
     assert other.request("GET").json()["chats"] == []
     for path in ("/c", f"/..%2F..%2F{page.tenant}%2Fchats%2Fc", f"/..%2F..%2F{page.tenant}%2Fsessions%2Fc"):
         assert other.request("GET", path).json()["messages"] == []
@@ -49,9 +49,15 @@ def test_tenants_cannot_reach_each_others_chats(page: Page) -> None:
     assert len(page.call("messages", "c")) == 2
 
 
+def test_user_without_tenant_is_own_tenant(page: Page) -> None:
+    finish = replace(page, login=page.tenant).complete("c", [page.question("Hi")], script=page.answer("Hello"))
+    assert finish["user"] == page.tenant
+    assert len(page.call("messages", "c")) == 2
+
+
 def test_users_of_tenant_share_chats(page: Page) -> None:
     page.complete("c", [page.question("Hi")], script=page.answer("Hello"))
-    colleague = replace(page, login={"tenant": page.login, "user": "bob"})
+    colleague = page.as_member("bob")
     assert [chat["id"] for chat in colleague.request("GET").json()["chats"]] == ["c"]
     history = colleague.request("GET", "/c").json()
     messages = [*history["messages"], page.question("More")]

@@ -8,7 +8,7 @@ import { ERROR_CHUNK, replayChunks } from "./ai-sdk/messages.js";
 import { ResponseMeter } from "./ai-sdk/progress.js";
 import { applyRequest, applyUpdate, findNewMessages, parseRequest, toPrompt } from "./ai-sdk/requests.js";
 import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
-import { toVisitorMessage } from "./ai-sdk/visitors.js";
+import { toVisitorHistory } from "./ai-sdk/visitors.js";
 import { ChatBackend } from "./chats/backend.js";
 import { ignoreMissing, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
@@ -115,9 +115,14 @@ export function createChatHandler(options) {
     const chat = { ...store.open(tenant, body.id), meter };
     const parsed = parseRequest(body);
     const log = await ChatLog.read(store, chat);
-    if (beforeSend) {
+    /** @param {string} responseId */
+    async function apply(responseId) {
+      log.requireAvailable(user);
       await meter.takeTurn();
-      const conversation = applyRequest(log.transcript, parsed, createId(), clientTools);
+      return applyRequest(log.transcript, parsed, responseId, clientTools, user);
+    }
+    if (beforeSend) {
+      const conversation = await apply(createId());
       const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
       const refusal = toRefusal(await beforeSend({ newMessages, tenant, user, chatId: chat.id, body, request }));
       if (refusal) return refusal;
@@ -126,12 +131,11 @@ export function createChatHandler(options) {
     let prompt = [];
     /** @param {string} responseId */
     async function change(responseId) {
-      await meter.takeTurn();
-      const conversation = applyRequest(log.transcript, parsed, responseId, clientTools);
+      const conversation = await apply(responseId);
       prompt = toPrompt(conversation);
       return conversation;
     }
-    const { messages: stored, lease } = await log.commit(change, { leaseSeconds });
+    const { messages: stored, lease } = await log.commit(change, { user }, { leaseSeconds });
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
     const context = { messages: toUIMessages(prompt), tenant, user, chatId: chat.id, body, request };
@@ -182,17 +186,18 @@ export function createChatHandler(options) {
   }
 
   /** @param {ChatContext} context */
-  async function loadHistory({ chat, query }) {
+  async function loadHistory({ chat, query, user }) {
     const { transcript, isStreaming, terminal } = await ChatLog.read(store, chat);
     const changes = transcript.changesAfter(query.get("after") ?? "");
+    if (chat.isShared) return respond(toVisitorHistory(changes));
     const messages = changes.messages.map((message) => {
-      if (chat.isShared) return toVisitorMessage(message);
       if (!isStreaming || message !== transcript.result) return message;
       // With an unfinished tool call, the page would add the replay to the message.
       return { ...message, parts: message.parts.filter((part) => !isPendingTool(part)) };
     });
-    const removedIds = chat.isShared ? [] : changes.removedIds;
-    return respond({ ...changes, messages, removedIds, errorText: terminal?.errorText });
+    const { lastAnswer } = transcript;
+    const isOwnResponse = !lastAnswer || transcript.belongsTo(lastAnswer, user);
+    return respond({ ...changes, messages, isOwnResponse, errorText: terminal?.errorText });
   }
 
   /**

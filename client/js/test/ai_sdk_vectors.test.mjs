@@ -26,7 +26,7 @@ for (const { name, stored, request, result } of VECTORS.requests) {
     const body = { answerId: "new", ...request };
     if (body.message) body.message = lookUp(body.message);
     else body.messages = body.messages.map(lookUp);
-    const apply = () => applyRequest(transcript, parseRequest(body), "next", ["locate"]);
+    const apply = () => applyRequest(transcript, parseRequest(body), "next", ["locate"], "ann");
     if (result.status) {
       assert.throws(apply, { status: result.status, message: new RegExp(result.error) });
     } else {

@@ -24,7 +24,7 @@ const APPLY = {
       transcript.apply(transcript.toRecord(messages, { responseId: "r", isUpdate: true, retainsResult: false }));
     }
     const request = aiSdk.parseRequest({ answerId: "new", ...body });
-    return { messages: aiSdk.applyRequest(transcript, request, "next", ["locate"]) };
+    return { messages: aiSdk.applyRequest(transcript, request, "next", ["locate"], "ann") };
   },
   tanstack(stored, body, removed = []) {
     const transcript = new TanStackTranscript();

@@ -148,7 +148,7 @@ class AiSdkChats(ChatBackend):
 
         Returns:
             The response. Invalid input gets status 400, a conflict 409, an exhausted quota or an oversized message 413,
-            a user's excess requests 429, and an unavailable cluster 503.
+            a message during another member's answer 423, a user's excess requests 429, and an unavailable cluster 503.
 
         Raises:
             TypeError: The route has no parameter ``path``, or ``tenant`` is given but empty.
@@ -194,7 +194,7 @@ class AiSdkChats(ChatBackend):
                 "lastResponseId": log.transcript.newest_id,
                 "removedIds": [message["id"] for message in log.transcript.messages],
             }
-            return await asyncio.to_thread(apply_request, log.transcript, request, response_id, ())
+            return await asyncio.to_thread(apply_request, log.transcript, request, response_id, (), tenant)
 
         origin = Origin(chat_id=chat_id, tenant=tenant, user=tenant, body={}, request=None)
         message, writing = await self._start_response(log, change, Hooks(generate), origin)
@@ -282,7 +282,10 @@ class AiSdkChats(ChatBackend):
         log = await self._read_log(chat)
 
         async def change(response_id: str) -> list[Message]:
-            return await meter.compute(apply_request, log.transcript, parsed, response_id, hooks.client_tools)
+            log.require_available(context.user)
+            return await meter.compute(
+                apply_request, log.transcript, parsed, response_id, hooks.client_tools, context.user
+            )
 
         origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)
         if hooks.before_send is not None:
@@ -297,7 +300,7 @@ class AiSdkChats(ChatBackend):
 
     async def _load_history(self, context: RouteContext) -> Response:
         log = await self._read_log(self._open_chat(context))
-        history = await context.meter.compute(_encode_history, log, context.query("after"))
+        history = await context.meter.compute(_encode_history, log, context.query("after"), context.user)
         return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
     async def _resume(self, read_url: str | None, sdk_version: int, context: RouteContext) -> Response:
@@ -356,7 +359,7 @@ class AiSdkChats(ChatBackend):
             prompt = await chat.meter.compute(model_messages, conversation)
             return conversation
 
-        messages, producer, ttl_s = await log.start_response(plan)
+        messages, producer, ttl_s = await log.start_response(plan, origin["user"])
         message = messages[-1]
         response_id = message["metadata"]["responseId"]
         path = chat.child(response_id).path
@@ -390,7 +393,7 @@ class AiSdkChats(ChatBackend):
         await self._compactor.compact(chat, builder)
         if on_finish is None:
             return
-        stored = repair_surrogates(builder.message)
+        stored = await asyncio.to_thread(repair_surrogates, builder.message)
         context = AiSdkFinishContext(
             message=stored,
             response_id=stored["metadata"]["responseId"],
@@ -436,10 +439,12 @@ def _renew_while_writing(log: ChatLog, ttl_s: int, writing: "asyncio.Task[Offset
     writing.add_done_callback(lambda _: keep_alive.stop())
 
 
-def _encode_history(log: ChatLog, after: str) -> bytes:
+def _encode_history(log: ChatLog, after: str, user: str) -> bytes:
     changes = log.transcript.changes_after(after)
     messages = copy_messages(changes.pop("messages"))
     if messages and log.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
         messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_pending_tool(part)]
+    answer = log.transcript.last_answer
+    changes["isOwnResponse"] = answer is None or log.transcript.belongs_to(answer, user)
     fields = encode_chunk(changes | pick(log.terminal or {}, "errorText"))
     return b'{"messages":%b,%b' % (encode_chunks(messages), fields.removeprefix(b"{"))

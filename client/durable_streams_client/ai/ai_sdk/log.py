@@ -21,12 +21,14 @@ from durable_streams_client.ai.ai_sdk.interruptions import Message
 from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder
 from durable_streams_client.ai.ai_sdk.requests import STALE_TEXT
 from durable_streams_client.ai.ai_sdk.responses import create_response, stop_response
-from durable_streams_client.ai.ai_sdk.transcript import Transcript
+from durable_streams_client.ai.ai_sdk.transcript import RecordHeader, Transcript
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.format_version import require_supported_format
 from durable_streams_client.ai.chats.json import MAX_CHAT_BYTES, is_same
+from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.members import ChatBusyError
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -80,6 +82,11 @@ class ChatLog:
         """Whether the newest response is in flight."""
         return self.transcript.result is not None and self.terminal is None
 
+    def require_available(self, user: str) -> None:
+        """Raise ``ChatBusyError`` if another user's response is in flight."""
+        if self.is_streaming and not self.transcript.belongs_to(self.transcript.messages[-1], user):
+            raise ChatBusyError
+
     async def refresh(self) -> None:
         """Read the new records and the newest response. A missing chat has no messages."""
         await self._read_records()
@@ -97,13 +104,14 @@ class ChatLog:
             if not await self._read_records():
                 return
 
-    async def start_response(self, change: Change) -> StartedResponse:
+    async def start_response(self, change: Change, user: str) -> StartedResponse:
         """Store a request atomically, after stopping the response in flight, and create the stream of its response."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             response_id = uuid4().hex
             # This comes first, so that a rejected request stops and creates nothing.
             messages = await change(response_id)
-            record = await self.chat.meter.compute(self._encode, messages, response_id, is_update=False)
+            header = RecordHeader(responseId=response_id, isUpdate=False, user=user)
+            record = await self.chat.meter.compute(self._encode, messages, header)
             if await self._prepare_commit():
                 await self.chat.meter.begin_write(len(record))
                 ttl_s = (await self.chat.stream.head()).ttl_s  # The setting may have changed since the chat's creation.
@@ -126,7 +134,8 @@ class ChatLog:
             messages = await change(update_id)
             if is_same(messages, self.transcript.messages):
                 return
-            record = await self.chat.meter.compute(self._encode, messages, update_id, is_update=True)
+            header = RecordHeader(responseId=update_id, isUpdate=True)
+            record = await self.chat.meter.compute(self._encode, messages, header)
             if await self._prepare_commit() and await self._append(record, update_id):
                 await self.tidy()
                 return
@@ -160,7 +169,7 @@ class ChatLog:
             return False
         return True
 
-    def _encode(self, messages: list[Message], response_id: str, *, is_update: bool) -> bytes:
+    def _encode(self, messages: list[Message], header: RecordHeader) -> bytes:
         """Return the record that makes ``messages`` the conversation.
 
         Raises:
@@ -168,9 +177,9 @@ class ChatLog:
         """
         result_bytes = self.transcript.measure_result()
         retains_result = result_bytes > MAX_COPIED_BYTES and self.transcript.newest_id not in self.transcript.compacted
-        record = self.transcript.encode(messages, response_id, is_update=is_update, retains_result=retains_result)
+        record = self.transcript.encode(messages, header, retains_result=retains_result)
         size_bytes = self._logged_bytes + len(record) + (result_bytes if retains_result else 0)
-        if size_bytes > MAX_CHAT_BYTES and not is_update:
+        if size_bytes > MAX_CHAT_BYTES and not header["isUpdate"]:
             raise RequestError(
                 f"The chat would exceed {MAX_CHAT_BYTES // 2**20} MiB. Send a smaller message, or start a new chat.",
                 HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
@@ -216,7 +225,7 @@ class ChatLog:
         previous_tail = self._tail
         with contextlib.suppress(StreamNotFoundError):
             async for page in self._read_pages(self.chat.stream, self._tail):
-                for record in await self.chat.meter.compute(page.json):
+                for record in await self.chat.meter.compute(parse_page, page):
                     require_supported_format(record)
                     if self.transcript.retains_result(record):
                         await self._read_response()
@@ -229,7 +238,7 @@ class ChatLog:
     async def _read_response(self) -> UIMessageBuilder | None:
         """Read the response to the last applied record. Return its builder, unless its stream is missing."""
         assert self.transcript.extended_message is not None
-        builder = UIMessageBuilder(self.transcript.extended_message)
+        builder = await self.chat.meter.compute(UIMessageBuilder, self.transcript.extended_message)
 
         def feed(page: Page) -> None:
             builder.feed(page.json(), is_last=page.closed)

@@ -35,6 +35,7 @@ from durable_streams_client.ai.chats.input import (
     validate_file_url,
 )
 from durable_streams_client.ai.chats.json import is_same, validate_messages
+from durable_streams_client.ai.chats.members import ForeignAnswerError
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
@@ -86,7 +87,9 @@ def _is_part(value: Any, role: str) -> bool:
             return False
 
 
-def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_tools: Container[str]) -> list[Message]:
+def apply_request(
+    transcript: Transcript, body: Chunk, response_id: str, client_tools: Container[str], user: str
+) -> list[Message]:
     """Return the messages after a valid request. The last one is the assistant message that the response extends.
 
     Args:
@@ -94,6 +97,7 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
         body: The request.
         response_id: The ID of the new response.
         client_tools: The names of the tools whose results the page may supply.
+        user: The user who has sent the request.
 
     Raises:
         RequestError: The request is based on an outdated copy of the chat, or supplies what only the backend may.
@@ -118,6 +122,7 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
         if not has_proof:
             _require_current([message["id"] for message in transcript.messages[-1:]] == [answer["id"]])
             messages = transcript.messages[:-1]
+        _authorize_continuation(transcript, answer, user)
     else:
         if not has_proof:
             kept = transcript.messages[: _find_first_replaced(transcript, body)]
@@ -345,6 +350,19 @@ def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Co
         if answer.get("state") in ("output-available", "output-error") and tool_name(part) not in client_tools:
             text = f'a page cannot supply the result of the tool "{tool_name(part)}", which is not in client_tools'
             raise RequestError(text, HTTPStatus.FORBIDDEN)
+
+
+def _authorize_continuation(transcript: Transcript, answer: Message, user: str) -> None:
+    """Reject the continuation of another member's answer, unless it follows a failure or decides an approval."""
+    stored = transcript.find_versions(answer["id"])[0]
+    if transcript.belongs_to(stored, user) or stored["metadata"]["responseStatus"] == "failed":
+        return
+    if _count_pending_approvals(answer) == _count_pending_approvals(stored):
+        raise ForeignAnswerError
+
+
+def _count_pending_approvals(answer: Message) -> int:
+    return sum(call["state"] == "approval-requested" for call in filter(is_tool, answer["parts"]))
 
 
 def _choose_answer_id(transcript: Transcript, body: Chunk) -> str:

@@ -5,6 +5,7 @@ Each request of a page and each update by the backend is one record, with these 
 - ``formatVersion``: The version of the format. A compaction record has it too.
 - ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
 - ``isUpdate``: Whether the backend made the change.
+- ``user``: The user to whom the last message belongs from now on. An update has none, and changes no ownership.
 - ``result``: The message that the previous response has written. It is null if there is none or if it is large.
 - ``retained``: The IDs of all responses so far that were too large to copy. Readers need their streams.
 - ``messages``: The new and changed messages.
@@ -17,7 +18,7 @@ In ``result`` and ``messages``, a part is null if the message's previous version
 """
 
 import re
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from durable_streams_client.ai.ai_sdk.interruptions import Message, Part
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk
@@ -25,9 +26,18 @@ from durable_streams_client.ai.chats.fields import get_object, get_text
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
 from durable_streams_client.ai.chats.input import count_values
 from durable_streams_client.ai.chats.json import is_same
+from durable_streams_client.ai.chats.members import is_own_response
 from durable_streams_client.ai.chats.versions import select_removed
 
 _CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
+
+
+class RecordHeader(TypedDict):
+    """The fields of a record that do not depend on its messages."""
+
+    responseId: str
+    isUpdate: bool
+    user: NotRequired[str]
 
 
 class _Change(NamedTuple):
@@ -52,6 +62,8 @@ class Transcript:
         """The number of removed versions that preceded a replacement by the backend, by ID."""
         self._used_approvals: dict[str, set[str]] = {}
         """The IDs of the approvals that the last response to each message has received."""
+        self._users: dict[str, str] = {}
+        """The user to whom each message belongs, by ID."""
         self._changes: list[_Change] = []
         self._stored: list[Chunk] = []
         """The records and the retained results. Only a request needs to count their values."""
@@ -71,6 +83,12 @@ class Transcript:
         return messages if self.result is None else [*messages[:-1], self.result]
 
     @property
+    def last_answer(self) -> Message | None:
+        """The last message of the conversation, if it is an answer."""
+        messages = self.messages
+        return messages[-1] if messages and messages[-1]["role"] == "assistant" else None
+
+    @property
     def removed_messages(self) -> list[Message]:
         """The messages and versions that are no longer in the conversation."""
         removed = [message for versions in self._removed.values() for message in versions]
@@ -85,6 +103,10 @@ class Transcript:
     def newest_id(self) -> str:
         """The ID of the newest response or update, or an empty string."""
         return self.response_ids[-1] if self.response_ids else ""
+
+    def belongs_to(self, message: Message, user: str) -> bool:
+        """Return whether a message belongs to a user. An answer belongs to the user of its last response."""
+        return is_own_response(self._users.get(message["id"]), user)
 
     def measure_result(self) -> int:
         """Return the number of bytes that ``result`` would add to the log."""
@@ -143,15 +165,16 @@ class Transcript:
         revoked = self._removed.get(message["id"], [])[: self._revoked_counts.get(message["id"], 0)]
         return message != self.find(message["id"]) and message in revoked
 
-    def encode(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> bytes:
+    def encode(self, messages: list[Message], header: RecordHeader, *, retains_result: bool) -> bytes:
         """Return the record that makes ``messages`` the conversation."""
-        return encode_chunk(self._to_record(messages, response_id, is_update=is_update, retains_result=retains_result))
+        return encode_chunk(self._to_record(messages, header, retains_result=retains_result))
 
     def count_values_with(self, messages: list[Message]) -> int:
         """Return the number of JSON values that the chat would store with ``messages`` as its conversation."""
-        return count_values([*self._stored, self._to_record(messages, "", is_update=False, retains_result=False)])
+        header = RecordHeader(responseId="", isUpdate=False)
+        return count_values([*self._stored, self._to_record(messages, header, retains_result=False)])
 
-    def _to_record(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> Chunk:
+    def _to_record(self, messages: list[Message], header: RecordHeader, *, retains_result: bool) -> Chunk:
         keep = 0
         for old, new in zip(self.messages, messages, strict=False):
             if not is_same(old, new):
@@ -160,8 +183,7 @@ class Transcript:
         changed = [message for message in messages[keep:] if not is_same(message, self.find(message["id"]))]
         record = {
             "formatVersion": FORMAT_VERSION,
-            "responseId": response_id,
-            "isUpdate": is_update,
+            **header,
             "result": None,
             "retained": self.retained_ids,
             "messages": [_compress(message, self.find(message["id"])) for message in changed],
@@ -196,6 +218,8 @@ class Transcript:
             self._store(message)
         self._ids[record["keep"] :] = record["ids"]
         self._track_removals(old_messages, set(record["ids"]), is_update=record["isUpdate"])
+        if "user" in record:
+            self._users[self._ids[-1]] = record["user"]
         self.retained_ids = record["retained"]
         self.response_ids.append(record["responseId"])
         self.extended_message = None if record["isUpdate"] else self._logged[self._ids[-1]]

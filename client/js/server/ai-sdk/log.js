@@ -5,6 +5,7 @@
 import { ignoreMissing, RequestError } from "../chats/errors.js";
 import { requireSupportedFormat } from "../chats/format-version.js";
 import { isSame, MAX_CHAT_BYTES } from "../chats/json.js";
+import { ChatBusyError } from "../chats/members.js";
 import { childPath, createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
@@ -17,6 +18,7 @@ import { Transcript } from "./transcript.js";
 
 /** @import { Chat, ChatStore } from "../chats/store.js" */
 /** @import { Chunk, Message } from "./messages.js" */
+/** @import { RecordHeader } from "./transcript.js" */
 
 const MAX_COMMIT_ATTEMPTS = 20;
 /** The size of the largest result that is copied to the log. A larger one might not fit into an append. */
@@ -60,21 +62,31 @@ export class ChatLog {
   }
 
   /**
+   * Throw a `ChatBusyError` if another user's response is in flight.
+   * @param {string} user
+   */
+  requireAvailable(user) {
+    const { result } = this.transcript;
+    if (result && this.isStreaming && !this.transcript.belongsTo(result, user)) throw new ChatBusyError();
+  }
+
+  /**
    * Store a new conversation atomically, after stopping the response in flight.
    * @param {(id: string) => Message[] | Promise<Message[]>} change Takes the ID of the record, and returns the
    *   conversation. It is called again whenever the chat has changed.
+   * @param {Pick<RecordHeader, "user">} [author]
    * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
    *   it, the change is an update by the backend.
    * @returns {Promise<{messages: Message[], lease?: LeaseKeeper}>} The conversation that was stored, and the lease of
    *   the response. The caller must pass the lease to a writer at once.
    */
-  async commit(change, response) {
+  async commit(change, author, response) {
     for (let attempt = 0; attempt < MAX_COMMIT_ATTEMPTS; attempt++) {
       const id = createId();
       // This comes first, so that a rejected request stops and creates nothing.
       const messages = await change(id);
       if (!response && isSame(messages, this.transcript.messages)) return { messages };
-      const record = this.#encode(messages, id, !response);
+      const record = this.#encode(messages, { responseId: id, isUpdate: !response, ...author });
       if (this.#tail === undefined) {
         await this.#store.create(this.#chat, titleOf(messages));
       } else if (this.isStreaming) {
@@ -115,16 +127,15 @@ export class ChatLog {
 
   /**
    * @param {Message[]} messages
-   * @param {string} responseId
-   * @param {boolean} isUpdate An update may exceed the size limit, so that the backend can moderate any chat.
+   * @param {RecordHeader} header An update may exceed the size limit, so that the backend can moderate any chat.
    */
-  #encode(messages, responseId, isUpdate) {
+  #encode(messages, header) {
     const { resultBytes, compacted, newestId } = this.transcript;
     const retainsResult = resultBytes > MAX_COPIED_BYTES && !compacted.has(newestId);
-    const record = this.transcript.toRecord(messages, { responseId, isUpdate, retainsResult });
+    const record = this.transcript.toRecord(messages, { ...header, retainsResult });
     const body = encodeUtf8(JSON.stringify(record));
     const sizeBytes = this.#loggedBytes + body.length + (retainsResult ? resultBytes : 0);
-    if (sizeBytes > MAX_CHAT_BYTES && !isUpdate) {
+    if (sizeBytes > MAX_CHAT_BYTES && !header.isUpdate) {
       const limit = `${MAX_CHAT_BYTES / 2 ** 20} MiB`;
       throw new RequestError(`The chat would exceed ${limit}. Send a smaller message, or start a new chat.`, 413);
     }

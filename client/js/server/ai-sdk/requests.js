@@ -23,6 +23,7 @@ import {
   replaceLoneSurrogates,
   validateMessages,
 } from "../chats/json.js";
+import { ForeignAnswerError } from "../chats/members.js";
 import { resolveReferences, validateChange } from "../chats/references.js";
 import { createId } from "../chats/store.js";
 import { INTERRUPTED_TOOL_TEXT, isPendingTool, isTool, repairUIMessages } from "./interruptions.js";
@@ -91,10 +92,11 @@ function isPart(part, role) {
  * @param {RequestFields & Change<Message>} change
  * @param {string} responseId The ID of the new response.
  * @param {string[]} clientTools The names of the tools whose results the page may supply.
+ * @param {string} user The user who has sent the request.
  * @returns {Message[]}
  * @throws {RequestError} The request is based on an outdated copy of the chat, or supplies what only the backend may.
  */
-export function applyRequest(transcript, change, responseId, clientTools) {
+export function applyRequest(transcript, change, responseId, clientTools, user) {
   const hasProof = typeof change.lastResponseId === "string";
   if (hasProof) requireCurrent(change.lastResponseId === transcript.newestId);
   const shown = resolveReferences(change, transcript.messages);
@@ -114,6 +116,7 @@ export function applyRequest(transcript, change, responseId, clientTools) {
       requireCurrent(transcript.messages.at(-1)?.id === answer.id);
       messages = transcript.messages.slice(0, -1);
     }
+    authorizeContinuation(transcript, answer, user);
   } else if (!hasProof) {
     const kept = transcript.messages.slice(0, findFirstReplaced(transcript, request));
     messages = withMissedAnswers(messages, kept);
@@ -347,6 +350,23 @@ function validateContinuation(transcript, request, clientTools) {
       throw new RequestError(text, 403);
     }
   }
+}
+
+/**
+ * Reject the continuation of another member's answer, unless it follows a failure or decides an approval.
+ * @param {Transcript} transcript
+ * @param {Message} answer The stored message, with the page's answers.
+ * @param {string} user
+ */
+function authorizeContinuation(transcript, answer, user) {
+  const stored = /** @type {Message} */ (transcript.find(answer.id));
+  if (transcript.belongsTo(stored, user) || stored.metadata.responseStatus === "failed") return;
+  if (countPendingApprovals(answer) === countPendingApprovals(stored)) throw new ForeignAnswerError();
+}
+
+/** @param {Message} answer */
+function countPendingApprovals({ parts }) {
+  return parts.filter((part) => isTool(part) && part.state === "approval-requested").length;
 }
 
 /**

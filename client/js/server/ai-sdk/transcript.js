@@ -3,6 +3,7 @@
 import { FORMAT_VERSION } from "../chats/format-version.js";
 import { countValues } from "../chats/input.js";
 import { createMatcher, isSame } from "../chats/json.js";
+import { isOwnResponse } from "../chats/members.js";
 import { selectRemoved } from "../chats/versions.js";
 import { encodeUtf8 } from "../encoding.js";
 
@@ -15,6 +16,8 @@ import { encodeUtf8 } from "../encoding.js";
  * @property {number} formatVersion
  * @property {string} responseId The record's ID. The response to a request extends the last message.
  * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
+ * @property {string} [user] The user to whom the last message belongs from now on. An update has none, and changes no
+ *   ownership.
  * @property {Message | null} result The message that the previous response has written, unless it is large.
  * @property {string[]} retained The IDs of all responses so far that were too large to copy. Readers need their
  *   streams.
@@ -22,6 +25,8 @@ import { encodeUtf8 } from "../encoding.js";
  * @property {number} keep The conversation keeps this many messages, and continues with those in `ids`.
  * @property {string[]} ids
  */
+
+/** @typedef {Pick<LogRecord, "responseId" | "isUpdate" | "user">} RecordHeader */
 
 /**
  * The result of the newest response, which replaces that response's stream. It repeats the `responseId` and `retained`
@@ -48,6 +53,8 @@ export class Transcript {
   #revokedCounts = new Map();
   /** @type {Map<string, Set<string>>} The IDs of the approvals that the last response to each message has received. */
   #usedApprovals = new Map();
+  /** @type {Map<string, string>} The user to whom each message belongs, by ID. */
+  #users = new Map();
   /** @type {{keep: number, oldIds: string[]}[]} For each record, how many messages it has kept, and the others' IDs. */
   #changes = [];
   /** The number of JSON values in the records and the retained results. */
@@ -73,6 +80,12 @@ export class Transcript {
     return this.result ? [...this.#conversation.slice(0, -1), this.result] : [...this.#conversation];
   }
 
+  /** The last message of the conversation, if it is an answer. */
+  get lastAnswer() {
+    const last = this.messages.at(-1);
+    return last?.role === "assistant" ? last : undefined;
+  }
+
   /** The size that `result` would add to the log. */
   get resultBytes() {
     if (!this.result) return 0;
@@ -88,6 +101,15 @@ export class Transcript {
   /** All versions of all messages. It can have duplicates. */
   get allVersions() {
     return [...this.#logged.keys()].flatMap((id) => this.findVersions(id));
+  }
+
+  /**
+   * Return whether a message belongs to a user. An answer belongs to the user of its last response.
+   * @param {Message} message
+   * @param {string} user
+   */
+  belongsTo(message, user) {
+    return isOwnResponse(this.#users.get(message.id), user);
   }
 
   /**
@@ -160,10 +182,10 @@ export class Transcript {
   /**
    * Return the record that makes `messages` the conversation.
    * @param {Message[]} messages
-   * @param {{responseId: string, isUpdate: boolean, retainsResult: boolean}} options
+   * @param {RecordHeader & {retainsResult: boolean}} options
    * @returns {LogRecord}
    */
-  toRecord(messages, { responseId, isUpdate, retainsResult }) {
+  toRecord(messages, { retainsResult, ...header }) {
     const old = this.messages;
     let keep = 0;
     while (keep < messages.length && isSame(old[keep], messages[keep])) keep++;
@@ -171,8 +193,7 @@ export class Transcript {
     const changed = rest.filter((message) => !isSame(message, this.find(message.id)));
     return {
       formatVersion: FORMAT_VERSION,
-      responseId,
-      isUpdate,
+      ...header,
       result: this.result && !retainsResult ? compress(this.result, this.#logged.get(this.result.id)) : null,
       retained: retainsResult ? [...this.retainedIds, this.newestId] : this.retainedIds,
       messages: changed.map((message) => compress(message, this.find(message.id))),
@@ -219,7 +240,9 @@ export class Transcript {
     for (const message of record.messages) this.#store(message);
     for (const id of record.ids) this.#conversation.push(/** @type {Message} */ (this.#logged.get(id)));
     this.#trackRemovals(old, record);
-    this.extendedMessage = record.isUpdate ? undefined : this.#conversation.at(-1);
+    const last = this.#conversation.at(-1);
+    if (last && record.user !== undefined) this.#users.set(last.id, record.user);
+    this.extendedMessage = record.isUpdate ? undefined : last;
     if (this.extendedMessage) this.#trackApprovals(this.extendedMessage);
     this.retainedIds = record.retained;
     this.responseIds.push(record.responseId);

@@ -1,4 +1,4 @@
-// What the visitor of a shared chat receives of its tool calls, without I/O.
+// The filter for everything that the visitor of a shared chat receives, without I/O.
 //
 // The owner chooses the arguments of each call, and assistant-ui executes every call without a result that it finds in
 // the messages. A visitor therefore gets a call only in the history, once it has a final result. A stream has no calls,
@@ -15,17 +15,24 @@ export function toVisitorChunks(chunks) {
   return chunks.filter((chunk) => !chunk.type.startsWith("tool-")).map(hideError);
 }
 
+/**
+ * Return a history with only the fields that a visitor needs.
+ * @param {{keep: number, messages: Message[], responseId: string, cursor: string}} history
+ */
+export function toVisitorHistory({ keep, messages, responseId, cursor }) {
+  return { keep, messages: messages.map(toVisitorMessage), removedIds: [], responseId, cursor, isOwnResponse: false };
+}
+
 /** @param {Message} message */
-export function toVisitorMessage(message) {
+function toVisitorMessage(message) {
   const parts = message.parts.filter((part) => !isTool(part) || hasFinalResult(part));
   return { ...message, parts: parts.map(hideError) };
 }
 
-/**
- * @template {Chunk | Part} Item
- * @param {Item} item
- */
+/** @param {Chunk | Part} item */
 function hideError(item) {
+  // The reason of an abort is also the text of an exception.
+  if (item.type === "abort") return { type: "abort" };
   return item.errorText === undefined ? item : { ...item, errorText: HIDDEN_ERROR_TEXT };
 }
 

@@ -11,7 +11,7 @@ import pytest
 from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder, end_chunks
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
 from durable_streams_client.ai.ai_sdk.requests import apply_request, model_messages, parse_request
-from durable_streams_client.ai.ai_sdk.transcript import Transcript
+from durable_streams_client.ai.ai_sdk.transcript import RecordHeader, Transcript
 from durable_streams_client.ai.chats.errors import RequestError
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "ai_sdk.json").read_text())
@@ -25,7 +25,8 @@ def build_transcript(stored: list[dict[str, list[str]]]) -> Transcript:
     transcript = Transcript()
     for number, change in enumerate(stored, start=1):
         ((kind, names),) = change.items()
-        record = transcript.encode(look_up(names), f"r{number}", is_update=kind == "update", retains_result=False)
+        header = RecordHeader(responseId=f"r{number}", isUpdate=kind == "update")
+        record = transcript.encode(look_up(names), header, retains_result=False)
         transcript.apply(json.loads(record))
         transcript.result = transcript.extended_message
     return transcript
@@ -42,10 +43,10 @@ def test_request(case: dict[str, Any]) -> None:
     expected = case["result"]
     if "status" in expected:
         with pytest.raises(RequestError, match=expected["error"]) as raised:
-            apply_request(transcript, parse_request(body), "next", ["locate"])
+            apply_request(transcript, parse_request(body), "next", ["locate"], "ann")
         assert raised.value.status == expected["status"]
     else:
-        messages = apply_request(transcript, parse_request(body), "next", ["locate"])
+        messages = apply_request(transcript, parse_request(body), "next", ["locate"], "ann")
         if "prompt" in expected:
             assert model_messages(messages) == look_up(expected["prompt"])
         assert messages == look_up(expected["messages"])

@@ -36,13 +36,14 @@ def apply(frontend: str, stored: list[Any], body: dict[str, Any], removed: Seque
     if frontend == "aiSdk":
         transcript = Transcript()
         for messages in (list(removed), stored):
-            transcript.apply(json.loads(transcript.encode(messages, "r", is_update=True, retains_result=False)))
+            record = transcript.encode(messages, {"responseId": "r", "isUpdate": True}, retains_result=False)
+            transcript.apply(json.loads(record))
         request = ai_sdk_requests.parse_request({"answerId": "new", **body})
-        return {"messages": ai_sdk_requests.apply_request(transcript, request, "next", ["locate"])}
+        return {"messages": ai_sdk_requests.apply_request(transcript, request, "next", ["locate"], "ann")}
     log = tanstack_transcript.Transcript("chat")
     log.extend([replacement(0, removed), replacement(0, stored)], START)
     log.extend(SUITE["tanstackResponse"], START)
-    log.extend(tanstack_requests.plan_request(log, tanstack_requests.parse_request(body), ["locate"]), START)
+    log.extend(tanstack_requests.plan_request(log, tanstack_requests.parse_request(body), ["locate"], "ann"), START)
     return {"messages": log.build_messages(), "resume": ag_ui_run_input(create_context("chat", body, []))["resume"]}
 
 
