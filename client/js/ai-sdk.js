@@ -71,15 +71,13 @@ export function createChat(Chat, options) {
  * @returns {Connectable}
  */
 function createSubclassInstance(Chat, options) {
-  const { sendAutomaticallyWhen, onError, onRetry = console.warn } = options;
+  const { sendAutomaticallyWhen, onToolCall, onError, onRetry = console.warn } = options;
   const routes = options.shareId ? new SharedChatRoutes(options) : new ChatRoutes(options);
 
   class StoredChat extends Chat {
     #synchronizer;
 
     constructor() {
-      const shouldContinue = async () =>
-        Boolean(await sendAutomaticallyWhen?.({ messages: this.messages })) && this.#synchronizer.canContinue;
       super({
         ...options,
         transport: {
@@ -87,24 +85,47 @@ function createSubclassInstance(Chat, options) {
           sendMessages: async (request) => this.#synchronizer.submit(request),
           reconnectToStream: async ({ abortSignal }) => this.#synchronizer.takeResumedStream(abortSignal),
         },
-        sendAutomaticallyWhen: shouldContinue,
+        onToolCall: (context) => (this.#synchronizer.isOwnResponse ? onToolCall?.(context) : undefined),
+        sendAutomaticallyWhen: () => this.#synchronizer.prepareContinuation(),
       });
       /** @param {Error} error */
       const showError = (error) => {
         super.setStatus({ status: "error", error });
         onError?.(error);
       };
-      this.#synchronizer = new Synchronizer(this, routes, { showError, onRetry, shouldContinue });
+      this.#synchronizer = new Synchronizer(this, routes, {
+        showError,
+        onRetry,
+        isStepComplete: async () => Boolean(await sendAutomaticallyWhen?.({ messages: this.messages })),
+        runTool: async (toolCall) => onToolCall?.({ toolCall }),
+      });
 
       // The base class defines these methods as fields, so an override cannot reach them through `super`.
-      const { sendMessage, stop } = /** @type {AbstractChat<UIMessage>} */ (this);
+      const { sendMessage, regenerate, addToolApprovalResponse, stop } = /** @type {AbstractChat<UIMessage>} */ (this);
+      /**
+       * Start an edit or a regeneration. With a queue, the base class first calls `this.stop()` if it is busy. That must
+       * not stop another member's answer, so the page disconnects from that answer beforehand.
+       * @param {() => Promise<void>} start
+       */
+      const rewrite = async (start) => {
+        if (options.experimental_queue && isBusy(this.status) && !this.#synchronizer.isOwnResponse) await stop();
+        return start();
+      };
       /** @type {AbstractChat<UIMessage>["sendMessage"]} */
       this.sendMessage = (message, request) => {
+        if (message?.messageId) return rewrite(() => sendMessage(message, request));
         if (message) return sendMessage(message, request);
         // The base class would continue an earlier answer whose approval has failed, instead of the last message.
         if (this.lastMessage?.role === "user") return this.regenerate(request);
         const continuation = { ...request, messageId: this.lastMessage?.id };
         return sendMessage(undefined, continuation);
+      };
+      /** @type {AbstractChat<UIMessage>["regenerate"]} */
+      this.regenerate = (request) => rewrite(() => regenerate(request));
+      /** @type {AbstractChat<UIMessage>["addToolApprovalResponse"]} */
+      this.addToolApprovalResponse = (decision) => {
+        this.#synchronizer.recordDecision(decision.id);
+        return addToolApprovalResponse(decision);
       };
       /** @type {AbstractChat<UIMessage>["stop"]} */
       this.stop = () => {

@@ -37,6 +37,8 @@ export class Conversation {
   cursor = "";
   /** The ID of the newest response or update that the page has shown. Requests send it as their proof. */
   responseId = "";
+  /** False if the last answer belongs to another member. */
+  isOwnResponse = true;
 
   /** @param {UIMessage[]} initialMessages */
   constructor(initialMessages) {
@@ -53,6 +55,11 @@ export class Conversation {
     return last?.role === "assistant" ? last : undefined;
   }
 
+  /** The last stored message, if it is another member's answer. */
+  get foreignAnswer() {
+    return this.isOwnResponse ? undefined : this.answer;
+  }
+
   /**
    * Return a message with the backend's metadata, if it is a stored answer from which the application has removed that.
    * A `responseId` that is present stays, because it names the version to which the page's tool answers belong.
@@ -67,6 +74,21 @@ export class Conversation {
 
   /**
    * Apply a history. Return the messages to show, and whether a request with the messages of `page` is still valid.
+   *
+   * The chat has changed if its messages or their versions differ from the base. The page then shows the stored
+   * messages and its unsent questions. Otherwise, it keeps its own list, with the stored content of each answer. In both
+   * cases, it keeps its tool answers if their response is still the last one. The first matching row applies:
+   *
+   * | Changed | The page                                  | The stored chat                 | Validity    |
+   * |---------|-------------------------------------------|---------------------------------|-------------|
+   * | no      | any                                       | any                             | applicable  |
+   * | yes     | any                                       | is the page plus a new answer   | obsolete    |
+   * | yes     | is empty, or edits, removes or reorders   | any                             | conflicting |
+   * | yes     | ends with a question                      | has ever had that question      | conflicting |
+   * | yes     | ends with a question                      | has never had it                | applicable  |
+   * | yes     | ends with an answer                       | ends with the same response     | applicable  |
+   * | yes     | ends with an answer                       | has all of the page's decisions | obsolete    |
+   * | yes     | ends with an answer                       | lacks one, or has its opposite  | conflicting |
    * @param {History} history
    * @param {UIMessage[]} page
    * @returns {{messages: UIMessage[], hasChanged: boolean, validity: RequestValidity}}
@@ -76,6 +98,7 @@ export class Conversation {
     this.#stored = [...this.#stored.slice(0, history.keep), ...history.messages];
     this.cursor = history.cursor;
     this.responseId = history.responseId;
+    this.isOwnResponse = history.isOwnResponse ?? true;
     for (const message of history.messages) this.#versions.record(message);
     // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
     for (const id of history.removedIds) this.#versions.recordId(id);
@@ -105,6 +128,7 @@ export class Conversation {
     const last = sent[sent.length - 1];
     this.#base = [...sent.filter((message) => this.#isStorable(message) && message.id !== answer.id), answer];
     this.responseId = metadataOf(answer).responseId ?? "";
+    this.isOwnResponse = true;
     for (const message of this.#base) this.#versions.record(message);
     if (last.id === answer.id) this.#versions.record({ ...answer, parts: last.parts });
 
@@ -134,6 +158,15 @@ export class Conversation {
     let start = page.length;
     while (page[start - 1]?.role === "user" && !this.hasStored(page[start - 1].id)) start--;
     return page.slice(start);
+  }
+
+  /**
+   * Return whether the page's only change is that it ends with unsent questions.
+   * @param {UIMessage[]} page
+   */
+  onlyAddsQuestions(page) {
+    const kept = page.filter(({ id }) => this.hasStored(id));
+    return this.findUnsentQuestions(page).length > 0 && isSameConversation(kept, this.#base);
   }
 
   /** @param {string} id */
@@ -241,6 +274,19 @@ export function isStreaming(answer) {
 }
 
 /**
+ * Return whether no further response of an answer is expected. A response also ends at a tool call and at a crash.
+ * @param {UIMessage} answer
+ */
+export function isFinal(answer) {
+  const { responseStatus } = metadataOf(answer);
+  if (responseStatus !== "finished") return responseStatus === "stopped";
+  const stepStart = answer.parts.map(({ type }) => type).lastIndexOf("step-start");
+  const calls = answer.parts.slice(stepStart + 1).filter(isToolUIPart);
+  // A provider completes its hosted calls, such as a web search, within the step that has the final text.
+  return calls.every((call) => call.providerExecuted && call.state.startsWith("output-"));
+}
+
+/**
  * Return whether a part is a tool call that waits for a result or an approval.
  * @param {UIMessage["parts"][number]} part
  */
@@ -257,10 +303,11 @@ function canBeStored(message) {
 }
 
 /**
+ * Return the tool call of a message that has the same approval ID as `call`.
  * @param {UIMessage | undefined} message
  * @param {{approval?: {id: string}}} call
  */
-function findCall(message, { approval }) {
+export function findCall(message, { approval }) {
   return message?.parts.filter(isToolUIPart).find((part) => part.approval?.id === approval?.id);
 }
 

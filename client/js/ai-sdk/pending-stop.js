@@ -28,6 +28,11 @@ export class PendingStop {
     if (answer && isStreaming(answer)) this.#stoppedIds.add(answer.id);
   }
 
+  /** @param {string} answerId An answer that another member has continued, which is no longer the page's request. */
+  forgetRequest(answerId) {
+    this.#requestedIds.delete(answerId);
+  }
+
   /**
    * Return the ID of the response to stop, if there is one.
    * @param {UIMessage | undefined} answer The newest answer that the page knows of.

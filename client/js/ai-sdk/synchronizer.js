@@ -4,10 +4,11 @@
 // only one of the six connections that a browser opens to a host over HTTP/1.1.
 import { sleep, throwIfAborted } from "../connection/abort.js";
 import { ConnectionStatus } from "./connection-status.js";
-import { Conversation, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
+import { Conversation, isFinal, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
 import { PendingStop } from "./pending-stop.js";
 import { statusCodeOf } from "./routes.js";
+import { Takeover } from "./takeover.js";
 
 /** @import { AbstractChat, ChatStatus, UIMessage } from "ai" */
 /** @import { ConnectionState } from "../ai-sdk.js" */
@@ -20,12 +21,17 @@ const MAX_REQUEST_FAILURES = 5;
 const DENIED_STATUS_CODES = [401, 403, 404];
 /** The client errors that say nothing about the message. */
 const TEMPORARY_STATUS_CODES = [401, 408, 429];
+const CONFLICT_STATUS_CODE = 409;
+/** Another member's response is in flight. */
+const BUSY_STATUS_CODE = 423;
+const UNSENT_TEXT =
+  "Another member's answer has not finished. Your message was not sent. Send it again to interrupt that answer.";
 const CONFLICT_TEXT = "The chat was changed in another tab. Check the new messages and try again.";
 const FAILED_ANSWER_TEXT = "The answer was interrupted.";
 
 /**
  * - `idle`: The chat is not connected, and has nothing to send.
- * - `delayed`: The next load waits for a moment, usually after a failure.
+ * - `delayed`: The next load waits for a moment, after a failure or while the page polls an answer.
  * - `loading`: The page fetches what has changed since its last load.
  * - `sending`: A request of the `Chat` is on its way.
  * - `stopping`: The user's Stop is on its way.
@@ -42,7 +48,8 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @property {string | undefined} lastId The ID of its last message.
  * @property {Delivery} delivery
  * @property {number} failureCount
- * @property {Error} [conflict] The backend's refusal with status 409, until the page has loaded the change.
+ * @property {Error} [conflict] The backend's refusal with status 409 or 423, until the page has loaded the change.
+ * @property {"active" | "ended"} [wait] The state of a question's wait for another member's answer, if it has had one.
  */
 
 /**
@@ -57,7 +64,8 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @typedef {object} Callbacks
  * @property {(error: Error) => void} showError
  * @property {(error: Error) => void} onRetry
- * @property {() => Promise<boolean>} shouldContinue Evaluates `sendAutomaticallyWhen`.
+ * @property {() => Promise<boolean>} isStepComplete Evaluates `sendAutomaticallyWhen`.
+ * @property {(toolCall: ReturnType<Takeover["takeCalls"]>[number]) => Promise<void>} runTool Calls `onToolCall`.
  */
 
 /** @param {ChatStatus} status */
@@ -73,6 +81,9 @@ export class Synchronizer {
   #conversation;
   #connection = new ConnectionStatus();
   #stop = new PendingStop();
+  #takeover = new Takeover();
+  /** @type {string[]} The IDs of the messages that the AI SDK's queue may send without an action of the user. */
+  #queuedIds = [];
   /** @type {"delayed" | "loading" | "resuming" | "watching"} The state when the page has nothing to send or receive. */
   #backgroundState = "loading";
   /** @type {{state: State, controller: AbortController} | undefined} The current step, while the loop runs. */
@@ -107,9 +118,9 @@ export class Synchronizer {
     return this.#delivery?.state === "open";
   }
 
-  /** Whether the last answer has ended, so that the page may send its tool answers. */
-  get canContinue() {
-    return !this.isReceiving && !isStreaming(this.#page.at(-1));
+  /** False if the last answer belongs to another member. */
+  get isOwnResponse() {
+    return this.#conversation.isOwnResponse;
   }
 
   /** The messages of the page, with the backend's metadata even if the application has replaced it. */
@@ -128,6 +139,32 @@ export class Synchronizer {
       removeObserver();
       this.#wake();
     };
+  }
+
+  /** @param {string} approvalId An approval that the user is deciding in this page. */
+  recordDecision(approvalId) {
+    this.#takeover.recordDecision(this.#page.at(-1), approvalId);
+  }
+
+  /**
+   * Return whether to send the tool answers of the last message automatically. If the user has decided an approval of
+   * another member's answer, start the client tools that its step still needs. Each result causes another call.
+   */
+  async prepareContinuation() {
+    const { isStepComplete, runTool, showError } = this.#callbacks;
+    const isComplete = await isStepComplete();
+    const last = this.#page.at(-1);
+    if (this.isReceiving || isStreaming(last)) return false;
+    if (this.isOwnResponse) return isComplete;
+    if (!this.#takeover.hasDecided(last)) return false;
+    if (isComplete) return true;
+    for (const call of this.#takeover.takeCalls(last)) {
+      runTool(call).catch((error) => {
+        this.#failure = { error };
+        showError(error);
+      });
+    }
+    return false;
   }
 
   /**
@@ -151,6 +188,8 @@ export class Synchronizer {
     this.#delivery?.cancel();
     this.#delivery = delivery;
     this.#request = { options, lastId: last?.id, delivery, failureCount: 0 };
+    const wasQueued = this.#queuedIds.some((id) => id === last?.id);
+    if (wasQueued && !this.isOwnResponse) this.#request.wait = "active";
     this.#stop.recordRequest(delivery.answerId);
     this.#backgroundState = "loading";
     this.#wake();
@@ -167,9 +206,13 @@ export class Synchronizer {
     return this.#delivery.stream;
   }
 
-  /** Stop the answer on the server, as soon as the backend can be reached. */
+  /** Stop the answer on the server, as soon as the backend can be reached. During a wait, cancel only that wait. */
   stop() {
-    this.#stop.recordStop(this.#conversation.answer);
+    const { answer, foreignAnswer } = this.#conversation;
+    const delivery = this.#request?.delivery;
+    const cancelsWait = foreignAnswer && delivery?.state === "open" && delivery.answerId !== foreignAnswer.id;
+    if (cancelsWait) this.#stop.forgetRequest(foreignAnswer.id);
+    this.#stop.recordStop(cancelsWait ? undefined : answer);
     this.#isStopped = true;
     if (!this.#stop.isPending) return;
     this.#backgroundState = "loading";
@@ -182,6 +225,7 @@ export class Synchronizer {
    */
   finishResponse(error) {
     const delivery = /** @type {Delivery} */ (this.#delivery);
+    this.#recordQueue();
     if (error && delivery.state === "open") {
       // A callback or a schema of the application has failed, and would fail again in a replay.
       this.#failure = { error };
@@ -195,13 +239,20 @@ export class Synchronizer {
     this.#wake();
   }
 
+  #recordQueue() {
+    this.#queuedIds = this.#chat.experimental_queuedMessages?.map(({ id }) => id) ?? [];
+  }
+
   /** @returns {State} */
   #chooseState() {
     const request = this.#request;
     const isReceiving = this.isReceiving || isBusy(this.#chat.status);
     if (!request && !isReceiving && !this.#stop.isPending && !this.#connection.isObserved) return "idle";
     if (this.#backgroundState === "delayed") return "delayed";
-    if (request) return this.#conversation.isLoaded && !request.conflict ? "sending" : "loading";
+    // A request stops only its user's own answer, so the Stop of another member's answer has to precede it.
+    if (this.#stop.findResponseId(this.#conversation.foreignAnswer)) return "stopping";
+    if (request?.conflict || request?.wait === "active") return "loading";
+    if (request) return this.#conversation.isLoaded ? "sending" : "loading";
     if (this.#stop.findResponseId(this.#conversation.answer)) return "stopping";
     return isReceiving ? "receiving" : this.#backgroundState;
   }
@@ -270,7 +321,7 @@ export class Synchronizer {
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
     if (!request) this.#finishLoad(history.errorText);
-    else if (request.conflict && wasCurrent) this.#failRequest(request, request.conflict, { isRefused: true });
+    else if (request.conflict && wasCurrent) this.#failWithResponse(request, request.conflict);
     else this.#revalidate(request, validity);
     this.#connection.report("connected");
   }
@@ -311,7 +362,8 @@ export class Synchronizer {
     }
     chat.clearError();
     const isShown = answer && chat.lastMessage?.id === answer.id;
-    if (isShown && (isStreaming(answer) || chat.lastMessage?.parts.some(isPendingCall))) {
+    const hasToolsToRun = this.isOwnResponse && chat.lastMessage?.parts.some(isPendingCall);
+    if (isShown && (isStreaming(answer) || hasToolsToRun)) {
       // The replay of a finished answer executes the client tools that the page has missed.
       // A Stop prevents that only until the user's next request.
       const isStopped = this.#isStopped && responseId === this.#stop.deliveredId;
@@ -325,11 +377,15 @@ export class Synchronizer {
   async #continue() {
     const isRecovered = this.#chat.lastMessage?.id === this.#interruptedId;
     this.#interruptedId = "";
-    const shouldContinue = isRecovered && (await this.#callbacks.shouldContinue());
+    const shouldContinue = isRecovered && (await this.prepareContinuation());
     if (this.#isStopped || this.isReceiving) return;
     if (shouldContinue) return this.#chat.sendMessage();
-    const [next] = this.#chat.experimental_queuedMessages ?? [];
-    if (next) this.#chat.experimental_sendQueuedMessageNow(next.id);
+    // Sending a queued message begins with a Stop. The AI SDK also holds its queue while a call is pending.
+    const { foreignAnswer } = this.#conversation;
+    if (isStreaming(foreignAnswer) || foreignAnswer?.parts.some(isPendingCall)) return;
+    this.#recordQueue();
+    const [nextId] = this.#queuedIds;
+    if (nextId) this.#chat.experimental_sendQueuedMessageNow(nextId);
   }
 
   /**
@@ -339,10 +395,30 @@ export class Synchronizer {
   #revalidate(request, validity) {
     request.conflict = undefined;
     if (validity === "conflicting") this.#failRequest(request, new Error(CONFLICT_TEXT));
+    if (validity === "applicable" && request.wait) this.#reviewWait(request);
     if (validity !== "obsolete") return;
     // The stored answer takes the place of the requested one, so a Stop from before the request does not apply to it.
     if (!this.#isStopped) this.#stop.clear();
     this.#dropRequest(request);
+  }
+
+  /**
+   * Decide after a load whether a question keeps waiting for another member's answer, is sent, or stays unsent.
+   * @param {PendingRequest} request
+   */
+  #reviewWait(request) {
+    const { foreignAnswer } = this.#conversation;
+    if (this.#isStopped) {
+      this.#failRequest(request, new Error(UNSENT_TEXT));
+    } else if (isStreaming(foreignAnswer)) {
+      request.wait = "active";
+      request.failureCount = 0;
+      this.#backgroundState = "delayed";
+    } else if (!foreignAnswer || isFinal(foreignAnswer)) {
+      request.wait = "ended";
+    } else {
+      this.#failRequest(request, new Error(UNSENT_TEXT));
+    }
   }
 
   /** @param {PendingRequest} request */
@@ -378,10 +454,28 @@ export class Synchronizer {
   #handleSendError(request, error) {
     const statusCode = statusCodeOf(error);
     request.failureCount++;
-    const isRefused = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
-    if (statusCode !== 409) this.#failRequest(request, error, { isRefused });
-    else if (request.failureCount < MAX_REQUEST_FAILURES) request.conflict = error;
-    else this.#failRequest(request, new Error(CONFLICT_TEXT));
+    const isChatBusy = statusCode === BUSY_STATUS_CODE;
+    if (!isChatBusy && statusCode !== CONFLICT_STATUS_CODE) {
+      this.#failWithResponse(request, error);
+    } else if (request.failureCount >= MAX_REQUEST_FAILURES) {
+      this.#failRequest(request, isChatBusy ? error : new Error(CONFLICT_TEXT));
+    } else if (isChatBusy && this.#conversation.onlyAddsQuestions(this.#page)) {
+      request.wait = "active";
+    } else {
+      request.conflict = error;
+    }
+  }
+
+  /**
+   * Fail a request with the error of its last attempt. If that is a refusal, the next message discards the request.
+   * @param {PendingRequest} request
+   * @param {Error} error
+   */
+  #failWithResponse(request, error) {
+    const statusCode = statusCodeOf(error);
+    const isClientError = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
+    const isEarlyQuestion = statusCode === BUSY_STATUS_CODE && !this.#conversation.hasStored(request.lastId ?? "");
+    this.#failRequest(request, error, { isRefused: isClientError && !isEarlyQuestion });
   }
 
   /** @param {PendingRequest} request */

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, mock, test } from "node:test";
 import { Chat } from "@ai-sdk/react";
+import { lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
 import { createChat } from "durable-streams-cluster/ai-sdk";
 
 const EMPTY_HISTORY = { keep: 0, messages: [], removedIds: [], responseId: "", cursor: ".0" };
@@ -456,4 +457,218 @@ test("makes no request after it has been disconnected", async () => {
   page.disconnect();
   await advance(1000);
   assert.equal(page.requests.size, 0);
+});
+
+// Several members
+
+const CLIENT_PART = { type: "tool-locate", toolCallId: "other", state: "input-available", input: 1 };
+const RESULT_PART = { ...CLIENT_PART, state: "output-available", output: 1 };
+const FINISH_CHUNK = { type: "finish", messageMetadata: { responseStatus: "finished" } };
+const HAS_QUEUE = "experimental_queuedMessages" in Chat.prototype;
+
+/** A page whose chat ends with another member's answer. */
+class MemberPage extends Page {
+  #historyUrl = "/api/chat/c";
+
+  async show(responseStatus, parts = [], responseId = "r1") {
+    const messages = turn(responseStatus, parts, responseId);
+    const history = { ...EMPTY_HISTORY, messages, responseId, isOwnResponse: false };
+    await this.respond(this.#historyUrl, Response.json(history));
+    this.#historyUrl = "/api/chat/c?after=.0";
+    return this;
+  }
+
+  /** Load and resume an answer in flight. */
+  async follow(responseId = "r1") {
+    await this.show("streaming", [], responseId);
+    const { readable, writable } = new TextEncoderStream();
+    this.writer = writable.getWriter();
+    this.write({ type: "start", messageId: "a", messageMetadata: { responseId, responseStatus: "streaming" } });
+    await this.respond("/api/chat/c/stream", new Response(readable));
+    return this;
+  }
+
+  write(...chunks) {
+    this.writer.write(chunks.map(toEvent).join(""));
+  }
+
+  refuse() {
+    return this.respond("/api/chat", new Response("in progress", { status: 423 }));
+  }
+
+  /** Send a question during the answer, and advance to the next poll. */
+  async ask() {
+    this.chat.sendMessage({ text: "two" });
+    await this.refuse();
+    await this.show("streaming");
+    assert.deepEqual([this.chat.status, this.requests.size], ["submitted", 0]);
+    await advance(1000);
+  }
+
+  notify(after, responseId) {
+    return this.respond(`/api/chat/c/changes?after=${after}`, Response.json({ responseId }));
+  }
+}
+
+test("follows another member's answer, but neither executes nor continues it", async () => {
+  const onToolCall = mock.fn();
+  const page = await new MemberPage({ onToolCall, sendAutomaticallyWhen: () => true }).follow();
+  page.write(CALL_CHUNK, FINISH_CHUNK);
+  await page.show("finished", [CLIENT_PART]);
+  await page.chat.addToolOutput({ toolCallId: "other", output: 1 });
+  await page.notify("r1", "r1");
+  assert.equal(onToolCall.mock.callCount(), 0);
+});
+
+for (const approved of [true, false]) {
+  test(`completes another member's step after the decision ${approved}, and owns the next response`, async () => {
+    const toolNames = [];
+    function onToolCall({ toolCall: { toolName, toolCallId } }) {
+      toolNames.push(toolName);
+      if (toolName === "locate") page.chat.addToolOutput({ toolCallId, output: "Oslo" });
+    }
+    const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
+    const page = new MemberPage({ onToolCall, sendAutomaticallyWhen });
+    await page.show("finished", [APPROVAL_PART, CLIENT_PART]);
+    page.chat.addToolApprovalResponse({ id: "p", approved });
+    const { body, writer } = await page.beginAnswer("r2");
+    const [decided, executed] = body.messages[0].parts;
+    assert.deepEqual([decided.approval.approved, executed.output], [approved, "Oslo"]);
+    writer.write(toEvent({ ...CALL_CHUNK, toolCallId: "next", toolName: "next" }));
+    await advance();
+    assert.deepEqual(toolNames, approved ? ["pay", "locate", "next"] : ["locate", "next"]);
+  });
+}
+
+test("follows the member who has decided the same approval first", async () => {
+  const page = await new MemberPage({ sendAutomaticallyWhen: () => true }).show("finished", [APPROVAL_PART]);
+  page.chat.addToolApprovalResponse({ id: "p", approved: true });
+  await page.refuse();
+  const parts = [{ ...APPROVAL_PART, state: "output-available", approval: { id: "p", approved: true } }];
+  await page.show("finished", parts, "r2");
+  await page.show("finished", parts, "r2");
+  await page.notify("r2", "r2");
+  assert.equal(page.chat.error, undefined);
+});
+
+test("continues another member's failed answer only on request", async () => {
+  const page = await new MemberPage({ sendAutomaticallyWhen: () => true }).show("failed");
+  await page.notify("r1", "r1");
+  page.chat.sendMessage();
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.answerId, page.chat.error], ["a", undefined]);
+});
+
+test("clears the error of a failed answer that is continued elsewhere", async () => {
+  const page = await new MemberPage().show("failed");
+  assert.equal(page.chat.status, "error");
+  await page.notify("r1", "r2");
+  await page.follow("r2");
+  assert.deepEqual([page.chat.error, page.chat.lastMessage.metadata.responseId], [undefined, "r2"]);
+});
+
+for (const [name, status, parts] of [
+  ["was stopped", "stopped", [RESULT_PART]],
+  ["has a call only in an earlier step", "finished", [RESULT_PART, { type: "step-start" }]],
+  ["has completed a hosted call", "finished", [{ ...RESULT_PART, providerExecuted: true }]],
+]) {
+  test(`sends a waiting question after an answer that ${name}`, async () => {
+    const page = await new MemberPage().follow();
+    await page.ask();
+    await page.show(status, parts, "r2");
+    const { body } = await page.beginAnswer("r3");
+    assert.deepEqual([textsOf(body.messages), body.lastResponseId, body.removedIds], [["two"], "r2", []]);
+  });
+}
+
+for (const [name, status, parts] of [
+  ["has failed", "failed", []],
+  ["needs an approval", "finished", [APPROVAL_PART]],
+  ["needs a client tool", "finished", [CLIENT_PART]],
+  ["ends with a tool result", "finished", [RESULT_PART]],
+]) {
+  test(`keeps a waiting question after an answer that ${name}`, async () => {
+    const page = await new MemberPage().follow();
+    await page.ask();
+    await page.show(status, parts);
+    await page.show(status, parts);
+    assert.match(page.chat.error.message, /was not sent/);
+    page.chat.sendMessage({ text: "three" });
+    const { body } = await page.beginAnswer("r2");
+    assert.deepEqual(textsOf(body.messages), ["two", "three"]);
+  });
+}
+
+test("checks the answer again if a question that has waited meets a conflict", async () => {
+  const page = await new MemberPage().follow();
+  await page.ask();
+  await page.show("stopped");
+  await page.respond("/api/chat", new Response("", { status: 409 }));
+  await page.show("finished", [APPROVAL_PART], "r2");
+  assert.match(page.chat.error.message, /was not sent/);
+});
+
+test("gives up if the backend refuses a question although no answer is in flight", async () => {
+  const page = await new MemberPage().show("finished");
+  page.chat.sendMessage({ text: "two" });
+  for (let count = 0; count < 5; count++) {
+    await page.refuse();
+    await page.show("finished");
+  }
+  assert.equal(page.chat.error.statusCode, 423);
+});
+
+test("a stop cancels only the wait, and a second stop ends the answer", async () => {
+  const page = await new MemberPage().follow();
+  await page.ask();
+  await page.chat.stop();
+  await page.show("streaming");
+  await page.show("streaming");
+  assert.match(page.chat.error.message, /was not sent/);
+  assert.deepEqual(textsOf(page.chat.messages), ["one", "", "two"]);
+  await page.chat.stop();
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
+});
+
+test("delivers the stop of another member's answer before the next question", async () => {
+  const page = await new MemberPage().follow();
+  await page.chat.stop();
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response("", { status: 502 }));
+  page.chat.sendMessage({ text: "two" });
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
+  await page.beginAnswer("r2");
+});
+
+for (const [name, rewrite] of [
+  ["an edit", (chat) => chat.sendMessage({ text: "edited", messageId: "one" })],
+  ["a regeneration", (chat) => chat.regenerate()],
+]) {
+  for (const hasQueue of [false, true]) {
+    test(`${name} fails during another member's answer, and removes nothing (queue: ${hasQueue})`, async () => {
+      const page = await new MemberPage({ experimental_queue: hasQueue }).follow();
+      rewrite(page.chat);
+      await page.refuse();
+      await page.show("streaming");
+      await page.show("finished");
+      assert.equal(page.chat.error.statusCode, 423);
+      page.chat.sendMessage({ text: "two" });
+      const { body } = await page.beginAnswer("r2");
+      assert.deepEqual([textsOf(body.messages), body.removedIds], [["two"], []]);
+    });
+  }
+}
+
+test("a queued question does not interrupt another member's run between two responses", async () => {
+  const page = await new MemberPage({ experimental_queue: true }).follow();
+  page.chat.sendMessage({ text: "two" });
+  await advance();
+  if (HAS_QUEUE) {
+    page.write(CALL_CHUNK, { type: "tool-output-available", toolCallId: "call", output: 1 }, FINISH_CHUNK);
+  } else {
+    await page.refuse(); // Version 6 sends the question at once.
+  }
+  await page.show("finished", [RESULT_PART]);
+  assert.match(page.chat.error.message, /was not sent/);
+  page.chat.regenerate();
+  await page.beginAnswer("r2");
 });
