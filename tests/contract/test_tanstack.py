@@ -2,13 +2,14 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from durable_streams_client import tokens
 from tests.contract.ag_ui import REPLACED, interrupt, load, poll, read_events, resolve, run, tool_call, tool_result
-from tests.contract.harness import KEY, Backend, Json, Page, new_id
+from tests.contract.harness import KEY, Backend, Json, Page, assert_error, new_id
 from tests.contract.streams import request_stream
 from tests.support.server_process import LOOPBACK, Server, running_server, wait_until
 
@@ -209,3 +210,51 @@ def test_stops_response_while_quota_is_exhausted(backend: Backend, node_with_quo
         backend.http.put(url, content=bytes(1 << exponent), headers=headers)
     assert page.request("POST", f"/c/stop/{load(page)['responseId']}", json={}).status_code == 204
     assert page.wait_for("onFinish")[0]["status"] == "stopped"
+
+
+def as_other_member(page: Page) -> Page:
+    return replace(page, login={"tenant": page.tenant, "user": new_id()})
+
+
+@pytest.mark.parametrize("has_interrupt", [False, True])
+def test_refuses_tool_result_of_other_member(page: Page, has_interrupt: bool) -> None:
+    script = run(interrupts=[interrupt("client_tool", "locate")]) if has_interrupt else run(*tool_call("locate"))
+    page.complete("c", [page.question("Hi")], script=script)
+    messages = page.call("messages", "c")
+    if has_interrupt:
+        resume = resolve("Oslo")
+    else:
+        resume = []
+        messages[-1]["parts"].append({"type": "tool-result", "toolCallId": "call", "content": "Oslo"})
+    response = as_other_member(page).send("c", messages, resume=resume)
+    assert_error(response, 403, "This answer belongs to another member. Send a new message instead.")
+    page.complete("c", messages, resume=resume, script=run())
+
+
+def test_answer_belongs_to_member_who_decides_approval(page: Page) -> None:
+    messages = raise_interrupt(page, "pay", interrupt("approval", "pay"))
+    member = as_other_member(page)
+    assert not load(member)["isOwnResponse"]
+    finish = member.complete("c", messages, resume=resolve({"approved": True}), script=run())
+    assert finish["user"] == load(member)["user"] == member.login["user"]
+    assert load(member)["isOwnResponse"]
+    assert not load(page)["isOwnResponse"]
+
+
+def test_history_has_state_of_answer(page: Page) -> None:
+    step = [*tool_call("pay"), tool_result("Paid")]
+    cases: list[tuple[list[Json], str]] = [
+        (run(*step, *page.text_chunks("Done")), "complete"),
+        (run(*step), "unfinished"),
+        (run(*tool_call("locate")), "unfinished"),
+        (run(interrupts=[{"id": "ask"}]), "unfinished"),
+        ([{"throw": "failure"}], "unfinished"),
+    ]
+    for script, state in cases:
+        chat_id = new_id()
+        page.complete(chat_id, [page.question("Hi")], script=script)
+        assert load(page, f"/{chat_id}")["answerState"] == state, script
+    page.start("c", [page.question("Hi")], script=run(*step, {"wait": new_id()}))
+    assert load(page)["answerState"] == "running"
+    page.stop("c")
+    assert load(page)["answerState"] == "complete"

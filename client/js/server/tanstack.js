@@ -1,5 +1,4 @@
 // A chat backend for TanStack AI. docs/reference/tanstack-ai.md specifies its routes. SPDX-License-Identifier: Apache-2.0
-import { CANCELLED } from "../tanstack/events.js";
 import { ChatBackend } from "./chats/backend.js";
 import { ignoreMissing, NO_STORE, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, isSame, readJsonObject, respond } from "./chats/json.js";
@@ -19,10 +18,10 @@ import { ChatLog } from "./tanstack/log.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
 import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tanstack/responses.js";
+import { toVisitorEvents, toVisitorHistory } from "./tanstack/visitors.js";
 
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
 /** @import { ChatContext } from "./chats/backend.js" */
-/** @import { Event } from "./tanstack/events.js" */
 /** @import { EventPage } from "./tanstack/live-tails.js" */
 /** @import { Message } from "./tanstack/transcript.js" */
 
@@ -177,7 +176,7 @@ export function createChatHandler(options) {
     let resume = [];
     async function plan() {
       await meter.takeTurn();
-      const events = planRequest(log.transcript, parsed, clientTools);
+      const events = planRequest(log.transcript, parsed, clientTools, user);
       resume = resolveResume(log.transcript, parsed.resume);
       await check(findNewMessages(events));
       return events;
@@ -187,7 +186,8 @@ export function createChatHandler(options) {
     const runId = createId();
     const writer = new ResponseWriter(backend, chat, runId);
     const { history, previousResponseId } = await writer.lease.renewDuring(async () => {
-      const previousResponseId = await log.startResponse(runId, parsed.requestId, plan).catch(retryIfExpired);
+      const origin = { requestId: parsed.requestId, user };
+      const previousResponseId = await log.startResponse(runId, origin, plan).catch(retryIfExpired);
       backend.runInBackground(log.updateTitle());
       const [history] = await Promise.all([
         log.historyBefore(runId, parsed.after),
@@ -216,16 +216,15 @@ export function createChatHandler(options) {
       shutdown.abort();
       return endResponse(backend, chat, runId, STOPPED);
     });
-    return Response.json({ ...history, previousResponseId }, { status: 202, headers: NO_STORE });
+    const reply = { ...history, ...log.describeAnswer(user), previousResponseId };
+    return Response.json(reply, { status: 202, headers: NO_STORE });
   }
 
   /** @param {ChatContext} context */
-  async function loadHistory({ chat, query }) {
+  async function loadHistory({ chat, user, query }) {
     const log = await ChatLog.open(backend, chat);
-    /** @type {{offset: string, events?: Event[]}} */
     const history = await log.history(query.get("after") ?? "");
-    if (chat.isShared && history.events) history.events = toVisitorEvents(history.events);
-    return respond(history);
+    return respond(chat.isShared ? toVisitorHistory(history) : { ...history, ...log.describeAnswer(user) });
   }
 
   /** @param {ChatContext} context */
@@ -296,33 +295,19 @@ function returnRefusal(error) {
 
 /**
  * Return the response to a poll. After a replacement, a page loads the history instead, so the response has no other
- * events. The holder of a share ID thus cannot read removed messages. For a visitor, a snapshot is a replacement too.
+ * events. The holder of a share ID thus cannot read removed messages.
  * @param {EventPage} page
  * @param {ChatContext["chat"]} chat
  */
 function respondWithEvents(page, chat) {
   requireSupportedEvents(page.events);
-  const isReplaced = page.events.some(
-    (event) => customName(event) === MESSAGES_REPLACED || (chat.isShared && event.type === "MESSAGES_SNAPSHOT"),
-  );
   let events = page.events.filter((event) => customName(event) !== COMPACTED);
   if (chat.isShared) events = toVisitorEvents(events);
+  const isReplaced = events.some((event) => customName(event) === MESSAGES_REPLACED);
   const response = respond(isReplaced ? RELOAD_EVENTS : events);
   response.headers.set("Stream-Next-Offset", page.nextOffset);
   response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
   return response;
-}
-
-/**
- * Return events as a visitor receives them. TanStack AI executes tools and asks for approvals when a run finishes,
- * unless the run was cancelled. Its 0.x clients also do so for two custom events.
- * @param {Event[]} events
- * @returns {Event[]}
- */
-function toVisitorEvents(events) {
-  return events
-    .filter((event) => !["tool-input-available", "approval-requested"].includes(customName(event) ?? ""))
-    .map((event) => (event.type === "RUN_FINISHED" ? { ...event, ...CANCELLED } : event));
 }
 
 /** @param {Message[]} messages */

@@ -228,7 +228,7 @@ class TanStackChats(ChatBackend):
         check = _SendCheck(hooks.before_send, origin, meter)
 
         async def plan() -> list[Chunk]:
-            events = await meter.compute(plan_request, log.transcript, parsed, hooks.client_tools)
+            events = await meter.compute(plan_request, log.transcript, parsed, hooks.client_tools, context.user)
             if "resume" in body:  # `generate` passes this field to the agent.
                 resume = await meter.compute(resolve_resume, log.transcript.find_interrupts(), body["resume"])
                 origin["body"] = {**body, "resume": resume}
@@ -243,7 +243,7 @@ class TanStackChats(ChatBackend):
         except _RefusalError as refusal:
             return refusal.response
         await chat.set_title(log.transcript.title)
-        history = await log.encode_history(get_text(parsed, "after"), previousResponseId=previous_id)
+        history = await log.encode_history(get_text(parsed, "after"), context.user, previousResponseId=previous_id)
         return MeteredResponse(meter, history, HTTPStatus.ACCEPTED, NO_STORE, JSON_TYPE)
 
     async def _start_response(
@@ -262,7 +262,7 @@ class TanStackChats(ChatBackend):
         async def plan_start() -> list[Chunk]:
             # Only chatConnection sends `runId`. TypeScript finds the start of the response by `appendOffset`.
             fields = {"requestId": get_text(origin["body"], "runId"), "appendOffset": transcript.tail}
-            return [*await plan(), {**start_marker(response_id), **fields}]
+            return [*await plan(), {**start_marker(response_id), **fields, "user": origin["user"]}]
 
         try:
             await sink.acquire_lease()
@@ -296,7 +296,7 @@ class TanStackChats(ChatBackend):
         """Respond with the initial state of a page. Create a missing chat, so that the page can follow its stream."""
         log = await self._read_log(self._open_chat(context))
         await log.create_if_missing()
-        history = await log.encode_history(context.query("after"))
+        history = await log.encode_history(context.query("after"), context.user)
         return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
     async def _serve_events(self, context: RouteContext) -> Response:

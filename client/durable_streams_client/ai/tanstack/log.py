@@ -14,6 +14,8 @@ from http import HTTPStatus
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter, was_ended_by_other_client
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.members import is_own_response
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.ai.tanstack.events import is_compaction
 from durable_streams_client.ai.tanstack.transcript import Transcript
@@ -135,7 +137,7 @@ class ChatLog:
             finally:  # A shutdown cancels only the delay.
                 await self.chat.stream.trim(before=self.transcript.tail, timeout_s=OPTIONAL_TIMEOUT_S)
 
-    async def encode_history(self, after: str, **fields: str) -> bytes:
+    async def encode_history(self, after: str, user: str, **fields: str) -> bytes:
         """Return the JSON of a page's initial state, without the messages that it has from the history ``after``."""
         transcript = self.transcript
         checkpoint = transcript.find_checkpoint()
@@ -152,6 +154,9 @@ class ChatLog:
             "responseId": transcript.latest_response_id,
             "isPending": transcript.is_pending,
             "requestIds": transcript.request_ids[-RECENT_REQUEST_COUNT:],
+            "user": user,
+            "isOwnResponse": is_own_response(transcript.answer_user, user),
+            "answerState": transcript.answer_state,
             **fields,
         }
         if error := transcript.find_error(checkpoint):
@@ -172,11 +177,11 @@ class ChatLog:
         meter = self.chat.meter
         while True:
             page = await meter.read(self.chat.stream, transcript.tail, limit=MAX_READ_COUNT)
-            events = await meter.compute(page.json)
+            events = await meter.compute(parse_page, page)
             if transcript.tail == START and not page.up_to_date:
                 # Skip the events that wait for their trim.
                 last_page = await meter.read(self.chat.stream, tail=1)
-                last_events = await meter.compute(last_page.json)
+                last_events = await meter.compute(parse_page, last_page)
                 if last_events and is_compaction(last_events[0]):
                     page = last_page
                     events = last_events

@@ -7,9 +7,11 @@ from typing import Any
 
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.input import require_capacity, validate_chat_value_count
 from durable_streams_client.ai.chats.json import validate_messages
+from durable_streams_client.ai.chats.json_text import encode_json
+from durable_streams_client.ai.chats.members import ChatBusyError, ForeignAnswerError, is_own_response
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
 from durable_streams_client.ai.tanstack.events import MESSAGES_REPLACED, is_replacement
 from durable_streams_client.ai.tanstack.input import (
@@ -88,13 +90,20 @@ def plan_update(transcript: Transcript, messages: list[Message]) -> list[Chunk]:
     return [*events, *_encode_interruptions(find_unanswered_calls(messages))]
 
 
-def plan_request(transcript: Transcript, body: Mapping[str, Any], client_tools: Collection[str]) -> list[Chunk]:
+def plan_request(
+    transcript: Transcript, body: Mapping[str, Any], client_tools: Collection[str], user: str
+) -> list[Chunk]:
     """Return the events that store what a request changes.
 
     Raises:
         RequestError: The request conflicts with a change that its page has not seen, or it has the result of a
             tool that is not in ``client_tools``, or the chat is full.
+        ChatBusyError: Another member's response is in flight.
+        ForeignAnswerError: The request would continue another member's answer without a decision.
     """
+    is_own = is_own_response(transcript.answer_user, user)
+    if transcript.open_items.response_id and not is_own:
+        raise ChatBusyError
     transcript.load_size.require_capacity()
     stored = transcript.build_messages()
     body = {**body, "messages": _list_sent_messages(transcript, body, stored)}
@@ -120,6 +129,8 @@ def plan_request(transcript: Transcript, body: Mapping[str, Any], client_tools: 
         pending = transcript.find_pending_calls()
         results = _accept_results(transcript, messages, sent, get_objects(body, "resume"), client_tools)
         _require_same_last_turn(stored, messages)
+        if not is_own and _has_only_results(transcript.find_interrupts(), get_objects(body, "resume")):
+            raise ForeignAnswerError
     require_capacity(messages, [*transcript.builder.removed, *stored])
     interrupted_ids = [call_id for call_id in find_unanswered_calls(messages) if call_id not in pending]
     events = _encode_change(transcript, stored, messages, body)
@@ -128,6 +139,12 @@ def plan_request(transcript: Transcript, body: Mapping[str, Any], client_tools: 
     payload_count = sum(count_output_values(entry.get("payload")) for entry in get_objects(body, "resume"))
     validate_chat_value_count(transcript.value_count + sum(map(count_event_values, events)) + payload_count)
     return events
+
+
+def _has_only_results(interrupts: Mapping[str, Chunk], resume: Sequence[Chunk]) -> bool:
+    """Return whether a valid continuation has no decision by its user."""
+    answered = [interrupts[entry["interruptId"]] for entry in resume]
+    return all(get_object(interrupt, "metadata").get("kind") == "client_tool" for interrupt in answered)
 
 
 def _list_sent_messages(transcript: Transcript, body: Mapping[str, Any], stored: list[Message]) -> list[Message]:
@@ -436,5 +453,5 @@ def _encode_result(part: Chunk) -> Chunk:
     call_id = part["toolCallId"]
     event = {"type": "TOOL_CALL_RESULT", "messageId": f"{call_id}-result", "toolCallId": call_id, "role": "tool"}
     if part.get("state") == "error":
-        return {**event, "state": "output-error", "content": to_text({"error": part.get("error")})}
+        return {**event, "state": "output-error", "content": encode_json({"error": part.get("error")}).decode()}
     return {**event, **to_allowed_result(part)}

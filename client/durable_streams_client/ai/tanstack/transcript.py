@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
@@ -92,6 +92,8 @@ class Transcript:
         self.overrides: dict[str, Override] = {}
         self.request_ids: list[str] = []
         """The ID that ``chatConnection`` has given to the request of each response, or else an empty string."""
+        self.answer_user: str | None = None
+        """The user of the latest request, if it was stored with one."""
         self.starts: dict[str, Checkpoint] = {}
         """The start of each response by its ID. An update by the backend counts as an empty response."""
         self._terminal: Chunk = {}
@@ -111,6 +113,19 @@ class Transcript:
     def is_pending(self) -> bool:
         """Whether the latest response is in flight or waits for a page."""
         return bool(self.open_items.response_id or self.find_interrupts() or self.find_pending_calls())
+
+    @property
+    def answer_state(self) -> Literal["running", "complete", "unfinished"]:
+        """Whether the latest answer is running, is complete or stopped, or has ended where its user may continue it."""
+        if self.open_items.response_id:
+            return "running"
+        if not self._terminal or get_object(self._terminal, "outcome").get("type") == "cancelled":
+            return "complete"
+        if self._terminal["type"] == "RUN_ERROR" or self.is_pending:
+            return "unfinished"
+        answer = self.builder.messages[len(self.messages_before_answer) :]
+        parts = list(iter_parts(answer, "text", "tool-result"))
+        return "unfinished" if parts and parts[-1]["type"] == "tool-result" else "complete"
 
     @property
     def may_have_official_pages(self) -> bool:
@@ -159,6 +174,8 @@ class Transcript:
         if is_marker(event, RESPONSE_STARTED):
             self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
             self._terminal = {}
+            if "requestId" in event:  # An update by the backend has no request.
+                self.answer_user = event.get("user")
             self.request_ids.append(get_text(event, "requestId"))
             self.starts[event["value"]] = self._latest_start
         elif event.get("type") in TERMINAL_TYPES:

@@ -4,6 +4,7 @@ import { hasEnded } from "../answer-writer.js";
 import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { FORMAT_VERSION } from "../chats/format-version.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
+import { isOwnResponse } from "../chats/members.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
@@ -164,6 +165,15 @@ export class ChatLog {
     return { ...this.#describe(messages, responseId, after), offset: nextOffset, isPending: true };
   }
 
+  /**
+   * Return the fields of a history with which a member's page handles the answers of other members.
+   * @param {string} user
+   */
+  describeAnswer(user) {
+    const { answerUser, answerState } = this.transcript;
+    return { user, isOwnResponse: isOwnResponse(answerUser, user), answerState };
+  }
+
   /** @param {string} responseId */
   findStart(responseId) {
     const start = this.transcript.starts.get(responseId);
@@ -192,11 +202,11 @@ export class ChatLog {
   /**
    * Store a page's request and start a response, whose producer then holds a lease and has used sequence number 0.
    * @param {string} responseId
-   * @param {string} requestId
+   * @param {{requestId: string, user: string}} origin
    * @param {() => Promise<Event[]>} plan
    * @returns {Promise<string>} The ID of the previous response.
    */
-  async startResponse(responseId, requestId, plan) {
+  async startResponse(responseId, origin, plan) {
     if (this.#retainedBytes > MAX_CHAT_BYTES) throw new RequestError("The chat is too large. Start a new one.", 413);
     const producer = producerHeaders(responseId);
     let hasLease = false;
@@ -206,7 +216,7 @@ export class ChatLog {
         // Until the response has started, the final message must not disturb another response.
         await this.#acquireLease(producer, [{ ...customEvent(RESPONSE_ENDED, responseId), error: FAILED.message }]);
         hasLease = true;
-        return [...events, { ...this.#startEvent(responseId), requestId }];
+        return [...events, { ...this.#startEvent(responseId), ...origin }];
       });
     } catch (error) {
       // If the request was stored after all, the release is a duplicate, and the lease's expiry ends the response.

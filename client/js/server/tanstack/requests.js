@@ -2,6 +2,7 @@
 import { RequestError } from "../chats/errors.js";
 import { requireCapacity, validateChatValueCount } from "../chats/input.js";
 import { copyJson, createMatcher, isObject, isSame, validateMessages } from "../chats/json.js";
+import { ChatBusyError, ForeignAnswerError, isOwnResponse } from "../chats/members.js";
 import { isReference, resolveReferences, validateChange } from "../chats/references.js";
 import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
 import { countEventValues, countOutputValues, resolveQuestion, toAllowedResult } from "./input.js";
@@ -74,17 +75,33 @@ export function parseRequest(body) {
  * @param {Transcript} transcript
  * @param {PageRequest} request
  * @param {string[]} clientTools
+ * @param {string} user
  * @returns {Event[]}
- * @throws {RequestError} The request conflicts with a change that its page has not seen, or supplies a forbidden result.
+ * @throws {RequestError} The request conflicts with a change that its page has not seen, supplies a forbidden result, or
+ *   would interrupt or continue another member's answer.
  */
-export function planRequest(transcript, request, clientTools) {
-  const events = encodeRequest(transcript, { ...request, sent: listSentMessages(transcript, request) }, clientTools);
+export function planRequest(transcript, request, clientTools, user) {
+  const isOwn = isOwnResponse(transcript.answerUser, user);
+  if (transcript.activeId && !isOwn) throw new ChatBusyError();
+  const sent = listSentMessages(transcript, request);
+  const events = encodeRequest(transcript, { ...request, sent }, clientTools);
+  if (!isOwn && hasOnlyResults(transcript, { ...request, sent })) throw new ForeignAnswerError();
   let { valueCount } = transcript;
   for (const event of events) valueCount += countEventValues(event);
   // The response can store a payload as the result of a tool.
   for (const { payload } of request.resume) valueCount += countOutputValues(payload);
   validateChatValueCount(valueCount);
   return events;
+}
+
+/**
+ * Return whether a valid request continues an answer without a decision by its user.
+ * @param {Transcript} transcript
+ * @param {ResolvedRequest} request
+ */
+function hasOnlyResults({ interrupts }, { sent, resume }) {
+  if (resume.length === 0) return sent.at(-1)?.role !== "user";
+  return resume.every(({ interruptId }) => interrupts.get(interruptId).metadata?.kind === "client_tool");
 }
 
 /**

@@ -62,6 +62,8 @@ export class Transcript {
   latestId = "";
   /** The ID of the response in flight, or an empty string. */
   activeId = "";
+  /** @type {string | undefined} The user of the latest request, if it was stored with one. */
+  answerUser;
   /** The runs of the latest response. */
   openRuns = new OpenRuns();
   /** Whether an agent has replaced its answer during the latest response. */
@@ -120,6 +122,16 @@ export class Transcript {
     return findUnansweredCalls(isFinished && this.#terminal?.outcome?.type !== "cancelled" ? this.messages : []);
   }
 
+  /** Whether the latest answer is running, is complete or stopped, or has ended where its user may continue it. */
+  get answerState() {
+    if (this.activeId) return "running";
+    if (!this.#terminal || this.#status === "stopped") return "complete";
+    if (this.#status === "failed" || this.interrupts.size > 0 || this.pendingCalls.size > 0) return "unfinished";
+    const parts = this.messages.slice(findAnswerStart(this.messages)).flatMap((message) => message.parts);
+    const last = parts.filter((part) => ["text", "tool-result"].includes(part?.type)).at(-1);
+    return last?.type === "tool-result" ? "unfinished" : "complete";
+  }
+
   /** @returns {string | undefined} The text with which the latest response has failed. */
   get error() {
     return this.#terminal?.type === "RUN_ERROR" ? this.#terminal.message : undefined;
@@ -176,6 +188,8 @@ export class Transcript {
         appendOffset: event.appendOffset,
         requestId: event.requestId ?? "",
       });
+      // An update by the backend has no request.
+      if ("requestId" in event) this.answerUser = event.user;
       this.latestId = event.value;
       this.activeId = event.value;
       this.openRuns = new OpenRuns();

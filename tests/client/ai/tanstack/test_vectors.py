@@ -26,7 +26,7 @@ def apply_request(vector: dict[str, Any]) -> dict[str, Any]:
         log.extend(deepcopy(SUITE["events"][name]), START)
     sent = [name[1:] if name.startswith("#") else SUITE["messages"][name] for name in vector["request"]["messages"]]
     body = {**vector["request"], "messages": sent}
-    log.extend(plan_request(log, parse_request(body), vector.get("clientTools", ())), START)
+    log.extend(plan_request(log, parse_request(body), vector.get("clientTools", ()), "ann"), START)
     messages = log.build_messages()
     resume = ag_ui_run_input(create_context("chat", body, messages)).get("resume") or ()
     return {
