@@ -18,7 +18,7 @@ const PAGING_TEXT = 'chatConnection loads the history itself; remove the option 
  * @property {(threadId: string, options?: {limit?: number}) => Promise<any>} hydrate Called by TanStack AI.
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested. It retries until
- *   the backend is reachable.
+ *   the backend is reachable. While a question waits for another member's answer, it cancels only that wait.
  * @property {(chat: {error?: Error}) => Error | undefined} currentError Takes the result of `useChat`, and returns its
  *   `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's next request.
  */
@@ -38,9 +38,9 @@ export function chatConnection({ api, shareId, ...options }) {
   return {
     subscribe: (signal = new AbortController().signal) => session.subscribe(signal),
     // A stop does not abort the request, because it needs the response ID in the reply.
-    async send(messages, data, _signal, run) {
+    async send(messages, data, signal, run) {
       if (isPaged) throw new TypeError(PAGING_TEXT);
-      await session.send(messages, data, run);
+      await session.send(messages, data, run, signal);
     },
     async hydrate(_threadId, paging) {
       isPaged = paging?.limit !== undefined;

@@ -18,6 +18,9 @@ import { COMPACTED, customName, listShown, MESSAGES_REPLACED } from "./events.js
  * @property {string} lastResponseId The latest response that starts before `events` and `offset`.
  * @property {string} responseId The chat's latest response.
  * @property {boolean} isPending Whether that response is in flight or waits for a page.
+ * @property {boolean} [isOwnResponse] False if that response belongs to another user.
+ * @property {"running" | "complete" | "unfinished"} [answerState] A stopped answer counts as complete.
+ * @property {string} [user] The page's user, by which it recognizes its later responses.
  * @property {string[]} requestIds The requests of the most recent responses, oldest first.
  * @property {string} [error] The text with which the latest response has failed before `offset`.
  * @property {string} [previousResponseId] In a reply, the response before the one that the request has started.

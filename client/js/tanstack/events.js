@@ -2,7 +2,7 @@
 
 /** @typedef {{type: string, id?: string, toolCallId?: string}} Part */
 /** @typedef {{id: string, role: string, parts?: Part[], metadata?: unknown}} Message */
-/** @typedef {{metadata?: Record<string, {interruptedRunId?: string}>}} Interrupt */
+/** @typedef {{metadata?: {kind?: string, "tanstack:interruptBinding"?: {interruptedRunId?: string}}}} Interrupt */
 
 /**
  * @typedef {object} ChatEvent
@@ -17,6 +17,7 @@
  * @property {string} [name] The name of a custom event.
  * @property {unknown} [value] The value of a custom event.
  * @property {string} [requestId] The request that has started a response.
+ * @property {string} [user] The user who has sent that request.
  * @property {string} [error] The text with which a response has failed before its first run.
  * @property {{type: string, interrupts?: Interrupt[]}} [outcome]
  */

@@ -17,6 +17,7 @@ import {
   TERMINAL_TYPES,
 } from "./events.js";
 import { FirstLoad } from "./first-load.js";
+import { ForeignStep, isChatBusy, waitForAnswer } from "./members.js";
 import { StoredAnswers } from "./stored-answers.js";
 import { UnsentQuestions } from "./unsent.js";
 
@@ -36,7 +37,8 @@ import { UnsentQuestions } from "./unsent.js";
  * - `accepted`: The page follows its response from `history`.
  * - `settled`: It needs no response, because that has ended or another page has sent the same tool results.
  * - `retryable`: A question has failed for a temporary reason. The page keeps its messages until the chat changes.
- * - `withheld`: It was not sent, because the first load has failed or the user has stopped it.
+ * - `withheld`: It was not sent, because the first load has failed, another member's answer is unfinished, or the user
+ *   has stopped it.
  * - `failed`: The page returns to the stored messages.
  * @typedef {{state: "accepted", history: History}
  *   | {state: "settled"}
@@ -47,12 +49,15 @@ import { UnsentQuestions } from "./unsent.js";
 const OPTIONAL_LOAD_TIMEOUT_MS = 5000;
 /** The statuses of a read after its chat was deleted, has expired or is no longer shared. */
 const GONE_STATUSES = [404, 409, 410];
+const STEP_ENDED_TEXT = "the chat is not waiting for these tool results or approvals";
 
 export class Session {
   #backend;
   #client = new ClientState();
   #display = new DisplayLog();
   #reading = new AbortController();
+  /** Cancels the wait of the latest request for another member's answer. */
+  #waiting = new AbortController();
   #unsent = new UnsentQuestions();
   #answers = new StoredAnswers();
   /** @type {FirstLoad | undefined} */
@@ -67,6 +72,8 @@ export class Session {
     /** The offset up to which the page has applied all events. It is empty while the page applies more. */
     offset: "",
   };
+  /** @type {ForeignStep | undefined} Set while the latest response belongs to another user. */
+  #foreignStep;
   /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
   #answeredId = "";
 
@@ -101,13 +108,16 @@ export class Session {
    * @param {Message[]} messages
    * @param {object | undefined} data
    * @param {Run} run
+   * @param {AbortSignal} [signal] Cancels only a wait for another member's answer.
    */
-  async send(messages, data, run) {
+  async send(messages, data, run, signal = new AbortController().signal) {
+    if (this.#foreignStep) run = { ...run, resume: this.#foreignStep.combine(run.resume) };
     if (isToolResult(messages, run)) this.#answeredId = this.#position.appliedId;
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     this.#reading.abort();
     this.#client.startRequest(run.runId);
-    this.#request = this.#submit(messages, data, run);
+    this.#waiting = new AbortController();
+    this.#request = this.#submit(messages, data, run, AbortSignal.any([signal, this.#waiting.signal]));
     const outcome = await this.#request;
     if (!("error" in outcome)) return;
     if (this.#client.requestId === run.runId) this.#client.error = { kind: "request" };
@@ -117,6 +127,7 @@ export class Session {
   async stop() {
     const { requestId } = this.#client;
     let { responseId } = this.#position;
+    this.#waiting.abort();
     this.#firstLoad?.rejectWaiters(new DOMException("the request was stopped", "AbortError"));
     const outcome = await this.#request;
     if (outcome?.state === "withheld") return;
@@ -135,9 +146,10 @@ export class Session {
    * @param {Message[]} messages
    * @param {object | undefined} data
    * @param {Run} run
+   * @param {AbortSignal} waitSignal
    * @returns {Promise<Outcome>}
    */
-  async #submit(messages, data, run) {
+  async #submit(messages, data, run, waitSignal) {
     const last = messages[messages.length - 1];
     const isQuestion = last?.role === "user" && !run.resume;
     const newQuestion = isQuestion && !this.#display.has(last.id) ? last : undefined;
@@ -148,10 +160,18 @@ export class Session {
     if (previous?.state === "accepted" && previous.history.previousResponseId === view.responseId) {
       view.responseId = previous.history.responseId;
     }
+    if (this.#foreignStep?.hasDecisions) return this.#replayStep();
+    const isUnsent = isQuestion && (newQuestion !== undefined || this.#unsent.has(last.id));
     /** @type {Outcome} */
     const outcome = loadError
       ? { state: "withheld", error: loadError }
-      : await this.#post(this.#unsent.arrange(messages, isQuestion), data, run, proof);
+      : await this.#post(
+          this.#unsent.arrange(messages, isQuestion),
+          data,
+          run,
+          proof,
+          isUnsent ? waitSignal : undefined,
+        );
     if (!isQuestion) return outcome;
     if ("error" in outcome && isTemporary(outcome.error)) this.#unsent.keep(run.runId, messages, newQuestion);
     else this.#unsent.clear();
@@ -163,9 +183,10 @@ export class Session {
    * @param {object | undefined} data
    * @param {Run} run
    * @param {ReturnType<DisplayLog["addRequest"]>} proof
+   * @param {AbortSignal} [waitSignal] Given if the request ends with a question that is not stored.
    * @returns {Promise<Outcome>}
    */
-  async #post(messages, data, run, { view, removedIds }) {
+  async #post(messages, data, run, { view, removedIds }, waitSignal) {
     const { runId, clientTools: tools, resume } = run;
     const last = messages.at(-1);
     const isQuestion = last?.role === "user";
@@ -182,14 +203,35 @@ export class Session {
       const history = await this.#backend.send({ ...change, data, runId, tools, resume }, run.headers);
       return { state: "accepted", history };
     } catch (error) {
+      if (isChatBusy(error) && waitSignal && change.removedIds.every((id) => this.#unsent.has(id))) {
+        return waitForAnswer(this.#backend, waitSignal).then(
+          () => this.#post(messages, data, run, { view, removedIds }, waitSignal),
+          (reason) => ({ state: "withheld", error: reason }),
+        );
+      }
       if (isTemporary(error)) {
         const state = isQuestion && !showsRefusedChange ? "retryable" : "failed";
         return (await this.#recover(runId)) ?? { state, error };
       }
-      // Every open page executes a client tool, and the backend accepts only the first result.
-      const isConflict = error instanceof ReadError && error.status === 409;
+      // Every open page of the user executes a client tool, and the backend accepts only the first result.
+      const isConflict = isChatBusy(error) || (error instanceof ReadError && error.status === 409);
       if (isConflict && isToolResult(messages, run)) return { state: "settled" };
       for (const { id } of messages) view.refusedIds.add(id);
+      return { state: "failed", error };
+    }
+  }
+
+  /**
+   * Show another member's response again instead of sending a request, so that the page executes its client tools.
+   * @returns {Promise<Outcome>}
+   */
+  async #replayStep() {
+    try {
+      const history = await this.#backend.loadHistory();
+      if (history.responseId !== this.#position.responseId) throw new Error(STEP_ENDED_TEXT);
+      return { state: "accepted", history };
+    } catch (error) {
+      this.#foreignStep = undefined;
       return { state: "failed", error };
     }
   }
@@ -255,6 +297,8 @@ export class Session {
     const isUnchanged = this.#display.hasHistory && history.offset === this.#position.offset;
     const keepsPage = outcome?.state === "retryable" && isUnchanged;
     this.#request = undefined;
+    if (history.responseId !== this.#position.responseId) this.#foreignStep = undefined;
+    if (history.isOwnResponse === false) this.#foreignStep ??= new ForeignStep();
     this.#position = { responseId: history.responseId, appliedId: history.lastResponseId, offset: "" };
     this.#client.reviewError(history.responseId, history.requestIds);
 
@@ -264,7 +308,7 @@ export class Session {
     try {
       for await (const events of this.#readBatches(history, signal)) {
         if (keepsPage || this.#unsent.observe(events)) return;
-        const needsHistory = yield* this.#showEvents(events, accepted?.responseId);
+        const needsHistory = yield* this.#showEvents(events, history.user, accepted?.responseId);
         if (needsHistory) return;
       }
     } catch (error) {
@@ -329,10 +373,11 @@ export class Session {
   /**
    * Yield stored events as the page must apply them. Return whether it must load the history instead of the rest.
    * @param {ChatEvent[]} events
+   * @param {string | undefined} user The page's user. A backend that stores no users names none.
    * @param {string} [ownResponseId] The response to the page's request.
    * @returns {Generator<ChatEvent, boolean>}
    */
-  *#showEvents(events, ownResponseId) {
+  *#showEvents(events, user, ownResponseId) {
     const client = this.#client;
     const position = this.#position;
     for (const [index, event] of events.entries()) {
@@ -349,6 +394,8 @@ export class Session {
           client.reviewError(responseId, [event.requestId]);
           yield* client.reset();
           position.responseId = responseId;
+          const isForeign = user && event.user && event.user !== user;
+          this.#foreignStep = isForeign ? new ForeignStep() : undefined;
         }
         position.appliedId = responseId;
         this.#display.addView(responseId);
@@ -358,10 +405,11 @@ export class Session {
       // The page must not act on these interrupts, but they have changed their tool calls. The history has the result.
       if (isSuperseded && !isReplay && event.outcome?.type === "interrupt") return true;
       const isAnswered = isSuperseded || (isFinish && position.appliedId === this.#answeredId);
+      const allowed = isFinish && this.#foreignStep ? this.#foreignStep.filter(event) : event;
       if (isReplay && TERMINAL_TYPES.includes(event.type)) yield { ...event, ...INTERMEDIATE };
       else if (isAnswered) yield { ...event, ...CANCELLED };
-      else if (position.appliedId === ownResponseId) yield bindInterrupts(event, client.requestId);
-      else yield event;
+      else if (position.appliedId === ownResponseId) yield bindInterrupts(allowed, client.requestId);
+      else yield allowed;
     }
     return false;
   }

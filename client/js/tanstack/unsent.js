@@ -21,10 +21,10 @@ export class UnsentQuestions {
    * @param {boolean} isQuestion
    */
   arrange(messages, isQuestion) {
-    if (!isQuestion) return messages.filter((message) => !this.#has(message));
+    if (!isQuestion) return messages.filter((message) => !this.has(message.id));
     const earlier = messages.slice(0, -1);
-    const stored = earlier.filter((message) => !this.#has(message));
-    const unsent = earlier.filter((message) => this.#has(message));
+    const stored = earlier.filter((message) => !this.has(message.id));
+    const unsent = earlier.filter((message) => this.has(message.id));
     return [...stored, ...unsent, ...messages.slice(-1)];
   }
 
@@ -35,7 +35,7 @@ export class UnsentQuestions {
    * @param {Message | undefined} newQuestion
    */
   keep(requestId, messages, newQuestion) {
-    this.#questions = messages.filter((message) => message === newQuestion || this.#has(message));
+    this.#questions = messages.filter((message) => message === newQuestion || this.has(message.id));
     this.#requestId = requestId;
   }
 
@@ -67,8 +67,8 @@ export class UnsentQuestions {
     return this.#boundaries.size > oldCount;
   }
 
-  /** @param {Message} message */
-  #has(message) {
-    return this.#questions.some(({ id }) => id === message.id);
+  /** @param {string} messageId */
+  has(messageId) {
+    return this.#questions.some(({ id }) => id === messageId);
   }
 }

@@ -16,7 +16,7 @@ export const textOf = (messages) => partsOf(messages).flatMap((part) => (part.ty
 export const callStatesOf = (messages) =>
   partsOf(messages).flatMap((part) => (part.type === "tool-call" ? part.state : []));
 
-/** A handler with one user and one chat. */
+/** A handler with one tenant and one chat. The header `user` selects another member. */
 export class Application {
   tenant = randomUUID();
   user = "ann";
@@ -29,7 +29,9 @@ export class Application {
     this.chats = createChatHandler({
       cluster: new Cluster({ url }),
       authenticate: (request) =>
-        request.headers.has("anonymous") ? undefined : { tenant: this.tenant, user: this.user },
+        request.headers.has("anonymous")
+          ? undefined
+          : { tenant: this.tenant, user: request.headers.get("user") ?? this.user },
       generate,
       clientTools: CLIENT_TOOLS,
       shareSecret: "s".repeat(32),

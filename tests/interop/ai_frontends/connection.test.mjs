@@ -1,10 +1,11 @@
-// The first load, the status and the downloads of a page with `chatConnection`.
+// The first load, the status and the downloads of a page with `chatConnection`, and pages of several members.
 // Usage: node connection.test.mjs CLUSTER_URL
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
-import { Application, callStatesOf, textOf, url, waitForText } from "./application.mjs";
+import { Application, callStatesOf, textOf, url, waitForApproval, waitForText } from "./application.mjs";
 import { eventually } from "./eventually.mjs";
+import { generate } from "./model.mjs";
 
 const FAILURE = "The answer was interrupted.";
 
@@ -355,4 +356,122 @@ test("a client tool's result does not upload the results of the backend's tools"
   await waitForText([page], ["server_tool+client_tool", "An answer"]);
   assert.match(JSON.stringify(page.getMessages()), /Visited/);
   assert.doesNotMatch(bodies.join(), /Visited/);
+});
+
+/** Open pages for Ann and Bob. The first response waits for `release`. */
+async function openTeam(t) {
+  const team = { users: [], statuses: [] };
+  const released = new Promise((resolve) => (team.release = resolve));
+  t.after(team.release);
+  team.app = new Application(t, {
+    async generate(context) {
+      team.users.push(context.user);
+      if (team.users.length === 1) await released;
+      return generate(context);
+    },
+  });
+  team.ann = await team.app.open();
+  team.bob = await team.app.open("chat", { user: "bob" }, async ({ method }, send) => {
+    const response = await send();
+    if (method === "POST") team.statuses.push(response.status);
+    return response;
+  });
+  return team;
+}
+
+/** Let Bob send a question during the answer to Ann's. */
+async function openWaitingTeam(t, behavior) {
+  const team = await openTeam(t);
+  team.ann.sendMessage(behavior);
+  await eventually(() => assert.ok(team.bob.getSessionGenerating()));
+  const sent = team.bob.sendMessage("my text");
+  await eventually(() => assert.deepEqual(team.statuses, [423]));
+  return { ...team, sent };
+}
+
+for (const behavior of ["client_tool", "server_tool+client_tool"]) {
+  test(`another member's page only follows ${behavior}`, async (t) => {
+    const { app, ann, bob, users, statuses, release } = await openTeam(t);
+    release();
+    await ann.sendMessage(behavior);
+    await waitForText([ann, bob], [behavior, "An answer"]);
+    assert.deepEqual([users, statuses, app.executed], [["ann", "ann"], [], ["client_tool"]]);
+  });
+}
+
+for (const behavior of ["server_approval", "server_approval+client_tool", "server_approval+client_approval"]) {
+  test(`another member approves ${behavior}, and only then executes client tools`, async (t) => {
+    const { app, ann, users, release } = await openTeam(t);
+    release();
+    await ann.sendMessage(behavior);
+    app.executed.length = 0;
+    const carl = await app.open("chat", { user: "carl" });
+    await waitForApproval(carl);
+    assert.deepEqual(app.executed, []);
+    carl.resolveInterrupts(true);
+    await waitForText([ann, carl], [behavior, "An answer"]);
+    assert.deepEqual(app.executed, behavior.split("+").slice(1));
+    assert.deepEqual(new Set(users.slice(1)), new Set(["carl"]));
+    assert.deepEqual(new Set(callStatesOf(await app.messages())), new Set(["complete"]));
+    assert.deepEqual([carl.getError(), carl.getInterrupts(), app.errors], [undefined, [], []]);
+  });
+}
+
+test("a question waits for another member's answer, and so does the next one", async (t) => {
+  const { ann, bob, release, statuses } = await openWaitingTeam(t, "server_tool");
+  bob.sendMessage("more text", undefined, { whenBusy: "interrupt" });
+  await eventually(() => assert.deepEqual(statuses, [423, 423]));
+  release();
+  await waitForText([ann, bob], ["server_tool", "An answer", "my text", "more text", "An answer"]);
+  assert.equal(bob.getError(), undefined);
+});
+
+test("a waiting question is sent after the other member's stop", async (t) => {
+  const { ann, bob } = await openWaitingTeam(t, "text");
+  await ann.stopResponse();
+  await waitForText([ann, bob], ["text", "my text", "An answer"]);
+});
+
+for (const method of ["stop", "stopResponse"]) {
+  test(`${method} cancels only the wait, and keeps the question`, async (t) => {
+    const { ann, bob, sent, release, statuses } = await openWaitingTeam(t, "text");
+    await bob[method]();
+    await sent;
+    release();
+    await waitForText([bob], ["text", "An answer", "my text"]);
+    assert.deepEqual(statuses, [423]);
+    await bob.reload();
+    await waitForText([ann, bob], ["text", "An answer", "my text", "An answer"]);
+  });
+}
+
+for (const [behavior, texts] of Object.entries({ server_approval: [], client_approval: [], failure: ["An "] })) {
+  test(`a waiting question stays unsent after ${behavior}`, async (t) => {
+    const { app, ann, bob, sent, release } = await openWaitingTeam(t, behavior);
+    release();
+    await sent;
+    await eventually(() => assert.equal(bob.getMessages().length, 3));
+    await waitForText([bob], [behavior, ...texts, "my text"]);
+    assert.match(bob.currentError().message, /Your message was not sent/);
+    await bob.reload();
+    await waitForText([ann, bob], [behavior, ...texts, "my text", "An answer"]);
+    assert.deepEqual(await app.chats.removedMessages("chat", app), []);
+  });
+}
+
+test("a regeneration fails during another member's answer", async (t) => {
+  const { ann, bob, release } = await openTeam(t);
+  ann.sendMessage("text");
+  await eventually(() => assert.ok(bob.getSessionGenerating()));
+  await bob.reload();
+  assert.match(bob.currentError().message, /answer is in progress/);
+  release();
+  await waitForText([ann, bob], ["text", "An answer"]);
+});
+
+test("a question does not wait after status 423 from beforeSend", async (t) => {
+  const app = new Application(t, { beforeSend: () => new Response("Locked.", { status: 423 }) });
+  const page = await app.open();
+  await page.sendMessage("text");
+  assert.match(page.currentError().message, /Locked/);
 });
