@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.contract.harness import Backend, Page, new_id
+from tests.support.server_process import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -37,6 +38,21 @@ def test_poll_reports_start_end_and_deletion(page: Page) -> None:
         following = pool.submit(follow_list, page, [])
         assert page.request("DELETE", "/a%2Fb").status_code == 204
         following.result()
+
+
+def test_token_does_not_change_version(page: Page) -> None:
+    token_gate = new_id()
+    end_gate = new_id()
+    script = page.answer("first", gate=end_gate)
+    end_index = script.index({"wait": end_gate})
+    script[end_index:end_index] = [{"wait": token_gate}, *page.text_chunks("second")]
+    page.start("c", [page.question("Hi")], script=script)
+    before = follow_list(page, [("c", "Hi", True)])
+    page.backend.open_gate(token_gate)
+    wait_until(lambda: "second" in str(page.call("messages", "c")), "the token was not stored")
+    assert page.request("GET").json() == before
+    page.backend.open_gate(end_gate)
+    page.wait_for("onFinish")
 
 
 def test_lists_chats_with_messages_by_last_change(page: Page) -> None:

@@ -143,12 +143,14 @@ class ChatLog:
         raise RequestError(f'cannot update chat "{self.chat.id}": it keeps changing; try again', HTTPStatus.CONFLICT)
 
     async def tidy(self) -> None:
-        """Update the title, and delete the responses whose messages are in the log. Each commit repeats this."""
+        """Store the title, and start to delete the responses that the log contains. Each commit repeats this."""
         await self.chat.set_title(_title(self.transcript.messages))
         old_ids = set(self.transcript.response_ids[:-2]).difference(self.transcript.retained_ids)
         old_ids.update(self.transcript.compacted)
-        if not old_ids:
-            return
+        if old_ids:  # A page must not wait for a listing, which queues behind those of the sidebars.
+            self._writer.run_in_background(self._delete_responses(old_ids), "deletion of old responses")
+
+    async def _delete_responses(self, old_ids: set[str]) -> None:
         with contextlib.suppress(DurableStreamError):
             children = await self.chat.list_children()
             changed_at_ms = {name: child.last_append_at_ms or child.created_at_ms for name, child in children.items()}

@@ -1,7 +1,6 @@
 """The part of a chat backend that does not depend on the frontend: dispatch, long polls, the list and shutdown."""
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from enum import Enum
@@ -19,11 +18,12 @@ from durable_streams_client.ai.chats.answer_writer import (
     ResponseWriter,
     format_default_error,
 )
-from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunks, repair_surrogates
+from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, UserLimitError, to_error_response
+from durable_streams_client.ai.chats.listings import ChatList, SharedListings
 from durable_streams_client.ai.chats.routes import RouteContext, Routes, find_route
 from durable_streams_client.ai.chats.store import Chat, ChatStore, ChatSummary
-from durable_streams_client.ai.chats.user_limits import ChatLimits, Meter, MeteredResponse, UserLimits
+from durable_streams_client.ai.chats.user_limits import ChatLimits, MeteredResponse, UserLimits
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
@@ -32,6 +32,8 @@ from durable_streams_client.errors import (
 
 POLL_TIMEOUT_S = 15.0
 """The longest wait of a long poll. The next poll authenticates the user again."""
+LIST_LINGER_S = 1.0
+"""How long a list stays watched after a poll, so that the page's next poll can use the kept listing."""
 
 
 class OwnTenant(Enum):
@@ -79,6 +81,7 @@ class ChatBackend:
         self._ttl_s = ttl_s
         self._limits = UserLimits(limits or ChatLimits())
         self._watcher = ChatWatcher(client)
+        self._listings = SharedListings(self._store, self._watcher)
         self._polls: set[asyncio.Timeout] = set()
 
     async def __aenter__(self) -> Self:
@@ -91,6 +94,7 @@ class ChatBackend:
             if not poll.expired():
                 poll.reschedule(0)
         await self._writer.close()
+        await self._listings.close()
         await self._watcher.close()
 
     async def delete_chat(self, chat_id: str, *, tenant: str) -> None:
@@ -118,7 +122,7 @@ class ChatBackend:
         Raises:
             DurableStreamError: The streams could not be listed.
         """
-        return await self._store.list_chats(tenant, Meter())
+        return await self._store.list_chats(tenant)
 
     def stream_path(self, chat_id: str, *, tenant: str) -> str:
         """Return the path of a chat's stream, without percent-encoding.
@@ -186,34 +190,23 @@ class ChatBackend:
 
     async def _serve_list(self, context: RouteContext) -> Response:
         """Respond with a tenant's chats. With ``after``, first wait until the list has another version."""
-        if not context.query("after") and (response := await self._read_changed_list(context)):
-            return response
+        version = context.query("after")
+        if not version:
+            return _to_list_response(context, await self._listings.read(context.tenant))
+        count_at_arrival = self._listings.started_count
         async with self._long_poll(context):
-            with self._watcher.register(self._store.prefix_of(context.tenant)) as waiter:
+            with self._watcher.register(self._store.prefix_of(context.tenant), LIST_LINGER_S) as waiter:
                 while True:
-                    if response := await self._read_changed_list(context):
-                        return response
-                    context.meter.mark_waiting()
+                    if chat_list := await self._listings.read_changed(context.tenant, version, count_at_arrival):
+                        return _to_list_response(context, chat_list)
                     await waiter.wait()
                     await context.meter.throttle()
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
-    async def _read_changed_list(self, context: RouteContext) -> Response | None:
-        """Return the response with a tenant's chats, or None if the page has this version of the list."""
-        chats = encode_chunks(
-            {
-                "id": chat["id"],
-                "title": repair_surrogates(chat["title"]),
-                "isGenerating": chat["is_generating"],
-                "updatedAtMs": chat["updated_at_ms"],
-            }
-            for chat in await self._store.list_chats(context.tenant, context.meter)
-        )
-        version = hashlib.sha256(chats).hexdigest()
-        if version == context.query("after"):
-            return None
-        body = b'{"chats":%b,"version":"%b"}' % (chats, version.encode())
-        return MeteredResponse(context.meter, body, HTTPStatus.OK, NO_STORE, JSON_TYPE)
+
+def _to_list_response(context: RouteContext, chat_list: ChatList) -> Response:
+    context.meter.add_memory(chat_list.body)
+    return MeteredResponse(context.meter, chat_list.body, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
 
 async def _end_on_disconnect(request: Request, poll: asyncio.Timeout) -> None:

@@ -46,7 +46,7 @@ class ChatSummary(TypedDict):
     is_generating: bool
     """Whether a response is in flight. It also becomes false after a crash of the backend."""
     updated_at_ms: int
-    """The time of the last change, in Unix milliseconds."""
+    """The time of the last change, in Unix milliseconds. During a response, it is the time of its start."""
 
 
 class Chat:
@@ -135,14 +135,10 @@ class ChatStore:
         path = self.prefix_of(tenant) + escape_segment(chat_id)
         return Chat(self._client, chat_id, path, self._ttl_s, meter or Meter())
 
-    async def list_chats(self, tenant: str, meter: Meter) -> list[ChatSummary]:
+    async def list_chats(self, tenant: str) -> list[ChatSummary]:
         """Return the chats of a tenant that have messages, starting with the one that changed last."""
         prefix = self.prefix_of(tenant)
-
-        async def read() -> dict[str, ListedStream]:
-            return {listed.path.removeprefix(prefix): listed async for listed in self._client.list(prefix)}
-
-        streams = await meter.load(read, lambda result: (listed.metadata_json.encode() for listed in result.values()))
+        streams = {listed.path.removeprefix(prefix): listed async for listed in self._client.list(prefix)}
         started_at_ms = {
             name.partition("/-/")[0]: listed.created_at_ms
             for name, listed in streams.items()
@@ -153,7 +149,8 @@ class ChatStore:
                 id=unescape_segment(name),
                 title=listed.metadata.get("customTitle") or listed.metadata.get("title", ""),
                 is_generating=name in started_at_ms,
-                updated_at_ms=max(listed.last_append_at_ms, started_at_ms.get(name, 0)),
+                # A TanStack AI response appends each token to the chat's own stream.
+                updated_at_ms=started_at_ms.get(name, listed.last_append_at_ms),
             )
             for name, listed in streams.items()
             if listed.last_append_at_ms is not None and "/" not in name

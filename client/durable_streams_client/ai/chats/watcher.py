@@ -1,7 +1,7 @@
 """One watch of all tenants' streams, which wakes the polls of a backend's idle pages.
 
 The watch reports creations, closures, deletions and new metadata, but no appends, so each commit also replaces its
-chat's metadata. An event is only a hint to read the chat. If one is lost, the page's next poll finds the change.
+chat's metadata. An event is only a hint to read the chat. If one is lost, a later poll finds the change.
 """
 
 import asyncio
@@ -20,6 +20,10 @@ log = logging.getLogger(__name__)
 
 WAKE_INTERVAL_S = 0.005
 """The pause between the polls that are woken after a reconnection, which avoids a thundering herd."""
+
+
+class Revision:
+    """The identity of a period in which the watch has reported no change of a path."""
 
 
 class Waiter:
@@ -57,6 +61,7 @@ class ChatWatcher:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._waiters: dict[str, set[Waiter]] = {}
+        self._revisions: dict[str, Revision] = {}
         self._stale_waiters: dict[Waiter, None] = {}
         """The queue of the waiters that may have missed an event."""
         self._backoff = Backoff(SystemRandom().random)
@@ -65,8 +70,11 @@ class ChatWatcher:
         self._waking: asyncio.Task[None] | None = None
 
     @contextmanager
-    def register(self, path: str) -> Iterator[Waiter]:
-        """Collect the events of a chat, or of the prefix of a tenant's chats. Register first, and then read."""
+    def register(self, path: str, linger_s: float = 0) -> Iterator[Waiter]:
+        """Collect the events of a chat, or of the prefix of a tenant's chats. Register first, and then read.
+
+        The path keeps its revision for ``linger_s`` after the block, unless it changes.
+        """
         if self._watching is None or self._watching.done():
             self._watching = asyncio.create_task(self._watch(), name="chat watch")
         waiter = Waiter()
@@ -75,10 +83,16 @@ class ChatWatcher:
         try:
             yield waiter
         finally:
-            self._stale_waiters.pop(waiter, None)
-            waiters.remove(waiter)
-            if not waiters:
-                del self._waiters[path]
+            if linger_s:
+                asyncio.get_running_loop().call_later(linger_s, self._unregister, path, waiter)
+            else:
+                self._unregister(path, waiter)
+
+    def get_revision(self, path: str) -> Revision:
+        """Return the same object until a path may have changed. Without a registration, it always may have."""
+        if path not in self._waiters:
+            return Revision()
+        return self._revisions.setdefault(path, Revision())
 
     async def close(self) -> None:
         """End the watch."""
@@ -86,6 +100,13 @@ class ChatWatcher:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _unregister(self, path: str, waiter: Waiter) -> None:
+        self._stale_waiters.pop(waiter, None)
+        self._waiters[path].remove(waiter)
+        if not self._waiters[path]:
+            del self._waiters[path]
+            self._revisions.pop(path, None)
 
     async def _watch(self) -> None:
         while True:
@@ -106,9 +127,12 @@ class ChatWatcher:
     def _on_change(self, path: str | None) -> None:
         if path is not None:
             tenant_prefix = path.partition("/-/")[0].rpartition("/")[0] + "/"
-            for waiter in (*self._waiters.get(path, ()), *self._waiters.get(tenant_prefix, ())):
-                waiter.wake()
+            for changed_path in (path, tenant_prefix):
+                self._revisions.pop(changed_path, None)
+                for waiter in self._waiters.get(changed_path, ()):
+                    waiter.wake()
             return
+        self._revisions.clear()
         self._was_accepted = True
         self._backoff.reset()
         self._stale_waiters |= dict.fromkeys(self._list_waiters())

@@ -1,16 +1,18 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
 import { sleep } from "../../connection/abort.js";
-import { RequestError, toErrorResponse } from "./errors.js";
+import { NO_STORE, RequestError, toErrorResponse } from "./errors.js";
 import { requireJsonContentType, respond } from "./json.js";
+import { SharedListings } from "./listings.js";
 import { Notification } from "./notification.js";
 import { ShareAuthority } from "./sharing.js";
-import { ChatStore, digest } from "./store.js";
+import { ChatStore } from "./store.js";
 import { watchTermination } from "./termination.js";
 import { UserLimits } from "./user-limits.js";
 import { ChatWatcher } from "./watcher.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { Cluster } from "../cluster.js" */
+/** @import { ChatList } from "./listings.js" */
 /** @import { MeteredChat } from "./store.js" */
 /** @import { ChatLimits, RequestMeter } from "./user-limits.js" */
 
@@ -18,6 +20,8 @@ const DEFAULT_LEASE_SECONDS = 5;
 const MIN_LEASE_SECONDS = 3;
 /** The longest wait of a long poll. The next poll authenticates the user again. */
 const POLL_TIMEOUT_MS = 15_000;
+/** How long a list stays watched after a poll, so that the page's next poll can use the kept listing. */
+const LIST_LINGER_MS = 1000;
 /** An idle poll renews its chat's TTL only when it starts. */
 const POLLS_PER_TTL = 3;
 /** The longest wait after SIGTERM. It is not zero, because the server may continue to accept requests for a while. */
@@ -92,6 +96,7 @@ export class ChatBackend {
   #shares;
   #limits;
   #watcher;
+  #listings;
   #chatPollTimeoutMs;
   #isClosing = false;
   /** @type {Map<Promise<unknown>, (() => Promise<unknown>) | undefined>} The work in flight, and how to stop it. */
@@ -126,6 +131,11 @@ export class ChatBackend {
     this.store = new ChatStore(cluster, prefix, options.ttlSeconds);
     if (options.shareSecret !== undefined) this.#shares = new ShareAuthority(this.store, options.shareSecret, prefix);
     this.#watcher = new ChatWatcher(cluster);
+    this.#listings = new SharedListings({
+      listChats: (tenant) => this.#listChats(tenant),
+      getRevision: (tenant) => this.#watcher.getRevision(this.store.prefixOf(tenant)),
+      keepAlive: (work) => this.#keepAlive(work),
+    });
     this.#chatPollTimeoutMs = Math.min(POLL_TIMEOUT_MS, ((options.ttlSeconds ?? Infinity) * 1000) / POLLS_PER_TTL);
     this.clientTools = clientTools;
     this.leaseSeconds = leaseSeconds;
@@ -171,8 +181,12 @@ export class ChatBackend {
    * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
    */
   runInBackground(work, stop) {
-    const task = this.#track(work, stop);
-    this.#options.waitUntil?.(task);
+    this.#keepAlive(this.#track(work, stop));
+  }
+
+  /** @param {Promise<unknown>} work A serverless host waits for it, but `close` does not. */
+  #keepAlive(work) {
+    this.#options.waitUntil?.(work);
   }
 
   /**
@@ -249,7 +263,9 @@ export class ChatBackend {
           await notification.wait(signal);
         }
       } finally {
-        unsubscribe();
+        const expectsListPoll = !("chat" in context) && !context.request.signal.aborted;
+        if (expectsListPoll) this.#keepAlive(sleep(LIST_LINGER_MS).then(unsubscribe));
+        else unsubscribe();
       }
     };
     return this.poll(context, wait, unchanged);
@@ -309,12 +325,11 @@ export class ChatBackend {
 
   /**
    * @param {string} tenant
-   * @param {RequestMeter} [meter]
    * @returns {Promise<ChatSummary[]>}
    */
-  async #listChats(tenant, meter) {
+  async #listChats(tenant) {
     const summaries = [];
-    for (const { share, ...summary } of await this.store.list(tenant, meter)) {
+    for (const { share, ...summary } of await this.store.list(tenant)) {
       if (share && this.#shares) summary.shareId = await this.#shares.encode(share);
       summaries.push(summary);
     }
@@ -327,14 +342,12 @@ export class ChatBackend {
    */
   async #serveList(context) {
     const { query, tenant, meter } = context;
-    const readList = async () => {
-      const chats = await this.#listChats(tenant, meter);
-      return { chats, version: await digest(JSON.stringify(chats)) };
-    };
-    if (!query.get("after")) return respond(await readList());
+    const version = query.get("after");
+    if (!version) return toListResponse(meter, await this.#listings.read(tenant));
+    const countAtArrival = this.#listings.startedCount;
     return this.pollIdle(context, this.store.prefixOf(tenant), async () => {
-      const list = await readList();
-      return list.version === query.get("after") ? undefined : respond(list);
+      const list = await this.#listings.readChanged(tenant, version, countAtArrival);
+      return list && toListResponse(meter, list);
     });
   }
 
@@ -342,6 +355,7 @@ export class ChatBackend {
   async #close(timeoutMs) {
     this.#isClosing = true;
     this.#endPolls();
+    this.#watcher.close();
     await this.#waitForTasks(timeoutMs);
     // A fenced writer can end before its stop has been stored.
     for (const stop of this.#tasks.values()) {
@@ -360,6 +374,15 @@ export class ChatBackend {
     await Promise.race([drain(), sleep(Math.min(timeoutMs, 2 ** 31 - 1), timer.signal)]);
     timer.abort();
   }
+}
+
+/**
+ * @param {RequestMeter} meter
+ * @param {ChatList} list
+ */
+function toListResponse(meter, { body }) {
+  meter.addMemory(body);
+  return new Response(body, { headers: { ...NO_STORE, "Content-Type": "application/json" } });
 }
 
 /**

@@ -298,12 +298,11 @@ export class ChatStore {
   /**
    * Return the chats of a tenant that have messages, starting with the one that changed last.
    * @param {string} tenant
-   * @param {RequestMeter} [meter]
    * @returns {Promise<(ChatSummary & {share?: Share})[]>}
    */
-  async list(tenant, meter) {
+  async list(tenant) {
     const prefix = this.prefixOf(tenant);
-    const streams = await this.listStreams(prefix, meter);
+    const streams = await this.listStreams(prefix);
     const streamsByPath = new Map(streams.map((stream) => [stream.path, stream]));
     await this.#deleteOrphanedMarkers(streamsByPath);
     /** @type {Map<string, number>} The start of each response in flight, by the path of its chat. */
@@ -323,7 +322,8 @@ export class ChatStore {
         id,
         title: String(metadata.customTitle || metadata.title || ""),
         isGenerating: startedAtMs.has(path),
-        updatedAtMs: Math.max(Date.parse(lastAppendAt), startedAtMs.get(path) ?? 0),
+        // A TanStack AI response appends each token to the chat's own stream.
+        updatedAtMs: startedAtMs.get(path) ?? Date.parse(lastAppendAt),
         share: marker && { chat, nonce, version: marker.metadataVersion },
       });
     }
@@ -332,11 +332,10 @@ export class ChatStore {
 
   /**
    * @param {string} prefix
-   * @param {RequestMeter} [meter]
    * @returns {Promise<ListedStream[]>}
    */
-  async listStreams(prefix, meter) {
-    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" }, meter);
+  async listStreams(prefix) {
+    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" });
     return pages.flatMap((page) => page.streams);
   }
 
@@ -344,14 +343,13 @@ export class ChatStore {
    * @param {string} method
    * @param {string} path
    * @param {Record<string, string>} query
-   * @param {RequestMeter} [meter]
    */
-  async #requestAllPages(method, path, query, meter) {
+  async #requestAllPages(method, path, query) {
     const pages = [];
     /** @type {string | undefined} */
     let after;
     do {
-      const { body } = await this.#load(method, path, { query: after ? { ...query, after } : query }, meter);
+      const { body } = await this.cluster.send(method, path, { query: after ? { ...query, after } : query });
       const page = JSON.parse(new TextDecoder().decode(body));
       pages.push(page);
       after = page.next;

@@ -1,7 +1,7 @@
 // The one request to the cluster that all idle polls of a handler share.
 //
 // It reports creations, closures, deletions and new metadata, but no appends, so each commit replaces its chat's
-// metadata. An event is only a hint to read again. If one is lost, the page's next poll finds the change.
+// metadata. An event is only a hint to read again. If one is lost, a later poll finds the change.
 import { sleep } from "../../connection/abort.js";
 
 /** @import { Cluster } from "../cluster.js" */
@@ -16,6 +16,8 @@ export class ChatWatcher {
   #cluster;
   /** @type {Map<string, Set<Notification>>} */
   #subscribers = new Map();
+  /** @type {Map<string, object>} */
+  #revisions = new Map();
   /** @type {Set<Notification>} The subscribers that may have missed a change, and have not been woken yet. */
   #outdated = new Set();
   #isWaking = false;
@@ -40,11 +42,27 @@ export class ChatWatcher {
     return () => {
       subscribers.delete(notification);
       this.#outdated.delete(notification);
-      if (subscribers.size === 0) this.#subscribers.delete(key);
-      if (this.#subscribers.size > 0) return;
-      this.#watch?.abort();
-      this.#watch = undefined;
+      if (subscribers.size > 0) return;
+      this.#subscribers.delete(key);
+      this.#revisions.delete(key);
+      if (this.#subscribers.size === 0) this.close();
     };
+  }
+
+  /**
+   * Return the same object until a key may have changed. Without a subscriber, it always may have.
+   * @param {string} key
+   */
+  getRevision(key) {
+    const revision = this.#revisions.get(key) ?? {};
+    if (this.#subscribers.has(key)) this.#revisions.set(key, revision);
+    return revision;
+  }
+
+  /** End the watch. */
+  close() {
+    this.#watch?.abort();
+    this.#watch = undefined;
   }
 
   async #run() {
@@ -71,11 +89,13 @@ export class ChatWatcher {
     const [chatPath] = path.split("/-/");
     const listPrefix = chatPath.slice(0, chatPath.lastIndexOf("/") + 1);
     for (const key of [chatPath, listPrefix]) {
+      this.#revisions.delete(key);
       for (const notification of this.#subscribers.get(key) ?? []) notification.notify();
     }
   }
 
   async #wakeAll() {
+    this.#revisions.clear();
     for (const notification of this.#allSubscribers()) this.#outdated.add(notification);
     if (this.#isWaking) return;
     this.#isWaking = true;
