@@ -3,12 +3,13 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { StreamProcessor } from "@tanstack/ai/client";
+import { MessageBuilder } from "../server/ai-sdk/messages.js";
 import * as aiSdk from "../server/ai-sdk/requests.js";
 import { Transcript as AiSdkTranscript } from "../server/ai-sdk/transcript.js";
-import { createMatcher, readJsonObject } from "../server/chats/json.js";
+import { createMatcher, readJsonObject, replaceLoneSurrogates } from "../server/chats/json.js";
 import { UserLimits } from "../server/chats/user-limits.js";
 import { selectRemoved } from "../server/chats/versions.js";
-import { countEventValues, resolveResume } from "../server/tanstack/input.js";
+import { countEventValues, resolveResume, toAllowedResult } from "../server/tanstack/input.js";
 import * as tanstack from "../server/tanstack/requests.js";
 import { Transcript as TanStackTranscript } from "../server/tanstack/transcript.js";
 
@@ -204,4 +205,25 @@ test("tanstack: a response can change the first message of a long turn", () => {
   assert.equal(transcript.messages.length, 31);
   assert.equal(transcript.messages[0].parts[0].output, 0);
   assert.equal(transcript.messages[30].parts[0].content, "haha");
+});
+
+test("commas count as values only in a tool result that starts like JSON", () => {
+  const content = ",".repeat(1_000_000);
+  assert.deepEqual(toAllowedResult({ content }), { content });
+  assert.throws(() => toAllowedResult({ content: `[${content}` }), { status: 413 });
+});
+
+test("the repair of surrogates otherwise equals a round trip through JSON", () => {
+  const value = { ["__proto__"]: [undefined, Infinity, 1, null], missing: undefined, date: new Date(0), toJSON: true };
+  assert.deepEqual(replaceLoneSurrogates(value), JSON.parse(JSON.stringify(value)));
+  assert.deepEqual(replaceLoneSurrogates([{ text: "\ufeff\ud83d😀\ude00" }]), [{ text: "\ufeff\ufffd😀\ufffd" }]);
+});
+
+test("a page's tool output is not cloned for each chunk of the continuation", async (t) => {
+  const clone = t.mock.method(globalThis, "structuredClone");
+  const call = { type: "tool-locate", toolCallId: "c", state: "output-available", input: {}, output: ["large"] };
+  const builder = new MessageBuilder({ id: "a", role: "assistant", metadata: {}, parts: [call] });
+  await builder.feed([{ type: "text-start", id: "t" }], false);
+  assert.deepEqual((await builder.build()).parts[0], call);
+  assert.doesNotMatch(JSON.stringify(clone.mock.calls.map((entry) => entry.arguments)), /large/);
 });

@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from durable_streams_client.ai.chats.format_version import require_supported_format
+from durable_streams_client.ai.chats.json_text import parse_page
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
@@ -67,7 +68,7 @@ class ChangePoller:
         tail = self._tails.pop(log.path, None)
         if tail is None or tail.offset != offset:
             page = await meter.read(log, tail=1)
-            records = await meter.compute(page.json)
+            records = await meter.compute(parse_page, page)
             last = records[-1] if records else {}
             require_supported_format(last)
             tail = _Tail(page.next_offset, last.get("responseId", ""), last.get("retained", []))

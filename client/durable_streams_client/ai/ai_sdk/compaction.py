@@ -6,6 +6,7 @@ import contextlib
 from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder
 from durable_streams_client.ai.ai_sdk.transcript import encode_compaction
 from durable_streams_client.ai.chats.format_version import has_supported_format
+from durable_streams_client.ai.chats.json_text import parse_page
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -33,7 +34,7 @@ class Compactor:
         response_id = builder.initial["metadata"]["responseId"]
         with contextlib.suppress(DurableStreamError):
             page = await chat.stream.read(tail=1, timeout_s=OPTIONAL_TIMEOUT_S)
-            records = await chat.meter.compute(page.json)
+            records = await chat.meter.compute(parse_page, page)
             last = records[-1] if records else {}
             if not has_supported_format(last):
                 return

@@ -89,7 +89,7 @@ async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) ->
 
 async def read_to_end(chat: Chat, message: Message) -> UIMessageBuilder:
     """Read a response that extends ``message`` until it has ended."""
-    builder = UIMessageBuilder(message)
+    builder = await asyncio.to_thread(UIMessageBuilder, message)
     async with chat.child(message["metadata"]["responseId"]).consume() as consumer:
         async for page in consumer:
             builder.feed(await asyncio.to_thread(page.json), is_last=False)
@@ -101,7 +101,7 @@ async def follow_response(
     writer: ResponseWriter, compactor: Compactor, chat: Chat, message: Message, replay: Sequence[Chunk] = ()
 ) -> AsyncGenerator[bytes, None]:
     """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
-    builder = UIMessageBuilder(message)
+    builder = await chat.meter.compute(UIMessageBuilder, message)
     if replay:
         yield await chat.meter.compute(encode_events, replay)
     try:

@@ -5,9 +5,10 @@ import logging
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
-from durable_streams_client._internal.encoding import SerializedJson, dump_json
+from durable_streams_client._internal.encoding import SerializedJson
+from durable_streams_client.ai.chats.json_text import encode_json, repair_text
 
 log = logging.getLogger(__name__)
 
@@ -109,18 +110,26 @@ def _normalize_nulls(chunk: Chunk) -> Chunk:
 
 def encode_chunk(chunk: Chunk) -> bytes:
     """Serialize a chunk. Unlike the producer's encoder, this accepts a delta that ends with half a surrogate pair."""
-    return SerializedJson(dump_json(chunk, (",", ":"), strict=True))
+    return SerializedJson(encode_json(chunk))
 
 
 def repair_surrogates(value: T) -> T:
-    """Return a JSON value in which the halves of surrogate pairs are joined, and lone halves are replaced.
+    """Return a copy of a JSON value in which the halves of surrogate pairs are joined, and lone halves are replaced.
 
     A model can split a pair across two deltas. JavaScript joins the halves by concatenation, but Python does not, and
     the result cannot be encoded as UTF-8.
     """
-    text = json.dumps(value, ensure_ascii=False).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-    repaired: T = json.loads(text)
-    return repaired
+    repaired: Any = value
+    if type(value) is str:
+        repaired = repair_text(str(value))
+    elif isinstance(value, list):
+        repaired = list(map(repair_surrogates, value))
+    elif isinstance(value, dict) and all(type(key) is str for key in value):
+        repaired = dict(zip(map(repair_text, value), map(repair_surrogates, value.values()), strict=True))
+    elif value is not None and type(value) not in (bool, int, float):
+        # The application's own values can have other types, such as tuples, enumerations and integer keys.
+        repaired = repair_surrogates(json.loads(json.dumps(value)))
+    return cast("T", repaired)
 
 
 def encode_chunks(chunks: Iterable[Chunk]) -> bytes:

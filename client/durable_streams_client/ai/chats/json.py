@@ -1,7 +1,5 @@
 """The JSON of requests: bounded reading, validation and comparison."""
 
-import json
-import re
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Any
@@ -10,6 +8,7 @@ from starlette.requests import ClientDisconnect, Request
 
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunk
 from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.json_text import count_text_values, parse_integer_or_infinity, parse_json
 from durable_streams_client.ai.chats.long_keys import StoredContent, find_long_keys, require_stored_keys
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 
@@ -18,6 +17,8 @@ MAX_CHAT_BYTES = 64 * 1024 * 1024
 MAX_DEPTH = 100
 """The maximum nesting of a request. A much deeper message would exceed the recursion limit whenever it is read."""
 _MAX_REQUEST_VALUES = 1_000_000
+_MIN_HUGE_NUMBER = 2**1024 - 2**970
+"""The smallest number that a 64-bit float rounds to infinity."""
 _DEPTH_TEXT = f"the request must not be nested more than {MAX_DEPTH} levels deep"
 
 
@@ -26,10 +27,11 @@ async def read_json_object(
 ) -> dict[str, Any]:
     """Read the body of a request.
 
-    ``read_stored`` reads the chat of a body. It is called only if the body has a long ID or key.
+    ``read_stored`` reads the chat of a body. It is called only if the body has a long ID, a long key or a huge number.
 
     Raises:
-        RequestError: The body is not a JSON object, is too large or too deeply nested, or has a new long ID or key.
+        RequestError: The body is not a JSON object, is too large or too deeply nested, or has a new long ID, long key
+            or huge number.
     """
     # A page on another site can send the user's cookies, but not this header.
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON_TYPE:
@@ -46,16 +48,32 @@ async def read_json_object(
     except ClientDisconnect:
         raise RequestError("the connection was closed during the upload") from None
     body = await meter.compute(_parse_object, data)
-    if long_keys := await meter.compute(find_long_keys, body):
-        await meter.compute(require_stored_keys, long_keys, await read_stored(body))
+    long_keys = await meter.compute(find_long_keys, body)
+    huge_count = await meter.compute(_count_huge_numbers, body)
+    if long_keys or huge_count:
+        stored = await meter.compute((await read_stored(body)).to_request)
+        await meter.compute(require_stored_keys, long_keys, stored)
+        if huge_count > await meter.compute(_count_huge_numbers, stored):
+            raise RequestError("a new number must be within the range of a 64-bit float; send a larger one as a string")
     return body
+
+
+def _count_huge_numbers(value: object) -> int:
+    """Count the numbers beyond the range of a 64-bit float, which no browser sends.
+
+    A provider's client encodes the prompt on the event loop, in quadratic time in the length of each integer.
+    """
+    if isinstance(value, (dict, list)):
+        children = value.values() if isinstance(value, dict) else value
+        return sum(map(_count_huge_numbers, children))
+    return int(isinstance(value, (int, float)) and abs(value) >= _MIN_HUGE_NUMBER)
 
 
 def _parse_object(data: bytearray) -> dict[str, Any]:
     text = data.decode("utf-8-sig", errors="replace")
     validate_value_count(count_text_values(text))
     try:
-        body = json.loads(text)
+        body = parse_json(text, parse_int=parse_integer_or_infinity)
     except RecursionError:
         raise RequestError(_DEPTH_TEXT) from None
     except ValueError as error:
@@ -74,19 +92,12 @@ def validate_value_count(count: int) -> None:
         raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 
-def count_text_values(text: str) -> int:
-    """Count the values in JSON text, without parsing it. An empty array or object counts twice."""
-    without_escapes = text.replace("\\\\", "").replace('\\"', "")
-    without_strings = re.sub('"[^"]*"', "", without_escapes)
-    return 1 + sum(map(without_strings.count, ",[{"))
-
-
 def validate_messages(messages: Any, is_message: Callable[[Any], bool]) -> None:
     """Raise ``RequestError`` unless a value is a non-empty list of messages that can be stored and read again."""
     if not (isinstance(messages, list) and messages and all(map(is_message, messages))):
         raise RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"')
     require_distinct_ids(messages)
-    # The encoder holds the GIL, so one call for a large chat would stall the event loop even from a thread.
+    # One call for all messages would hold another copy of a large chat in memory.
     for message in messages:
         validate_json({"messages": [message]})
 

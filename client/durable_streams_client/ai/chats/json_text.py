@@ -5,10 +5,8 @@ one call can outlast the leases of all answers. These functions divide such work
 """
 
 import json
-import math
 import re
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from durable_streams_client.types import Page
@@ -77,65 +75,79 @@ def _parse_float(digits: str) -> float:
 
 def encode_json(value: object) -> bytes:
     """Serialize a value as compact JSON in UTF-8, with escapes for surrogates. Raise ValueError for NaN or infinity."""
-    if not _is_small(value):
-        # The standard encoder below distinguishes a circular reference from deep nesting.
-        with suppress(RecursionError):
-            output = bytearray()
-            _write(value, output)
-            return bytes(output)
-    return _encode_at_once(value)
+    child_lengths: dict[int, list[int]] = {}
+    try:
+        length = _measure(value, child_lengths)
+    except RecursionError:
+        return _encode_at_once(value)  # The encoder distinguishes a circular reference from deep nesting.
+    if length <= SLICE_LENGTH:
+        return _encode_at_once(value)
+    output = bytearray()
+    _write(value, child_lengths, output)
+    return bytes(output)
 
 
 def _encode_at_once(value: object) -> bytes:
     return _ENCODER.encode(value).encode(errors="backslashreplace")
 
 
-def _is_small(root: object) -> bool:
-    """Return whether the estimated text of a value fits into one slice."""
-    length = 0
-    pending = [root]
-    while pending:
-        value = pending.pop()
-        if isinstance(value, str):
-            length += len(value)
-        elif isinstance(value, int):
-            length += value.bit_length() // 3
-        elif isinstance(value, (dict, list, tuple)):
-            length += _VALUE_LENGTH * len(value)
-            pending.extend(value)
-            if isinstance(value, dict):
-                pending.extend(value.values())
-        if length > SLICE_LENGTH:
-            return False
-    return True
+def _measure(value: object, child_lengths: dict[int, list[int]]) -> int:
+    """Estimate the length of a value's text. Record the children's lengths under the identity of each large value."""
+    if isinstance(value, str):
+        return _VALUE_LENGTH + len(value)
+    if isinstance(value, int):
+        return _VALUE_LENGTH + value.bit_length() // 3
+    if not isinstance(value, (dict, list, tuple)):
+        return _VALUE_LENGTH
+    total = _VALUE_LENGTH
+    children: Iterable[object] = value
+    if isinstance(value, dict):
+        total += sum(map(len, map(str, value)))
+        children = value.values()
+    lengths = [_measure(child, child_lengths) for child in children]
+    total += sum(lengths)
+    if total > SLICE_LENGTH:
+        child_lengths[id(value)] = lengths
+    return total
 
 
-def _write(value: object, output: bytearray) -> None:
-    if isinstance(value, str) and len(value) > SLICE_LENGTH:
+def _write(value: object, child_lengths: dict[int, list[int]], output: bytearray) -> None:
+    lengths = child_lengths.get(id(value))
+    if isinstance(value, str):
         output += b'"'
         for start in range(0, len(value), SLICE_LENGTH):
             output += _encode_at_once(value[start : start + SLICE_LENGTH])[1:-1]
         output += b'"'
-    elif type(value) is int or (type(value) is float and math.isfinite(value)):
-        output += repr(value).encode()  # The setup of the encoder takes longer than an ordinary number.
-    elif isinstance(value, dict) and all(isinstance(key, str) for key in value):
-        output += b"{"
+    elif lengths and isinstance(value, dict) and all(isinstance(key, str) for key in value):
         for index, (key, item) in enumerate(value.items()):
-            if index > 0:
-                output += b","
-            _write(key, output)
+            output += b"," if index > 0 else b"{"
+            _write(key, child_lengths, output)
             output += b":"
-            _write(item, output)
+            _write(item, child_lengths, output)
         output += b"}"
-    elif isinstance(value, (list, tuple)):
-        output += b"["
-        for index, item in enumerate(value):
-            if index > 0:
-                output += b","
-            _write(item, output)
+    elif lengths and isinstance(value, (list, tuple)):
+        for start, end in _iter_batches(lengths):
+            output += b"," if start > 0 else b"["
+            if end - start == 1:
+                _write(value[start], child_lengths, output)
+            else:
+                output += _encode_at_once(value[start:end])[1:-1]
         output += b"]"
     else:
         output += _encode_at_once(value)
+
+
+def _iter_batches(lengths: list[int]) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of items that fit into one slice together. A longer item has its own range."""
+    start = 0
+    total = 0
+    for index, length in enumerate(lengths):
+        total += length
+        if total > SLICE_LENGTH and index > start:
+            yield start, index
+            start = index
+            total = length
+    yield start, len(lengths)
 
 
 def repair_text(text: str) -> str:

@@ -8,15 +8,19 @@ import contextlib
 import json
 import re
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import Fields, get_object, get_objects
+from durable_streams_client.ai.chats.json_text import mask_escapes
 
 _MAX_KEY_BYTES = 8192
 """The maximum size of a new key in UTF-8, after its JSON escapes have been decoded."""
 _MAX_UNCHECKED_LENGTH = _MAX_KEY_BYTES // 4
 """A character takes at most 4 bytes."""
+_MAX_STRINGS = 2_000_000
+"""No parser reads more strings than this: text that has more is invalid, or exceeds the limit on values."""
 
 
 class StoredContent(NamedTuple):
@@ -25,14 +29,17 @@ class StoredContent(NamedTuple):
     messages: Iterable[Fields]
     interrupts: Iterable[Fields] = ()
 
+    def to_request(self) -> Fields:
+        """Return the content in the shape of a request. A part that many versions share occurs only once."""
+        versions = {id(version): version for version in self.messages}.values()
+        parts = {id(part): part for version in versions for part in version["parts"]}.values()
+        distinct = [*({**version, "parts": []} for version in versions), {"parts": list(parts)}]
+        return {"messages": distinct, "resume": list(self.interrupts)}
 
-def require_stored_keys(keys: set[str], stored: StoredContent) -> None:
+
+def require_stored_keys(keys: set[str], stored: Fields) -> None:
     """Raise ``RequestError`` unless a chat has stored all of these long keys."""
-    # Many versions can share a large part, which is searched only once.
-    versions = {id(version): version for version in stored.messages}.values()
-    parts = {id(part): part for version in versions for part in version["parts"]}.values()
-    distinct = [*({**version, "parts": []} for version in versions), {"parts": list(parts)}]
-    if not keys <= find_long_keys({"messages": distinct, "resume": list(stored.interrupts)}):
+    if not keys <= find_long_keys(stored):
         raise RequestError(f"a new ID or object key must not exceed {_MAX_KEY_BYTES} bytes")
 
 
@@ -61,7 +68,7 @@ def _iter_keys(request: Fields) -> Iterator[object]:
     for entry in resume:
         texts += [entry.get("payload"), get_object(entry, "payload").get("payload")]
     for text in texts:
-        if isinstance(text, str) and re.match(r"[ \t\n\r]*[\[{]", text):
+        if isinstance(text, str) and re.match(r"[ \t\n\r]*+[\[{]", text):
             yield from _iter_text_keys(text)
     pending: list[Any] = [request]
     while pending:
@@ -75,8 +82,9 @@ def _iter_keys(request: Fields) -> Iterator[object]:
 
 def _iter_text_keys(text: str) -> Iterator[str]:
     """Yield the object keys of JSON text that may be long, without parsing the rest of it."""
-    without_escapes = text.replace("\\\\", "__").replace('\\"', "__")
-    for match in re.finditer(r'("[^"]*")([ \t\n\r]*:)?', without_escapes):
+    without_escapes = "".join(mask_escapes(text))
+    strings = re.finditer(r'("[^"]*+")([ \t\n\r]*+:)?', without_escapes)
+    for match in islice(strings, _MAX_STRINGS):
         start, end = match.span(1)
         if match[2] and end - start > _MAX_UNCHECKED_LENGTH:
             with contextlib.suppress(ValueError):

@@ -13,12 +13,12 @@ def select_removed(removed: Sequence[dict[str, Any]], conversation: Sequence[dic
 
     def number_part(part: object) -> int:
         if id(part) not in numbers_by_identity:
-            text = json.dumps(part, sort_keys=True)
+            text = _encode(part)
             numbers_by_identity[id(part)] = numbers_by_text.setdefault(text, len(numbers_by_text))
         return numbers_by_identity[id(part)]
 
     def to_key(message: dict[str, Any]) -> str:
-        return json.dumps({**message, "parts": list(map(number_part, message["parts"]))}, sort_keys=True)
+        return _encode({**message, "parts": list(map(number_part, message["parts"]))})
 
     seen = set(map(to_key, conversation))
     distinct = {id(message): message for message in removed}
@@ -29,3 +29,8 @@ def select_removed(removed: Sequence[dict[str, Any]], conversation: Sequence[dic
             seen.add(key)
             selected.append(message)
     return selected
+
+
+def _encode(value: object) -> str:
+    # Unlike `encode`, `iterencode` runs Python code, so it does not hold the GIL for the whole value.
+    return "".join(json.JSONEncoder(sort_keys=True).iterencode(value))

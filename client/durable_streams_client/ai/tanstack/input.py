@@ -1,6 +1,5 @@
 """The allow lists for the questions, tool results and interrupt answers of a TanStack AI page."""
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -14,7 +13,8 @@ from durable_streams_client.ai.chats.input import (
     pick_metadata,
     validate_file_url,
 )
-from durable_streams_client.ai.chats.json import count_text_values, is_same, validate_value_count
+from durable_streams_client.ai.chats.json import is_same, validate_value_count
+from durable_streams_client.ai.chats.json_text import count_text_values, encode_json, parse_json
 from durable_streams_client.ai.tanstack.events import is_replacement
 from durable_streams_client.ai.tanstack.messages import Message, Part, is_content_part, is_content_parts
 
@@ -48,12 +48,13 @@ def resolve_question(sent: Message, versions: Sequence[Message]) -> Message:
 
 def to_allowed_result(result: Chunk) -> dict[str, Any]:
     """Return the ``content`` and the ``metadata`` to store for the result of a client tool."""
-    text = to_text(result.get("content"))
+    content = result.get("content")
+    text = encode_json(content).decode() if isinstance(content, dict | list) else to_text(content)
     if get_object(result, "metadata", "tanstack").get("toolResultKind") == "text":
         return {"content": text, "metadata": {"tanstack": {"toolResultKind": "text"}}}
     validate_value_count(count_output_values(text))
     try:
-        output = json.loads(text)
+        output = parse_json(text)
     except (ValueError, RecursionError):
         return {"content": text}
     if not is_content_parts(output):

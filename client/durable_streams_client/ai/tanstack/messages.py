@@ -16,6 +16,7 @@ from uuid import uuid4
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.json import exceeds_depth
+from durable_streams_client.ai.chats.json_text import parse_json
 from durable_streams_client.ai.tanstack.events import MAX_EVENT_DEPTH, is_replacement
 
 Message = dict[str, Any]
@@ -516,7 +517,7 @@ def _parse_json(text: str) -> Any:
         raise ValueError(f"{constant} is not a JSON value")
 
     with contextlib.suppress(RecursionError):
-        value = json.loads(text, parse_constant=reject, parse_float=parse_float)
+        value = parse_json(text, parse_constant=reject, parse_float=parse_float)
         if not exceeds_depth(value, MAX_EVENT_DEPTH):
             return value
     raise ValueError(f"the JSON text is nested more than {MAX_EVENT_DEPTH} levels deep")

@@ -1,6 +1,7 @@
 """The long polls with which pages of TanStack AI read the events of their chats."""
 
 from durable_streams_client.ai.chats.chunks import encode_chunks
+from durable_streams_client.ai.chats.json_text import parse_page
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.ai.tanstack.events import (
@@ -67,7 +68,7 @@ async def encode_page(page: Page, meter: RequestMeter) -> bytes:
         return data
 
     def encode() -> bytes:
-        events = page.json()
+        events = parse_page(page)
         require_supported_events(events)
         if any(map(is_replacement, events)):
             return RELOAD_EVENTS

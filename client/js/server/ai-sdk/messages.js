@@ -115,9 +115,20 @@ export class MessageBuilder {
         controller.close();
       },
     });
+    // The SDK clones the whole message for each chunk, so placeholders stand in for the outputs, which can be large.
+    const outputs = new Map();
+    const parts = this.initial.parts.map((part) => {
+      if (part.output === undefined) return part;
+      const placeholder = crypto.randomUUID();
+      outputs.set(placeholder, part.output);
+      return { ...part, output: placeholder };
+    });
     /** @type {any} */
-    let latest = structuredClone(this.initial);
+    let latest = structuredClone({ ...this.initial, parts });
     for await (const snapshot of readUIMessageStream({ message: latest, stream })) latest = snapshot;
+    for (const part of latest.parts) {
+      if (outputs.has(part.output)) part.output = outputs.get(part.output);
+    }
     /** @type {Message} */
     const message = copyJson(latest);
     if (this.terminal) message.metadata.responseStatus = TERMINAL_STATUSES.get(this.terminal.type);

@@ -1,12 +1,14 @@
 // The JSON of requests and responses: bounded reading, validation and comparison.
+import { encodeUtf8 } from "../encoding.js";
 import { NO_STORE, RequestError } from "./errors.js";
-import { extractLongKeys, findLongKeys, requireStoredKeys } from "./long-keys.js";
+import { extractLongKeys, findLongKeys, requireStoredKeys, toRequest } from "./long-keys.js";
 
 /** The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory. */
 export const MAX_CHAT_BYTES = 64 * 2 ** 20;
 /** The maximum nesting of a request. A much deeper message would overflow the stack whenever it is read. */
 export const MAX_DEPTH = 100;
 const MAX_REQUEST_VALUES = 1_000_000;
+const UTF8_DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /**
  * Return a response that no cache may store. Without a value, its status is 204.
@@ -32,9 +34,10 @@ export function requireJsonContentType(request) {
  * @param {Request} request
  * @param {import("./user-limits.js").RequestMeter} meter
  * @param {(body: Record<string, any>) => Promise<import("./long-keys.js").StoredContent>} readStored Reads the chat.
- *   It is called only if the body has a long ID or key.
+ *   It is called only if the body has a long ID, a long key or a huge number.
  * @returns {Promise<Record<string, any>>}
- * @throws {RequestError} The body is not a JSON object, is too large or too deeply nested, or has a new long ID or key.
+ * @throws {RequestError} The body is not a JSON object, is too large or too deeply nested, or has a new long ID, long
+ *   key or huge number.
  */
 export async function readJsonObject(request, meter, readStored) {
   requireJsonContentType(request);
@@ -50,13 +53,30 @@ export async function readJsonObject(request, meter, readStored) {
   });
   const text = await new Response(request.body?.pipeThrough(limit)).text().catch(rejectAsInvalid);
   await meter.takeTurn();
-  validateValueCount(text);
+  validateValueCount(countTextValues(text));
   const { keys, shortened } = extractLongKeys(text);
   const body = parseObject(shortened);
   const longKeys = keys.concat(findLongKeys(body));
-  if (longKeys.length === 0) return body;
-  requireStoredKeys(longKeys, await readStored(body));
+  const hugeCount = countHugeNumbers(body);
+  if (longKeys.length === 0 && hugeCount === 0) return body;
+  const stored = toRequest(await readStored(body));
+  requireStoredKeys(longKeys, stored);
+  if (hugeCount > countHugeNumbers(stored)) {
+    throw new RequestError("a new number must be within the range of a 64-bit float; send a larger one as a string");
+  }
   return parseObject(text);
+}
+
+/**
+ * Count the numbers beyond the range of a 64-bit float, which no browser sends. They would be stored as null.
+ * @param {unknown} value
+ */
+function countHugeNumbers(value) {
+  if (typeof value === "number") return Number.isFinite(value) ? 0 : 1;
+  if (typeof value !== "object" || value === null) return 0;
+  let count = 0;
+  for (const child of Object.values(value)) count += countHugeNumbers(child);
+  return count;
 }
 
 /** @param {string} text */
@@ -84,11 +104,11 @@ function rejectAsInvalid(error) {
 }
 
 /**
- * Throw a `RequestError` if JSON text has too many values.
- * @param {string} text
+ * Throw a `RequestError` if a request or a tool result has too many JSON values.
+ * @param {number} count
  */
-export function validateValueCount(text) {
-  if (countTextValues(text) > MAX_REQUEST_VALUES) {
+export function validateValueCount(count) {
+  if (count > MAX_REQUEST_VALUES) {
     throw new RequestError(`The request exceeds ${MAX_REQUEST_VALUES} JSON values.`, 413);
   }
 }
@@ -213,7 +233,22 @@ export function copyJson(value) {
  * @returns {T}
  */
 export function replaceLoneSurrogates(value) {
-  return JSON.parse(JSON.stringify(value), (_, item) =>
-    typeof item === "string" ? item.replace(/\p{Surrogate}/gu, "\ufffd") : item,
-  );
+  // `JSON.stringify` and a reviver would block the event loop for seconds in a chat with many surrogates or values.
+  return /** @type {T} */ (copyWellFormed(value));
+}
+
+/**
+ * @param {unknown} value
+ * @returns {unknown}
+ */
+function copyWellFormed(value) {
+  if (typeof value === "string") return /\p{Surrogate}/u.test(value) ? UTF8_DECODER.decode(encodeUtf8(value)) : value;
+  if (Array.isArray(value)) return value.map(copyWellFormed);
+  if (isObject(value)) {
+    if (typeof value.toJSON === "function") return copyWellFormed(value.toJSON());
+    const entries = Object.entries(value).filter(([, item]) => item !== undefined);
+    return Object.fromEntries(entries.map(([key, item]) => [key, copyWellFormed(item)]));
+  }
+  if (value === undefined || (typeof value === "number" && !Number.isFinite(value))) return null;
+  return value;
 }

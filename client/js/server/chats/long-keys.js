@@ -11,20 +11,29 @@ import { RequestError } from "./errors.js";
 const MAX_KEY_BYTES = 8192;
 /** A UTF-16 code unit takes at most 3 bytes. */
 const MAX_UNCHECKED_LENGTH = MAX_KEY_BYTES / 3;
+/** No parser reads more strings than this: text that has more is invalid, or exceeds the limit on values. */
+const MAX_STRINGS = 2_000_000;
 /** A string in `messages` is the ID of a stored message. */
 const ID_FIELD = /^(id|messages)$|Ids?$/;
 
 /**
- * Throw a `RequestError` unless a chat has stored all of these long keys.
- * @param {string[]} keys
+ * Return a chat's content in the shape of a request. A part that many versions share occurs only once.
  * @param {StoredContent} stored
  */
-export function requireStoredKeys(keys, { messages, interrupts }) {
-  // Many versions can share a large part, which is searched only once.
+export function toRequest({ messages, interrupts }) {
   const versions = [...new Set(messages)];
   const parts = [...new Set(versions.flatMap((version) => version.parts))];
   const distinct = [...versions.map((version) => ({ ...version, parts: [] })), { parts }];
-  const storedKeys = new Set(findLongKeys({ messages: distinct, resume: interrupts }));
+  return { messages: distinct, resume: interrupts };
+}
+
+/**
+ * Throw a `RequestError` unless a chat has stored all of these long keys.
+ * @param {string[]} keys
+ * @param {Record<string, unknown>} stored
+ */
+export function requireStoredKeys(keys, stored) {
+  const storedKeys = new Set(findLongKeys(stored));
   if (!keys.every((key) => storedKeys.has(key))) {
     throw new RequestError(`a new ID or object key must not exceed ${MAX_KEY_BYTES} bytes`);
   }
@@ -65,7 +74,7 @@ export function extractLongKeys(text) {
   let shortened = "";
   let copiedLength = 0;
   let start = /^[ \t\n\r]*[[{]/.test(text) ? text.indexOf('"') : -1;
-  while (start >= 0) {
+  for (let count = 0; start >= 0 && count < MAX_STRINGS; count++) {
     const end = findStringEnd(text, start);
     colon.lastIndex = end;
     const key = end - start > MAX_UNCHECKED_LENGTH && colon.test(text) ? decode(text.slice(start, end)) : "";

@@ -41,7 +41,7 @@ export function toAllowedResult({ content = "", metadata }) {
   if (metadata?.tanstack?.toolResultKind === "text") {
     return { content: text, metadata: { tanstack: { toolResultKind: "text" } } };
   }
-  validateValueCount(text);
+  validateValueCount(countOutputValues(text));
   let output;
   try {
     output = JSON.parse(text);
