@@ -1,6 +1,6 @@
 // The limits on what a page can store, and the common parts of both frontends' allow lists.
 import { RequestError } from "./errors.js";
-import { isObject } from "./json.js";
+import { isObject, listChildren } from "./json.js";
 
 /** The label of a page's reason, which frameworks make the whole result of a denied call. */
 export const DENIAL_PREFIX = "The tool call was denied, so the tool did not run. The reason given: ";
@@ -64,7 +64,7 @@ export function validateFileUrl(url) {
 export function countValues(value) {
   let count = 1;
   if (typeof value !== "object" || value === null) return count;
-  for (const child of Object.values(value)) count += countValues(child);
+  for (const child of listChildren(value)) count += countValues(child);
   return count;
 }
 

@@ -8,6 +8,9 @@ export const MAX_CHAT_BYTES = 64 * 2 ** 20;
 /** The maximum nesting of a request. A much deeper message would overflow the stack whenever it is read. */
 export const MAX_DEPTH = 100;
 const MAX_REQUEST_VALUES = 1_000_000;
+/** Each pass over a larger body can take a second, so the leases of other answers are renewed between the passes. */
+const MAX_UNINTERRUPTED_BYTES = 2 * 2 ** 20;
+const PAUSE_MS = 5;
 const UTF8_DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /**
@@ -51,12 +54,21 @@ export async function readJsonObject(request, meter, readStored) {
       controller.enqueue(chunk);
     },
   });
+  async function pause() {
+    if (sizeBytes <= MAX_UNINTERRUPTED_BYTES) return;
+    await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
+    await meter.takeTurn();
+  }
   const text = await new Response(request.body?.pipeThrough(limit)).text().catch(rejectAsInvalid);
   await meter.takeTurn();
   validateValueCount(countTextValues(text));
+  await pause();
   const { keys, shortened } = extractLongKeys(text);
+  await pause();
   const body = parseObject(shortened);
+  await pause();
   const longKeys = keys.concat(findLongKeys(body));
+  await pause();
   const hugeCount = countHugeNumbers(body);
   if (longKeys.length === 0 && hugeCount === 0) return body;
   const stored = toRequest(await readStored(body));
@@ -75,7 +87,7 @@ function countHugeNumbers(value) {
   if (typeof value === "number") return Number.isFinite(value) ? 0 : 1;
   if (typeof value !== "object" || value === null) return 0;
   let count = 0;
-  for (const child of Object.values(value)) count += countHugeNumbers(child);
+  for (const child of listChildren(value)) count += countHugeNumbers(child);
   return count;
 }
 
@@ -153,6 +165,15 @@ export function requireDistinctIds(messages) {
 }
 
 /**
+ * Return the values of an array or object. `Object.values` takes twice as long for an object with many keys.
+ * @param {Record<string, any>} container
+ * @returns {unknown[]}
+ */
+export function listChildren(container) {
+  return Array.isArray(container) ? container : Object.keys(container).map((key) => container[key]);
+}
+
+/**
  * Return whether a JSON value is nested more than `depth` levels deep.
  * @param {unknown} value
  * @param {number} depth
@@ -160,7 +181,7 @@ export function requireDistinctIds(messages) {
  */
 export function exceedsDepth(value, depth) {
   if (typeof value !== "object" || value === null) return false;
-  return depth === 0 || Object.values(value).some((child) => exceedsDepth(child, depth - 1));
+  return depth === 0 || listChildren(value).some((child) => exceedsDepth(child, depth - 1));
 }
 
 /**
@@ -246,8 +267,8 @@ function copyWellFormed(value) {
   if (Array.isArray(value)) return value.map(copyWellFormed);
   if (isObject(value)) {
     if (typeof value.toJSON === "function") return copyWellFormed(value.toJSON());
-    const entries = Object.entries(value).filter(([, item]) => item !== undefined);
-    return Object.fromEntries(entries.map(([key, item]) => [key, copyWellFormed(item)]));
+    const keys = Object.keys(value).filter((key) => value[key] !== undefined);
+    return Object.fromEntries(keys.map((key) => [key, copyWellFormed(value[key])]));
   }
   if (value === undefined || (typeof value === "number" && !Number.isFinite(value))) return null;
   return value;
