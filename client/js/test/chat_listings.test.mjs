@@ -1,5 +1,6 @@
 // The listings that the sidebars of a tenant share. tests/client/ai/chats/test_listings.py tests the same rules.
 import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { EventEmitter, on } from "node:events";
 import { test } from "node:test";
 import { setImmediate as settle } from "node:timers/promises";
@@ -23,6 +24,8 @@ class Application {
     this.#timers = context.mock.timers;
     this.#timers.enable({ apis: ["setTimeout"] });
     context.mock.method(performance, "now", () => this.#nowMs);
+    // The real function runs in a thread, for which `settle` does not wait.
+    context.mock.method(crypto.subtle, "digest", async (_, data) => createHash("sha256").update(data).digest());
     const cluster = {
       request: assert.fail,
       send: (_method, _path, { query }) => this.#list(query.prefix),

@@ -278,9 +278,10 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
     });
 
     it("wakes a waiting list when a chat is shared or unshared", async () => {
-      const { app } = await createSharedChat();
-      const other = new Application(frontend, { user: app.user });
+      const { app: other } = await createSharedChat();
       for (const method of ["DELETE", "POST"]) {
+        // A new handler has no kept listing, so its poll starts with a listing.
+        const app = new Application(frontend, { user: other.user });
         const { version } = await (await app.call("GET", "")).json();
         app.fetch = async (target, init) => {
           const response = await fetch(target, init);
@@ -433,19 +434,23 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       const app = new Application(frontend, { authenticate: authenticateMember });
       const chargedUsers = new Set();
       app.fetch = (target, init) => {
-        chargedUsers.add(init.headers.get("stream-user"));
+        if (init.method === "GET") chargedUsers.add(init.headers.get("stream-user"));
         return fetch(target, init);
       };
       // The last two pairs are equal if their IDs are concatenated.
       const logins = ["acme:ann", "acme:bob", "other:ann", "a:bc", "ab:c"];
-      for (const user of [...logins, ...logins]) assert.ok((await app.call("GET", "", { user })).ok);
+      for (const user of [...logins, ...logins]) assert.ok((await app.call("GET", "/c", { user })).ok);
       assert.equal(chargedUsers.size, logins.length);
+      // The listings of each tenant count as one further user.
+      const tenants = new Set(logins.map((login) => login.split(":")[0]));
+      for (const user of logins) assert.ok((await app.call("GET", "", { user })).ok);
+      assert.equal(chargedUsers.size, logins.length + tenants.size);
       assert.ok(!chargedUsers.has(null));
     });
 
     it("limits each pair of a tenant and a user separately", async () => {
       const app = new Application(frontend, { authenticate: authenticateMember });
-      const list = (user) => app.call("GET", "", { user });
+      const load = (user) => app.call("GET", "/c", { user });
       let resume;
       const resumed = new Promise((resolve) => (resume = resolve));
       const isBlocked = new Promise((resolve) => {
@@ -457,12 +462,12 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
           return fetch(target, init);
         };
       });
-      const requests = Array.from({ length: 101 }, () => list("acme:ann"));
+      const requests = Array.from({ length: 101 }, () => load("acme:ann"));
       assert.equal((await Promise.race(requests)).status, 429);
       await isBlocked;
 
-      for (const user of ["acme:bob", "other:ann"]) assert.equal((await list(user)).status, 200);
-      assert.equal((await list("acme:ann")).status, 429);
+      for (const user of ["acme:bob", "other:ann"]) assert.equal((await load(user)).status, 200);
+      assert.equal((await load("acme:ann")).status, 429);
       resume();
       await Promise.all(requests);
     });

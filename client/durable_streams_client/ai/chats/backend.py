@@ -33,7 +33,7 @@ from durable_streams_client.errors import (
 POLL_TIMEOUT_S = 15.0
 """The longest wait of a long poll. The next poll authenticates the user again."""
 LIST_LINGER_S = 1.0
-"""How long a list stays watched after a poll, so that the page's next poll can use the kept listing."""
+"""The time for which a list stays watched after a poll, so that the page's next poll can use the kept listing."""
 
 
 class OwnTenant(Enum):

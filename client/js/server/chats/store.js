@@ -302,7 +302,8 @@ export class ChatStore {
    */
   async list(tenant) {
     const prefix = this.prefixOf(tenant);
-    const streams = await this.listStreams(prefix);
+    // The cluster treats a tenant's listings as a separate user, so they use the limits of no member or other tenant.
+    const streams = await this.listStreams(prefix, { "Stream-User": await digest(prefix) });
     const streamsByPath = new Map(streams.map((stream) => [stream.path, stream]));
     await this.#deleteOrphanedMarkers(streamsByPath);
     /** @type {Map<string, number>} The start of each response in flight, by the path of its chat. */
@@ -332,10 +333,11 @@ export class ChatStore {
 
   /**
    * @param {string} prefix
+   * @param {Record<string, string>} [headers]
    * @returns {Promise<ListedStream[]>}
    */
-  async listStreams(prefix) {
-    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" });
+  async listStreams(prefix, headers) {
+    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" }, headers);
     return pages.flatMap((page) => page.streams);
   }
 
@@ -343,13 +345,14 @@ export class ChatStore {
    * @param {string} method
    * @param {string} path
    * @param {Record<string, string>} query
+   * @param {Record<string, string>} [headers]
    */
-  async #requestAllPages(method, path, query) {
+  async #requestAllPages(method, path, query, headers) {
     const pages = [];
     /** @type {string | undefined} */
     let after;
     do {
-      const { body } = await this.cluster.send(method, path, { query: after ? { ...query, after } : query });
+      const { body } = await this.cluster.send(method, path, { query: after ? { ...query, after } : query, headers });
       const page = JSON.parse(new TextDecoder().decode(body));
       pages.push(page);
       after = page.next;
