@@ -4,7 +4,7 @@
 // It runs one row, and prints the results as JSON.
 import { randomBytes, randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { AiSdkTab, TanStackTab } from "./tabs.mjs";
+import { AiSdkTab, Sidebar, TanStackTab } from "./tabs.mjs";
 
 /** A user gives up after this time, which then counts as the latency. */
 const TIMEOUT_MS = 10_000;
@@ -21,8 +21,10 @@ const TABS_PER_MEMBER = 5;
 /** The members arrive evenly over the duration of one long poll. */
 const MEMBER_RAMP_MS = 15_000;
 const MEMBER_QUESTIONS_PER_SAMPLE = 4;
+/** The time for which the sidebars are idle before each question. */
+const SIDEBAR_PAUSE_MS = 2000;
 
-const { frontend, port, row, sampleCount } = JSON.parse(process.argv[2]);
+const { frontend, port, row, sampleCount, sidebarTenant } = JSON.parse(process.argv[2]);
 const api = `http://127.0.0.1:${port}/api/chat`;
 const Tab = frontend === "ai-sdk" ? AiSdkTab : TanStackTab;
 /** @type {Record<string, number[]>} */
@@ -65,14 +67,13 @@ async function waitWithTimeout(event) {
 }
 
 /**
- * Record the time from now until a tab shows this many answers.
+ * Record the time from now until an event.
  * @param {string} latency
- * @param {AiSdkTab | TanStackTab} tab
- * @param {number} answerCount
+ * @param {Promise<unknown>} event
  */
-async function measure(latency, tab, answerCount) {
+async function measure(latency, event) {
   const startedAtMs = performance.now();
-  await waitWithTimeout(tab.waitForAnswers(answerCount));
+  await waitWithTimeout(event);
   latenciesMs[latency] ??= [];
   latenciesMs[latency].push(performance.now() - startedAtMs);
 }
@@ -82,7 +83,7 @@ async function measure(latency, tab, answerCount) {
  * @param {AiSdkTab | TanStackTab} tab
  */
 async function measureFirstToken(tab) {
-  const measurement = measure("first token", tab, tab.answerCount + 1);
+  const measurement = measure("first token", tab.waitForAnswers(tab.answerCount + 1));
   tab.send();
   await measurement;
 }
@@ -113,7 +114,7 @@ async function runPhotos() {
   for (let index = 0; index < sampleCount; index++) {
     tab.close();
     tab = new Tab(chat);
-    await measure("load", tab, PHOTO_COUNT + index);
+    await measure("load", tab.waitForAnswers(PHOTO_COUNT + index));
     await sleep(PAUSE_MS);
     await measureFirstToken(tab);
     await sleep(PAUSE_MS);
@@ -131,7 +132,7 @@ async function runTabs() {
     await sleep(PAUSE_MS);
     for (const tab of senders) tab.close();
     const tabs = chats.slice(1).map((chat) => new Tab(chat));
-    await Promise.all(tabs.map((tab) => measure("load", tab, 1)));
+    await Promise.all(tabs.map((tab) => measure("load", tab.waitForAnswers(1))));
     await sleep(PAUSE_MS);
     await waitWithTimeout(Promise.all([senders[0], ...tabs].map((tab) => tab.stop())));
     await sleep(PAUSE_MS);
@@ -152,12 +153,12 @@ async function runVisitors() {
   const { shareId } = await response.json();
   const visitors = await spread(VISITOR_COUNT, VISITOR_RAMP_MS, async () => {
     const tab = new Tab({ api, shareId, fetch: createFetch({}) });
-    await measure("load", tab, 1);
+    await measure("load", tab.waitForAnswers(1));
     return tab;
   });
   // Each answer costs several requests of every visitor, so there is only one.
   await sleep(PAUSE_MS);
-  const measurements = visitors.map((tab) => measure("first token", tab, 2));
+  const measurements = visitors.map((tab) => measure("first token", tab.waitForAnswers(2)));
   owner.send();
   await Promise.all(measurements);
 }
@@ -170,13 +171,38 @@ async function runTenant() {
     const first = new Tab(chat);
     await waitWithTimeout(first.send());
     const others = Array.from({ length: TABS_PER_MEMBER - 1 }, () => new Tab(chat));
-    await Promise.all(others.map((tab) => measure("load", tab, 1)));
+    await Promise.all(others.map((tab) => measure("load", tab.waitForAnswers(1))));
     return first;
   });
   const questionCount = Math.min(MEMBER_QUESTIONS_PER_SAMPLE * sampleCount, MEMBER_COUNT);
   await spread(questionCount, questionCount * PAUSE_MS, (index) => measureFirstToken(firstTabs[index]));
 }
 
-const rows = { photos: runPhotos, tabs: runTabs, visitors: runVisitors, tenant: runTenant };
+/**
+ * Members of a tenant with 2,000 chats open their sidebars. Some members then start a chat, one after another.
+ * @param {number} sidebarCount
+ */
+async function runSidebars(sidebarCount) {
+  const sidebars = Array.from({ length: sidebarCount }, (_, index) => {
+    return new Sidebar({ api, fetch: createFetch({ tenant: sidebarTenant, user: `member-${index}` }) });
+  });
+  await Promise.all(sidebars.map((sidebar) => measure("load", sidebar.waitForChat("chat-0"))));
+  for (let index = 0; index < sampleCount; index++) {
+    const chat = createChat({ tenant: sidebarTenant, user: `member-${index}` });
+    const tab = new Tab(chat);
+    await sleep(SIDEBAR_PAUSE_MS);
+    const updates = sidebars.map((sidebar) => measure("list update", sidebar.waitForChat(chat.id)));
+    await Promise.all([measureFirstToken(tab), ...updates]);
+  }
+}
+
+const rows = {
+  photos: runPhotos,
+  tabs: runTabs,
+  visitors: runVisitors,
+  tenant: runTenant,
+  "one-sidebar": () => runSidebars(1),
+  sidebars: () => runSidebars(MEMBER_COUNT),
+};
 await rows[row]();
 console.log(JSON.stringify({ latenciesMs, failures }));

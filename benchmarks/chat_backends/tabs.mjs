@@ -1,7 +1,7 @@
 // Tabs that run the real page adapters and their frameworks' clients.
 import { Chat } from "@ai-sdk/react";
 import { ChatClient } from "@tanstack/ai-client";
-import { createChat } from "durable-streams-cluster/ai-sdk";
+import { createChat, syncChatList } from "durable-streams-cluster/ai-sdk";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 
 const QUESTION = "Hello";
@@ -79,5 +79,30 @@ export class TanStackTab extends Tab {
 
   close() {
     this.#client.unsubscribe();
+  }
+}
+
+export class Sidebar {
+  /** @type {{id: string, isGenerating: boolean}[]} */
+  #chats = [];
+  #notify = () => {};
+
+  /** @param {{api: string, fetch: typeof fetch}} options */
+  constructor(options) {
+    const show = (chats) => {
+      this.#chats = chats;
+      this.#notify();
+    };
+    syncChatList(show, { ...options, onRetry() {} });
+  }
+
+  /**
+   * Wait until the list has a chat, and shows no answer in flight for it. The calls must not overlap.
+   * @param {string} id
+   */
+  async waitForChat(id) {
+    while (!this.#chats.some((chat) => chat.id === id && !chat.isGenerating)) {
+      await new Promise((resolve) => (this.#notify = resolve));
+    }
   }
 }
