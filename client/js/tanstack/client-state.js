@@ -22,6 +22,8 @@ export class ClientState {
   #runIds = new Set();
   /** @type {Set<string>} */
   #activityIds = new Set();
+  /** @type {Set<string | undefined>} The questions that the page has received with metadata. */
+  #idsWithMetadata = new Set();
   /** @type {string | undefined} The error of the last failed answer. */
   #failureText;
 
@@ -46,7 +48,12 @@ export class ClientState {
   }
 
   /** @param {ChatEvent} event */
-  observe({ type, runId, messageId, role, message }) {
+  observe({ type, runId, messageId, role, message, metadata, messages }) {
+    if (role === "user" && metadata) this.#idsWithMetadata.add(messageId);
+    if (type === "MESSAGES_SNAPSHOT") {
+      const questions = messages?.filter((item) => item.role === "user" && item.metadata);
+      this.#idsWithMetadata = new Set(questions?.map(({ id }) => id));
+    }
     if (type === "RUN_ERROR") this.#failureText = message;
     if (MESSAGE_START_TYPES.includes(type)) this.#isWaitingForAnswer = role === "user";
     if (type === "MESSAGES_SNAPSHOT") this.#isWaitingForAnswer = this.isRunning;
@@ -76,6 +83,10 @@ export class ClientState {
   *replaceMessages(messages) {
     // The page may skip the answer's events.
     if (this.#isWaitingForAnswer) yield* emptyAnswer(CANCELLED);
+    // A snapshot keeps the metadata that it omits, which the next request would store again as an edit. A question
+    // that has lost its metadata therefore leaves the page first.
+    const kept = messages.filter(({ id, metadata }) => metadata || !this.#idsWithMetadata.has(id));
+    if (kept.length < messages.length) yield { type: "MESSAGES_SNAPSHOT", messages: kept };
     // A snapshot keeps the activities that it omits, so they first become ordinary messages.
     const activities = [...this.#activityIds].map((id) => ({ id, role: "user", parts: [] }));
     if (activities.length > 0) yield { type: "MESSAGES_SNAPSHOT", messages: [...messages, ...activities] };

@@ -58,6 +58,10 @@ export class Session {
   #reading = new AbortController();
   /** Cancels the wait of the latest request for another member's answer. */
   #waiting = new AbortController();
+  /** @type {Promise<Message[]> | undefined} The messages of the latest request, once that wait has started. */
+  #waitingMessages;
+  /** @type {((messages: Message[]) => void) | undefined} */
+  #onWait;
   #unsent = new UnsentQuestions();
   #answers = new StoredAnswers();
   /** @type {FirstLoad | undefined} */
@@ -117,6 +121,9 @@ export class Session {
     this.#reading.abort();
     this.#client.startRequest(run.runId);
     this.#waiting = new AbortController();
+    this.#waitingMessages = new Promise((resolve) => {
+      this.#onWait = resolve;
+    });
     this.#request = this.#submit(messages, data, run, AbortSignal.any([signal, this.#waiting.signal]));
     const outcome = await this.#request;
     if (!("error" in outcome)) return;
@@ -204,6 +211,7 @@ export class Session {
       return { state: "accepted", history };
     } catch (error) {
       if (isChatBusy(error) && waitSignal && change.removedIds.every((id) => this.#unsent.has(id))) {
+        if (!waitSignal.aborted) this.#onWait?.(messages);
         return waitForAnswer(this.#backend, waitSignal).then(
           () => this.#post(messages, data, run, { view, removedIds }, waitSignal),
           (reason) => ({ state: "withheld", error: reason }),
@@ -290,6 +298,7 @@ export class Session {
    * @returns {AsyncGenerator<ChatEvent>}
    */
   async *#read(signal, loaded) {
+    if (this.#request && !this.#display.hasHistory) yield* this.#showHistoryDuringWait(signal);
     const outcome = await this.#request;
     const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
     const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
@@ -318,6 +327,19 @@ export class Session {
       }
       throw error;
     }
+  }
+
+  /**
+   * Show the first history if the page's request waits for another member's answer, which can take minutes.
+   * @param {AbortSignal} signal
+   */
+  async *#showHistoryDuringWait(signal) {
+    const waiting = await Promise.race([this.#request?.then(() => undefined), this.#waitingMessages]);
+    throwIfAborted(signal);
+    if (!waiting) return;
+    const { messages } = await this.#loadHistory(signal);
+    const storedIds = new Set(messages.map(({ id }) => id));
+    yield* this.#client.replaceMessages([...messages, ...waiting.filter(({ id }) => !storedIds.has(id))]);
   }
 
   /**

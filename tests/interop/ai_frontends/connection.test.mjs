@@ -358,6 +358,21 @@ test("a client tool's result does not upload the results of the backend's tools"
   assert.doesNotMatch(bodies.join(), /Visited/);
 });
 
+test("a change of metadata removes no message, and another tab does not undo it", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(1);
+  const pages = [await app.open(), await app.open()];
+  for (const metadata of [{ vote: "up" }, undefined]) {
+    pages[0].setMessagesManually(pages[0].getMessages().map((message) => ({ ...message, metadata })));
+    for (const page of pages) {
+      await page.sendMessage("text");
+      texts.push("text", "An answer");
+      await waitForText(pages, texts);
+      assert.deepEqual((await app.messages())[0].metadata, metadata);
+    }
+  }
+});
+
 /** Open pages for Ann and Bob. The first response waits for `release`. */
 async function openTeam(t) {
   const team = { users: [], statuses: [] };
@@ -424,6 +439,17 @@ test("a question waits for another member's answer, and so does the next one", a
   release();
   await waitForText([ann, bob], ["server_tool", "An answer", "my text", "more text", "An answer"]);
   assert.equal(bob.getError(), undefined);
+});
+
+test("a page shows its first history while its question waits for another member", async (t) => {
+  const { app, ann, bob, release } = await openTeam(t);
+  ann.sendMessage("text");
+  await eventually(() => assert.ok(bob.getSessionGenerating()));
+  const carl = app.createPage({ headers: { user: "carl" } });
+  carl.sendMessage("my text");
+  await eventually(() => assert.deepEqual(textOf(carl.getMessages()), ["text", "my text"]));
+  release();
+  await waitForText([ann, carl], ["text", "An answer", "my text", "An answer"]);
 });
 
 test("a waiting question is sent after the other member's stop", async (t) => {
