@@ -28,13 +28,13 @@ LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300]
 BACKENDS = {
     "python": {
         "models": ["scripted", "scripted", "scripted", "pydantic-ai"],
-        "kinds": ["text", "client_tool", "approved_tool"],
+        "kinds": ["text", "client_tool", "approved_tool", "repeated_tool"],
         "transports": ["default", "direct", "proxied"],
         "recordings": [stream.name for stream in STREAMS],
     },
     "typescript": {
         "models": ["streamText"],
-        "kinds": ["text", "client_tool", "approved_tool", "server_tool"],
+        "kinds": ["text", "client_tool", "approved_tool", "repeated_tool", "server_tool"],
         "transports": ["default", "direct"],
         "recordings": [],
     },

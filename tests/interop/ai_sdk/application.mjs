@@ -6,11 +6,13 @@ import { createChatHandler } from "durable-streams-cluster/server/ai-sdk";
 
 const [url, signingKey, leaseSeconds] = process.argv.slice(2);
 const PAUSES_MS = { hangs: 3_600_000, dies: 300, lasts: 16_000, slow: 300 };
+/** The steps of the kind `repeated_tool`. All their calls have one ID, as with some providers. */
+const REPEATED_TOOLS = ["client_tool", "client_tool", "approved_tool"];
 const USAGE = { inputTokens: { total: 1 }, outputTokens: { total: 1 } };
 const inputSchema = jsonSchema({ type: "object", properties: { city: { type: "string" } } });
 const textOf = (message) => message.parts.map((part) => part.text ?? "").join("");
 const questionOf = (messages) => messages.findLast(({ role }) => role === "user")?.parts[0].text ?? "";
-/** Receives the messages that `generate` gets for a request. */
+/** Receives the messages and the user that `generate` gets for a request. */
 const promptListeners = new WeakMap();
 
 async function applyEnding(ending, signal) {
@@ -19,8 +21,7 @@ async function applyEnding(ending, signal) {
 }
 
 /** Yield the parts of one model call. The ending says what happens after the first delta. */
-async function* play(kind, ending, question, signal) {
-  const id = crypto.randomUUID();
+async function* play(kind, ending, question, signal, id = crypto.randomUUID()) {
   if (kind === "text") {
     yield { type: "text-start", id };
     yield { type: "text-delta", id, delta: "Answer to " };
@@ -40,19 +41,24 @@ async function* play(kind, ending, question, signal) {
   yield { type: "finish", finishReason: { unified: kind === "text" ? "stop" : "tool-calls" }, usage: USAGE };
 }
 
-async function generate({ messages, signal, request }) {
-  promptListeners.get(request)(messages);
+async function generate({ messages, signal, request, user }) {
+  promptListeners.get(request)({ messages, user });
   const question = questionOf(messages) || "text ends 0"; // A page can remove the question while a tool runs.
   const [kind, ending, number] = question.split(" ");
   // In half of the tool calls, the ending applies to what follows the call.
   const isEndingLate = kind !== "text" && number % 2 === 1 && ending !== "dies";
   let isFirstStep = messages.at(-1).role !== "assistant";
+  const calls = messages.at(-1).parts.filter((part) => part.toolCallId);
+  const repeatedTool = kind === "repeated_tool" && REPEATED_TOOLS[calls.length];
   const model = {
     specificationVersion: "v3",
     provider: "scripted",
     modelId: "scripted",
     supportedUrls: {},
     async doStream({ abortSignal }) {
+      if (repeatedTool) {
+        return { stream: ReadableStream.from(play(repeatedTool, "ends", question, abortSignal, calls[0]?.toolCallId)) };
+      }
       const stepEnding = isFirstStep && isEndingLate ? "ends" : ending;
       const parts = play(isFirstStep ? kind : "text", stepEnding, question, abortSignal);
       isFirstStep = false;
@@ -73,7 +79,7 @@ async function generate({ messages, signal, request }) {
 function createHandlers(options) {
   const common = {
     cluster: new Cluster({ url, signingKey }),
-    authenticate: findChatId,
+    authenticate,
     generate,
     clientTools: ["client_tool"],
     onError(error) {
@@ -84,10 +90,11 @@ function createHandlers(options) {
   return { default: createChatHandler(common), direct: createChatHandler({ ...common, readUrl: url }) };
 }
 
-/** Each chat has its own user, so that concurrent tests do not share the limits of one. */
-async function findChatId(request) {
+/** Each chat has its own tenant and users, so that concurrent tests do not share their limits. */
+async function authenticate(request) {
   const [, , , id] = new URL(request.url).pathname.split("/");
-  return id ?? (await request.clone().json()).id;
+  const tenant = id ?? (await request.clone().json()).id;
+  return { tenant, user: `${request.headers.get("x-user") ?? "ann"}.${tenant}` };
 }
 
 const handlers = createHandlers({ leaseSeconds: Number(leaseSeconds) });
@@ -106,7 +113,9 @@ async function send(transport, request) {
   const dies = request.headers.has("x-dies");
   const response = await (dies ? createDyingHandlers() : handlers)[transport](request);
   if (response.status !== 200 || !request.headers.has("x-report-prompt")) return response;
-  const received = (await prompt).map((message) => ({ id: message.id, text: textOf(message) }));
+  const { messages, user } = await prompt;
+  response.headers.set("x-user", user);
+  const received = messages.map((message) => ({ id: message.id, text: textOf(message) }));
   response.headers.set("x-prompt", JSON.stringify(received));
   return response;
 }

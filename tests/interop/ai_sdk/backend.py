@@ -1,7 +1,7 @@
 """A backend process with a scripted model. Usage: python -m MODULE GRPC_TARGET READ_URL SIGNING_KEY LEASE_SECONDS
 
 A user's message is ``KIND ENDING NUMBER``. The kind selects a text answer, a tool call or a recorded provider stream.
-The ending says what happens halfway through the answer. Each chat has its own tenant, and so its own limits.
+The ending says what happens halfway through the answer. Each chat has its own tenant and users, and so its own limits.
 """
 
 import asyncio
@@ -26,6 +26,8 @@ from tests.support.asgi_server import serving
 TENANTS = "tenants/"
 RECORDINGS = {stream.name: stream.events for stream in STREAMS}
 ARGUMENT_DELTAS = ['{"city":"Os', 'lo"}']
+REPEATED_TOOLS = ["client_tool", "client_tool", "approved_tool"]
+"""The steps of the kind ``repeated_tool``. The scripted model gives all their calls one ID, as some providers do."""
 agent = Agent(output_type=[str, DeferredToolRequests])
 
 
@@ -56,10 +58,17 @@ def question_of(messages: list[Any]) -> str:
     return next((message["parts"][0]["text"] for message in reversed(messages) if message["role"] == "user"), "")
 
 
+def call_ids_of(message: Any) -> list[str]:
+    return [part["toolCallId"] for part in message["parts"] if "toolCallId" in part]
+
+
 def plan(messages: list[Any]) -> tuple[str, str, list[str]]:
     """Return the kind, the ending and the text deltas of the next response."""
     question = question_of(messages) or "text ends 0"  # A page can remove the question while a tool runs.
     kind, ending, number = question.split()
+    call_count = len(call_ids_of(messages[-1]))
+    if kind == "repeated_tool" and call_count < len(REPEATED_TOOLS):
+        return REPEATED_TOOLS[call_count], "dies" if ending == "dies" else "ends", []
     is_continuation = messages[-1]["role"] == "assistant"
     if kind.endswith("_tool") and not is_continuation and int(number) % 2 and ending != "dies":
         ending = "ends"  # The ending applies to the continuation.
@@ -73,7 +82,8 @@ async def generate_scripted(messages: list[Any]) -> AsyncIterator[Any]:
             is_approved = part["approval"]["approved"]
             result = {"type": "tool-output-available", "output": 1} if is_approved else {"type": "tool-output-denied"}
             yield {**result, "toolCallId": part["toolCallId"]}
-    call_id = uuid4().hex
+    earlier_ids = call_ids_of(messages[-1])
+    call_id = earlier_ids[0] if earlier_ids else uuid4().hex
     choices: list[Any] = [{"delta": {"content": delta}} for delta in deltas]
     if kind.endswith("_tool"):
         functions = [{"name": kind, "arguments": ARGUMENT_DELTAS[0]}, {"arguments": ARGUMENT_DELTAS[1]}]
@@ -95,7 +105,8 @@ def generate_with_pydantic_ai(messages: list[Any]) -> AsyncIterator[Any]:
     if kind.endswith("_tool"):
         items = [{0: DeltaToolCall(kind, ARGUMENT_DELTAS[0])}, {0: DeltaToolCall(None, ARGUMENT_DELTAS[1])}]
     request = json.dumps({"trigger": "submit-message", "id": "chat", "messages": messages})
-    options = {"sdk_version": 6} if "approved_tool" in request else {}  # The default version has no approvals.
+    has_approvals = kind == "approved_tool" or "approved_tool" in request
+    options = {"sdk_version": 6} if has_approvals else {}  # The default version has no approvals.
     adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(request.encode()), **options)
     return adapter.run_stream(model=FunctionModel(stream_function=lambda _messages, _info: play(items, ending)))
 
@@ -106,22 +117,26 @@ async def dispatch(chats: AiSdkChats, request: Request, read_url: str) -> Respon
     chat_id = path.split("/")[1] if path else (await request.json())["id"]
     read_urls = {"default": None, "direct": read_url, "proxied": f"{request.base_url}streams"}
     model = generate_with_pydantic_ai if request.headers.get("x-model") == "pydantic-ai" else generate_scripted
-    prompts = asyncio.Queue[Any]()
+    contexts = asyncio.Queue[GenerateContext]()
 
     def generate(context: GenerateContext) -> AsyncIterator[Any]:
-        prompts.put_nowait([{"id": message["id"], "text": text_of(message)} for message in context.messages])
+        contexts.put_nowait(context)
         return model(context.messages)
 
     response = await chats.dispatch_request(
         request,
         generate,
-        user=chat_id,
+        tenant=chat_id,
+        user=f"{request.headers.get('x-user', 'ann')}.{chat_id}",
         client_tools=["client_tool"],
         read_url=read_urls[request.headers.get("x-transport", "default")],
         sdk_version=6 if request.headers.get("x-version") == "6" else 7,
     )
     if response.status_code == 200 and "x-report-prompt" in request.headers:
-        response.headers["x-prompt"] = json.dumps(await prompts.get())
+        context = await contexts.get()
+        prompt = [{"id": message["id"], "text": text_of(message)} for message in context.messages]
+        response.headers["x-prompt"] = json.dumps(prompt)
+        response.headers["x-user"] = context.user
     return response
 
 

@@ -58,8 +58,8 @@ export class Network {
   #link = new AbortController();
   #interceptors = new Map();
 
-  constructor({ version = 7, transport = "default", model = "scripted" } = {}) {
-    this.#headers = { "x-version": version, "x-transport": transport, "x-model": model };
+  constructor({ version = 7, transport = "default", model = "scripted", user = "ann" } = {}) {
+    this.#headers = { "x-version": version, "x-transport": transport, "x-model": model, "x-user": user };
   }
 
   fetch = async (url, init = {}) => {

@@ -4,11 +4,15 @@ import assert from "node:assert/strict";
 import { textOf } from "./support.mjs";
 
 export const isQuestion = (message) => message?.role === "user";
+const contentOf = (question) => JSON.stringify([textOf(question), question.metadata]);
+const callsOf = (message) => message.parts.filter((part) => part.toolCallId);
 /** An edit makes a new version of a question, and a continuation makes a new version of an answer. */
 export const versionOf = (message) =>
-  `${message.id} ${isQuestion(message) ? textOf(message) : message.metadata?.responseId}`;
+  `${message.id} ${isQuestion(message) ? contentOf(message) : message.metadata?.responseId}`;
 const contains = (messages, message) =>
-  messages.some((other) => other.id === message.id && (!isQuestion(message) || textOf(other) === textOf(message)));
+  messages.some(
+    (other) => other.id === message.id && (!isQuestion(message) || contentOf(other) === contentOf(message)),
+  );
 
 /** What the user of one page has seen and done. */
 export class Witness {
@@ -20,6 +24,10 @@ export class Witness {
   requestedIds = new Set();
   /** The IDs of the question and the answer that the user's last request edits or regenerates. */
   targetIds = [];
+  /** Whether the user has sent, edited or regenerated a message. */
+  hasAsked = false;
+  /** The IDs of the approvals that the user has decided. */
+  decidedIds = new Set();
 
   constructor(page) {
     this.isSynced = page.isSynced;
@@ -31,6 +39,21 @@ export class Witness {
   recordChange(before, after) {
     for (const message of before) {
       if (!contains(after, message)) this.dismissedIds.add(message.id);
+    }
+  }
+
+  /**
+   * Check that the user has done something to start a response under their name.
+   * @param {object | undefined} continued The answer that the page has sent, if the response continues one.
+   * @param {boolean} wasOwn Whether the user has also started the previous response of that answer.
+   */
+  assertResponseIsIntended(continued, wasOwn) {
+    if (!continued) {
+      assert.ok(this.hasAsked, "an answer has started under the name of a user who has asked nothing");
+    } else if (!wasOwn) {
+      const decisions = callsOf(continued).filter(({ state }) => state === "approval-responded");
+      const hasDecided = decisions.some(({ approval }) => this.decidedIds.has(approval.id));
+      assert.ok(hasDecided, "an answer has continued under the name of a user who has decided nothing");
     }
   }
 
@@ -65,7 +88,7 @@ export function assertPrompt({ prompt, sent, after, isSynced }) {
   assert.deepEqual(prompt.filter(isEarlier), summarize(after).filter(isEarlier));
   assert.ok(!prompt.some(({ text }) => text === "forged"));
   if (isContinuation && !isSynced) return;
-  assert.deepEqual(summarize(after.filter(isQuestion)), summarize(sent.filter(isQuestion)));
+  assert.deepEqual(after.filter(isQuestion).map(versionOf), sent.filter(isQuestion).map(versionOf));
   for (const message of sent.filter((message) => textOf(message) !== "forged")) {
     // The store can have more of an answer than the page.
     const text = prompt.find(({ id }) => id === message.id)?.text ?? "";
@@ -73,11 +96,21 @@ export function assertPrompt({ prompt, sent, after, isSynced }) {
   }
 }
 
+/** Check that a continuation has stored each tool result of its page. */
+export function assertToolResultsAreStored(sent, stored) {
+  for (const [index, { type, state, output }] of callsOf(sent).entries()) {
+    if (state !== "output-available") continue;
+    const call = callsOf(stored)[index];
+    assert.deepEqual([call.type, call.output], [type, output], `the result of call ${index} was not stored`);
+  }
+}
+
 /** Check that no text or tool call of an answer is lost or duplicated. */
 export function assertAnswers(answer, question) {
   const text = textOf(answer);
-  const calls = answer.parts.filter((part) => part.toolCallId);
-  assert.ok(`Answer to ${question}`.startsWith(text) && calls.length <= 1, JSON.stringify(answer));
+  const calls = callsOf(answer);
+  const maxCalls = question.startsWith("repeated_tool") ? 3 : 1;
+  assert.ok(`Answer to ${question}`.startsWith(text) && calls.length <= maxCalls, JSON.stringify(answer));
   if (answer.metadata.responseStatus !== "finished") return;
   if (text || calls.length === 0) assert.equal(text, `Answer to ${question}`);
   else assert.match(question, /_tool/);

@@ -52,12 +52,13 @@ export class Page {
   onRender = () => {};
 
   /** A passive page neither executes tools nor sends automatic requests. `init` has further options of the chat. */
-  constructor({ id, version, transport, model, isSynced = false, isPassive = false, tokenTtlS = 3600, ...init }) {
+  constructor({ id, version, transport, model, user, isSynced = false, isPassive = false, tokenTtlS = 3600, ...init }) {
     const ai = version === 6 ? v6 : v7;
     this.version = version;
+    this.user = user;
     this.isSynced = isSynced;
     this.isPassive = isPassive;
-    this.network = new Network({ version, transport, model });
+    this.network = new Network({ version, transport, model, user });
     const token = async () => {
       this.tokenCount++;
       return (await callBackend(`/token?chat_id=${id}&ttl_s=${tokenTtlS}`)).text();

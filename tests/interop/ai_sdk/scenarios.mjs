@@ -729,6 +729,34 @@ scenario("a request uploads only what has changed", LATEST, async (tabs) => {
   assert.ok(page.network.maxUploadBytes < 1000, `${page.network.maxUploadBytes} bytes`);
 });
 
+// Several members
+
+scenario("a member runs no tool of another member's answer, but can approve one", VERSIONS, async (tabs) => {
+  const ann = tabs.synced();
+  const bob = await tabs.synced({ user: "bob" }).waitUntilWatching();
+  await ann.send("repeated_tool ends 0");
+  await eventually(() => assert.ok(bob.pendingApproval && bob.isWatching));
+  assert.equal(bob.network.count("send"), 0);
+  await bob.approve();
+  for (const page of [ann, bob]) await page.waitForTexts(turn("repeated_tool ends 0"));
+  assert.deepEqual([bob.executedCalls, bob.errors, ann.errors], [[], [], []]);
+});
+
+scenario("a question waits for another member's answer", VERSIONS, async (tabs) => {
+  const ann = tabs.synced();
+  const bob = tabs.synced({ user: "bob" });
+  ann.send("text hangs 0");
+  await bob.waitForFirstWords();
+  const poll = bob.network.holdResponses("history");
+  bob.send(question(1));
+  await poll.reached;
+  assert.deepEqual([bob.chat.status, statusOf(await storedMessages(tabs.id))], ["submitted", "streaming"]);
+  poll.release();
+  await ann.chat.stop();
+  for (const page of [ann, bob]) await page.waitForTexts(["text hangs 0", "Answer to ", ...turns(1)]);
+  assert.deepEqual(bob.errors, []);
+});
+
 // Scenarios that run alone
 
 async function killBackend(tabs) {

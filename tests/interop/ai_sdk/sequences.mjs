@@ -1,11 +1,12 @@
 // Runs random sequences of user actions and faults in the tabs of one chat. Each tab is synchronized or plain.
+// The tabs belong to one user, or to two members of a tenant.
 // A seed fixes the choices, but not the interleaving.
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { eventually } from "./eventually.mjs";
 import { NETWORK_ERROR } from "./network.mjs";
-import { assertAnswers, assertPrompt, isQuestion, versionOf, Witness } from "./oracle.mjs";
+import { assertAnswers, assertPrompt, assertToolResultsAreStored, isQuestion, versionOf, Witness } from "./oracle.mjs";
 import { assertFreshLoadShows, Page } from "./page.mjs";
 import {
   config,
@@ -28,6 +29,7 @@ const ACTIONS = [
   "send",
   "sendTwice",
   "sendInBothTabs",
+  "sendDuringAnswer",
   "sendRefused",
   "edit",
   "regenerate",
@@ -54,8 +56,23 @@ const PREPARATIONS = {
   reordered: ({ messages }) => ({ body: { messages: messages.reverse() } }),
   altered: ({ messages }) => ({ body: { messages: [...messages.slice(0, -1).map(garble), messages.at(-1)] } }),
 };
+const withAnswerMetadata = (messages, metadata) =>
+  messages.map((message) => (isQuestion(message) ? message : { ...message, metadata }));
+/** What an application does to a page's metadata before the user's requests. Only the last change is an edit. */
+const METADATA_CHANGES = {
+  kept: undefined,
+  replaced: (messages) => withAnswerMetadata(messages, { vote: "up" }),
+  stripped: (messages) => withAnswerMetadata(messages, undefined),
+  edited(messages, label) {
+    const first = messages.find(isQuestion);
+    // The part of an imported question has a field that the backend does not accept in an edit.
+    const edited = { ...withText(first, textOf(first)), metadata: { label } };
+    return messages.map((message) => (message === first ? edited : message));
+  },
+};
 const REFUSAL = "scripted refusal";
 const CONFLICT = /changed in another tab|removed or replaced/;
+const BUSY = /Another member's answer (is in progress|has not finished)/;
 const ANSWER_FAILURE = /scripted (failure|death)|The answer was interrupted/;
 const ACTION_COUNT = 8;
 const CONCURRENCY = 10;
@@ -84,6 +101,15 @@ class Tab extends Page {
   isResuming = false;
   /** Whether a request of the page has met a change from elsewhere. */
   hasConflicted = false;
+  /** The key of the application's entry in `METADATA_CHANGES`. */
+  metadataChange = "kept";
+
+  changeMetadata(label) {
+    const messages = METADATA_CHANGES[this.metadataChange]?.(this.chat.messages, label);
+    if (!messages) return;
+    this.witness.recordChange(this.chat.messages, messages);
+    this.chat.messages = messages;
+  }
 
   recordRefusal(messages) {
     for (const message of messages) this.refused.add(textOf(message));
@@ -108,6 +134,8 @@ class Sequence {
   storedTexts = new Set();
   /** The versions of the messages that the backend's own code has removed. */
   moderated = new Set();
+  /** The user who has started the last response of each answer, by message ID. */
+  owners = new Map();
   #draws = 0;
   #hangingAnswer;
   #lastWrite = Promise.resolve();
@@ -121,7 +149,8 @@ class Sequence {
     const version = this.pick([6, 7]);
     const transport = this.pick(["default", "default", "default", "direct"]);
     this.options = { id: newChatId(version), version, model: this.pick(config.models), transport };
-    this.name = `seed ${seed} ${JSON.stringify(this.options)}`;
+    this.users = ["ann", this.pick(["ann", "bob"])];
+    this.name = `seed ${seed} ${this.users} ${JSON.stringify(this.options)}`;
   }
 
   pick(items) {
@@ -129,6 +158,11 @@ class Sequence {
       .update(`${this.seed} ${this.#draws++}`)
       .digest();
     return items[hash.readUInt32BE() % items.length];
+  }
+
+  /** Return whether a message is an answer that belongs to another user than that of a page. */
+  isForeign(message, page) {
+    return this.owners.has(message?.id) && this.owners.get(message.id) !== page.user;
   }
 
   nextText() {
@@ -192,15 +226,19 @@ class Sequence {
     const after = await storedMessages(this.options.id);
     this.note(`  ${response.status} for a ${isQuestion(sent.at(-1)) ? "question" : "continuation"}`, label);
     if (!response.ok) {
-      const advice = await response.clone().text();
-      assert.equal(response.status, 409, advice);
-      assert.match(advice, /reload|try again/i);
+      await this.assertRefusalIsJustified(response, page, sent, before);
       assert.deepEqual(after.map(versionOf), before.map(versionOf));
-      assert.ok(page.isSynced || page.isStale, `a current plain page was refused: ${advice}`);
+      page.isStale = true;
       page.hasConflicted = true;
       if (sent.some((message) => this.moderated.has(versionOf(message)))) page.recordRefusal(sent);
       return response;
     }
+    const answer = after.at(-1);
+    const continued = isQuestion(sent.at(-1)) ? undefined : sent.at(-1);
+    assert.equal(response.headers.get("x-user"), `${page.user}.${page.chat.id}`);
+    page.witness.assertResponseIsIntended(continued, !this.isForeign(answer, page));
+    this.owners.set(answer.id, page.user);
+    if (continued) assertToolResultsAreStored(continued, answer);
     page.witness.assertRemovalsAreIntended(before, after);
     assert.ok(!after.some((message) => this.moderated.has(versionOf(message))), "a moderated message has returned");
     assertPrompt({ prompt: JSON.parse(response.headers.get("x-prompt")), sent, after, isSynced: page.isSynced });
@@ -209,6 +247,20 @@ class Sequence {
     for (const message of after.filter(isQuestion)) this.storedTexts.add(textOf(message));
     for (const other of this.tabs) other.isStale ||= other !== page || lastQuestion(after).includes("dies");
     return response;
+  }
+
+  async assertRefusalIsJustified(response, page, sent, before) {
+    const advice = await response.clone().text();
+    if (response.status === 423) {
+      assert.ok(statusOf(before) === "streaming" && this.isForeign(before.at(-1), page), advice);
+    } else if (response.status === 403) {
+      // Only a plain page runs the tools of another member's answer.
+      assert.ok(!page.isSynced && this.isForeign(sent.at(-1), page), advice);
+    } else {
+      assert.equal(response.status, 409, advice);
+      assert.match(advice, /reload|try again/i);
+      assert.ok(page.isSynced || page.isStale, `a current plain page was refused: ${advice}`);
+    }
   }
 
   /** Start a request without waiting for its answer. The network may lose it. */
@@ -220,6 +272,8 @@ class Sequence {
       page.isStale = true;
     }
     page.hasStopped = false;
+    page.witness.hasAsked = true;
+    page.changeMetadata(this.#draws);
     request().catch(this.#fail);
     await sleep(0); // Each action of a user is a separate task.
   }
@@ -250,8 +304,10 @@ class Sequence {
     const transport = isSynced ? this.options.transport : "default";
     const preparation = isSynced ? this.pick(Object.keys(PREPARATIONS)) : "default";
     const init = { experimental_queue: hasQueue, prepareSendMessagesRequest: PREPARATIONS[preparation] };
-    const page = new Tab({ ...this.options, transport, isSynced, ...init });
+    const page = new Tab({ ...this.options, transport, user: this.users[tab], isSynced, ...init });
+    if (isSynced) page.metadataChange = this.pick(Object.keys(METADATA_CHANGES));
     this.note(`  ${preparation} requests`);
+    this.note(`  ${page.metadataChange} metadata`);
     this.tabs[tab] = page;
     page.network.deliver = (messages, forward) =>
       this.write((before) => this.deliver(page, tab, messages, forward, before));
@@ -303,6 +359,14 @@ class Sequence {
 
   async sendInBothTabs() {
     await Promise.all([this.send(0), this.send(1)]);
+  }
+
+  /** Send a question once the other tab's request for a long answer has had its outcome. */
+  async sendDuringAnswer(tab) {
+    const other = this.tabs[1 - tab];
+    await this.send(1 - tab, `text hangs ${this.#draws++}`);
+    await eventually(() => assert.ok(!other.isBusy || this.#hangingAnswer));
+    await this.send(tab);
   }
 
   sendRefused(tab) {
@@ -391,7 +455,10 @@ class Sequence {
     const approved = this.pick([true, false]);
     const page = await this.prepare(tab);
     page.witness.targetIds = [];
-    if (page.pendingApproval) await page.approve(approved);
+    if (!page.pendingApproval) return;
+    page.witness.decidedIds.add(page.pendingApproval);
+    if (page.metadataChange !== "edited") page.changeMetadata();
+    await page.approve(approved);
   }
 
   /** Remove or rewrite a question. The test's route replaces all messages, so it needs an answer that has ended. */
@@ -447,19 +514,25 @@ class Sequence {
     }
   }
 
+  /** Return whether the text of an error says that a request was not stored. */
+  isRequestFailure(text) {
+    const hasTwoUsers = this.users[0] !== this.users[1];
+    return [NETWORK_ERROR, REFUSAL].includes(text) || (hasTwoUsers && BUSY.test(text));
+  }
+
   /** Check that a synchronized page equals a fresh one, or has an error that explains the difference. */
   assertStatusIsTrue(page, stored, freshError) {
     const error = page.chat.error?.message;
     assert.equal(page.chat.status, error ? "error" : "ready");
     for (const text of page.errors) {
-      assert.ok([NETWORK_ERROR, REFUSAL].includes(text) || CONFLICT.test(text) || ANSWER_FAILURE.test(text), text);
+      assert.ok(this.isRequestFailure(text) || CONFLICT.test(text) || ANSWER_FAILURE.test(text), text);
     }
     const visible = [...page.texts, ...page.queue.map(textOf)];
     for (const text of page.typed) {
       const isAccountedFor = this.storedTexts.has(text) || visible.includes(text) || page.refused.has(text);
       assert.ok(isAccountedFor, `"${text}" has disappeared`);
     }
-    if (error === NETWORK_ERROR || error === REFUSAL) {
+    if (this.isRequestFailure(error)) {
       assert.notDeepEqual(
         page.comparable(page.chat.messages),
         page.comparable(stored),
@@ -468,17 +541,18 @@ class Sequence {
       return;
     }
     if (CONFLICT.test(error)) {
-      const hasFailed = page.errors.some((text) => [NETWORK_ERROR, REFUSAL].includes(text));
+      const hasFailed = page.errors.some((text) => this.isRequestFailure(text));
       assert.ok(page.hasConflicted || hasFailed, "the page reports a conflict, but all its requests have succeeded");
       return;
     }
     assert.equal(error, freshError);
+    const hasPendingTool = page.chat.lastMessage?.parts.some(({ state }) => state === "input-available");
+    const waitsForMember = hasPendingTool && this.isForeign(stored.at(-1), page);
     // The AI SDK holds its queue after a stop or a failure, and while it waits for the user.
-    const mayHoldQueue = page.hasStopped || page.pendingApproval || error;
+    const mayHoldQueue = page.hasStopped || page.pendingApproval || waitsForMember || error;
     if (page.queue.length > 0) return assert.ok(mayHoldQueue, "the queue is stuck");
     page.assertShows(page.hasStopped ? withUnsentToolAnswers(stored, page) : stored);
-    const hasPendingTool = page.chat.lastMessage?.parts.some(({ state }) => state === "input-available");
-    assert.ok(page.hasStopped || !hasPendingTool, "a client tool was not executed");
+    assert.ok(page.hasStopped || waitsForMember || !hasPendingTool, "a client tool was not executed");
     count("comparisons of a synchronized page");
   }
 
@@ -486,9 +560,11 @@ class Sequence {
   async assertChatContinues(page) {
     if (!page.isSynced || page.queue.length > 0) return;
     // If the backend has not yet seen a message that it refuses, the first attempt fails.
-    for (const text of [question(1000), question(1001)]) {
+    // The answer takes several requests, during which the other tab only watches.
+    for (const text of ["repeated_tool ends 1000", "repeated_tool ends 1001"]) {
       this.note("last message", text);
       page.hasStopped = false;
+      page.witness.hasAsked = true;
       await page.send(text);
       if (page.queue.length > 0) await page.chat.experimental_sendQueuedMessageNow(page.queue[0].id);
       await this.settle();
