@@ -5,6 +5,7 @@ Usage: python -m tests.interop.tanstack_backend GRPC_ADDRESS LISTENER_FD HTTP_UR
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import socket
 import sys
@@ -49,9 +50,14 @@ async def play(behavior: str) -> AsyncIterator[tuple[str, str]]:
     yield deltas[-1]
 
 
-async def call_model(messages: list[Any]) -> AsyncIterator[Any]:
+def find_free_call_id(messages: list[Any]) -> str:
+    used_ids = {part.get("id") for message in messages for part in message["parts"]}
+    return next(f"call_{index}" for index in itertools.count() if f"call_{index}" not in used_ids)
+
+
+async def call_model(messages: list[Any], *, reuses_call_id: bool) -> AsyncIterator[Any]:
     behavior = messages[-1]["parts"][0]["content"].split()[-1] if messages[-1]["role"] == "user" else "text"
-    call_id = uuid4().hex
+    call_id = find_free_call_id(messages) if reuses_call_id else uuid4().hex
     async for kind, text in play(behavior):
         call = {"index": 0, "id": call_id, "function": {kind: text}}
         yield {"choices": [{"delta": {kind: text} if kind.endswith("content") else {"tool_calls": [call]}}]}
@@ -94,21 +100,21 @@ def make_app(chats: TanStackChats, key: str) -> FastAPI:
 
     @app.get("/chats/{chat_id}/messages")
     async def stored_messages(chat_id: str, request: Request) -> list[Any]:
-        return await chats.messages(chat_id, tenant=request.cookies["user"])
+        return await chats.messages(chat_id, tenant=request.cookies["tenant"])
 
     @app.put("/chats/{chat_id}/messages")
     async def replace_messages(chat_id: str, request: Request) -> None:
         messages = await request.json()
-        await chats.update_messages(chat_id, lambda _: messages, tenant=request.cookies["user"])
+        await chats.update_messages(chat_id, lambda _: messages, tenant=request.cookies["tenant"])
 
     @app.get("/chats/{chat_id}/removed")
     async def removed_messages(chat_id: str, request: Request) -> list[Any]:
-        return await chats.removed_messages(chat_id, tenant=request.cookies["user"])
+        return await chats.removed_messages(chat_id, tenant=request.cookies["tenant"])
 
     @app.post("/chats/{chat_id}/notices/{message_id}")
     async def add_notice(chat_id: str, message_id: str, request: Request) -> None:
         notice = {"id": message_id, "role": "assistant", "parts": [{"type": "text", "content": "A notice"}]}
-        await chats.update_messages(chat_id, lambda messages: [notice, *messages], tenant=request.cookies["user"])
+        await chats.update_messages(chat_id, lambda messages: [notice, *messages], tenant=request.cookies["tenant"])
 
     @app.api_route("/chats{path:path}", methods=["GET", "POST", "DELETE"])
     async def chat(request: Request) -> Response:
@@ -117,19 +123,22 @@ def make_app(chats: TanStackChats, key: str) -> FastAPI:
             if context.chat_id.startswith("agent"):
                 run_input = ag_ui_run_input(context, tools=TOOL_DEFINITIONS)
                 return AGUIAdapter(agent, RunAgentInput(**run_input)).run_stream()
-            return ag_ui_events(call_model(context.messages), context.chat_id)
+            chunks = call_model(context.messages, reuses_call_id=context.chat_id.startswith("reuse"))
+            return ag_ui_events(chunks, context.chat_id)
 
-        return await chats.dispatch_request(request, generate, user=request.cookies["user"], client_tools=CLIENT_TOOLS)
+        return await chats.dispatch_request(
+            request, generate, user=request.cookies["user"], tenant=request.cookies["tenant"], client_tools=CLIENT_TOOLS
+        )
 
     @app.get("/token")
     async def token(request: Request) -> str:
-        return tokens.mint(key, read=tenant_prefix(request.cookies["user"]), ttl_s=1)
+        return tokens.mint(key, read=tenant_prefix(request.cookies["tenant"]), ttl_s=1)
 
     return app
 
 
 def is_own_stream(request: Request, path: str) -> bool:
-    return path.startswith(tenant_prefix(request.cookies["user"]))
+    return path.startswith(tenant_prefix(request.cookies["tenant"]))
 
 
 async def main(address: str, listener_fd: str, url: str, key: str) -> None:

@@ -9,7 +9,12 @@ import { CLIENT_TOOLS, generate, PROVIDER_ERROR } from "./model.mjs";
 const [listenerFd, url, signingKey] = process.argv.slice(2);
 /** The messages that the model has received, by the ID of the request. */
 const prompts = new Map();
-const authenticate = (request) => request.headers.get("cookie")?.replace("user=", "");
+
+/** Return the cookies `tenant` and `user`. */
+function authenticate(request) {
+  const cookies = request.headers.get("cookie")?.split("; ") ?? [];
+  return Object.fromEntries(cookies.map((cookie) => cookie.split("=")));
+}
 
 const chats = createChatHandler({
   cluster: new Cluster({ url, signingKey }),
@@ -28,18 +33,18 @@ const chats = createChatHandler({
 
 async function serve(request) {
   const [, route, id, action, messageId] = new URL(request.url).pathname.split("/").map(decodeURIComponent);
-  const user = authenticate(request);
+  const { tenant } = authenticate(request);
   if (route === "prompts") return new Response(prompts.get(id) ?? "null");
-  if (route === "token") return Response.json(await mint(signingKey, { read: tenantPrefix(user), ttlSeconds: 1 }));
+  if (route === "token") return Response.json(await mint(signingKey, { read: tenantPrefix(tenant), ttlSeconds: 1 }));
   if (action === "messages" && request.method === "PUT") {
     const messages = await request.json();
-    await chats.updateMessages(id, () => messages, { tenant: user });
+    await chats.updateMessages(id, () => messages, { tenant });
   }
-  if (action === "messages") return Response.json(await chats.messages(id, { tenant: user }));
-  if (action === "removed") return Response.json(await chats.removedMessages(id, { tenant: user }));
+  if (action === "messages") return Response.json(await chats.messages(id, { tenant }));
+  if (action === "removed") return Response.json(await chats.removedMessages(id, { tenant }));
   if (action !== "notices") return chats(request);
   const notice = { id: messageId, role: "assistant", parts: [{ type: "text", content: "A notice" }] };
-  await chats.updateMessages(id, (messages) => [notice, ...messages], { tenant: user });
+  await chats.updateMessages(id, (messages) => [notice, ...messages], { tenant });
   return new Response();
 }
 

@@ -33,9 +33,9 @@ function assertValid(messages) {
 }
 
 /** Return the deltas of a behavior. `a+b` calls two tools. */
-function deltasOf(kind) {
+function deltasOf(kind, callId) {
   const call = (name, index) => [
-    { tool_calls: [{ index, id: randomUUID(), type: "function", function: { name, arguments: "" } }] },
+    { tool_calls: [{ index, id: callId ?? randomUUID(), type: "function", function: { name, arguments: "" } }] },
     { tool_calls: [{ index, function: { arguments: '{"city":' } }] },
     { tool_calls: [{ index, function: { arguments: '"Oslo"}' } }] },
   ];
@@ -51,11 +51,11 @@ function deltasOf(kind) {
 }
 
 /** Yield the provider's SSE text. A behavior that ends with `-hangs` waits for a stop before its last delta. */
-async function* play(behavior, signal) {
+async function* play(behavior, signal, callId) {
   const id = randomUUID();
   const encode = (delta, finish_reason) => `data: ${JSON.stringify({ id, choices: [{ delta, finish_reason }] })}\n\n`;
   const kind = behavior.replace(/-hangs$/, "");
-  const deltas = deltasOf(kind);
+  const deltas = deltasOf(kind, callId);
   const last = deltas.pop();
   for (const delta of deltas) {
     yield encode(delta);
@@ -68,7 +68,7 @@ async function* play(behavior, signal) {
   yield "data: [DONE]\n\n";
 }
 
-async function callProvider(_url, { body, signal }) {
+async function callProvider({ body, signal }, callId) {
   const { messages } = JSON.parse(body);
   try {
     assertValid(messages);
@@ -78,12 +78,21 @@ async function callProvider(_url, { body, signal }) {
   const { role, content } = messages.at(-1);
   // After a tool, the model reasons before it answers.
   const behavior = role === "user" ? (content[0].text ?? content).split(" ").at(-1) : "reasoning";
-  const stream = ReadableStream.from(play(behavior, signal)).pipeThrough(new TextEncoderStream());
+  const stream = ReadableStream.from(play(behavior, signal, callId)).pipeThrough(new TextEncoderStream());
   return new Response(stream, { headers: { "Content-Type": "text/event-stream" } });
 }
 
-const adapter = openaiCompatibleText("scripted", { baseURL: "http://model/v1", apiKey: "none", fetch: callProvider });
+function findFreeCallId(messages) {
+  const usedIds = messages.flatMap(({ parts }) => parts.map(({ id }) => id));
+  let index = 0;
+  while (usedIds.includes(`call_${index}`)) index++;
+  return `call_${index}`;
+}
 
+/** Call the model. In a chat whose ID starts with "reuse", it numbers its calls, so a regeneration reuses an ID. */
 export function generate({ params }) {
+  const callId = params.threadId?.startsWith("reuse") ? findFreeCallId(params.messages) : undefined;
+  const fetch = (_url, init) => callProvider(init, callId);
+  const adapter = openaiCompatibleText("scripted", { baseURL: "http://model/v1", apiKey: "none", fetch });
   return chat({ ...params, adapter, tools, debug: false });
 }

@@ -1,6 +1,6 @@
 // Drives two tabs through random actions, and compares them with each other, a fresh page and the stored messages.
 // Also compares each prompt that the model receives with the page that has sent the request, and checks that no
-// request removes what its page has not displayed.
+// request removes what its page has not displayed. In some of the sequences, the tabs belong to two users.
 // Usage: node sequences.mjs python|typescript FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
 import assert from "node:assert/strict";
 import { createHash, randomInt, randomUUID } from "node:crypto";
@@ -17,7 +17,9 @@ const STEP_COUNT = 8;
 /** With many more, requests exceed their timeout on a busy machine. */
 const CONCURRENCY = 4;
 const MAX_FAILURES = 5;
-const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"];
+/** The changes of an application that replaces or strips metadata. They remove no message. */
+const METADATA_CHANGES = ["vote", "strip"];
+const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge", ...METADATA_CHANGES];
 /** The changes that identify a stored question. A page without `chatConnection` can make no others. */
 const PLAIN_CHANGES = ["edit", "regenerate"];
 /** The ways in which a reloaded page sends a question without waiting for its history. */
@@ -25,6 +27,7 @@ const EARLY_SENDS = ["before load", "during load", "after failed load", "during 
 const OTHER_ACTIONS = ["queue", "stop", "approve", "reload", "early", "early", "plain", "plain", "lag", "notice"];
 const ACTIONS = [...Array(5).fill("send"), ...OTHER_ACTIONS, ...CHANGES];
 const ANSWER_ERROR = /provider has failed|was interrupted/;
+const UNSENT_ERROR = /Your message was not sent/;
 const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure", "blank"];
 /** The ways in which a request can fail. After "lost reply", the backend has stored the request. */
 const FAULTS = ["network", "overload", "lost reply"];
@@ -57,12 +60,16 @@ async function fetchWithLatency(url, init) {
   return response;
 }
 
+const isBackendApproval = (id) => !id.startsWith("local_approval_");
 const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking");
 
-/** Remove the page's own clock, and the empty metadata that TanStack AI adds after a run but not after a snapshot. */
+/**
+ * Remove the page's own clock, and the empty metadata that TanStack AI adds after a run but not after a snapshot.
+ * Also remove votes, because a page keeps those that are not stored. `assertPrompt` checks them.
+ */
 function comparable(messages) {
   const isIgnored = (key, value) => key === "createdAt" || (["metadata", "tanstack"].includes(key) && isEmpty(value));
-  const isEmpty = (metadata) => ["{}", '{"tanstack":{}}'].includes(JSON.stringify(metadata));
+  const isEmpty = (metadata) => ["{}", '{"tanstack":{}}'].includes(JSON.stringify({ ...metadata, vote: undefined }));
   const copy = JSON.parse(JSON.stringify(messages, (key, value) => (isIgnored(key, value) ? undefined : value)));
   // A snapshot merges a message that has only reasoning into an assistant message that follows it.
   return copy.filter((message, index) => {
@@ -120,6 +127,8 @@ function assertPrompt(prompt, shown, isCurrent, isSettled) {
   const mayBeMissed = (message) => message.role !== "user" && (!isSettled || isOnlyThinking(message));
   prompt = prompt.filter((message) => shown.some(({ id }) => id === message.id) || !mayBeMissed(message));
   assert.deepEqual(outline(prompt), outline(shown));
+  const votesOf = (messages) => messages.filter(({ role }) => role === "user").map(({ metadata }) => metadata?.vote);
+  assert.deepEqual(votesOf(prompt), votesOf(shown), "the prompt lacks an edit of a question's metadata");
   // The page may not have read the end of an answer yet.
   const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("");
   for (const message of prompt) {
@@ -136,7 +145,7 @@ function displayKeys(messages) {
 }
 
 /** Check what a request has removed from `before`, the prompt of the previous response, against its page's display. */
-function assertRemovals(before, { prompt, displayed, isPlain }) {
+function assertRemovals(before, { prompt, displayed, shownIds, isPlain }) {
   const askedIndex = before.findIndex(({ id, role }) => role === "user" && id === prompt.at(-1).id);
   const indexOf = (message) => prompt.findIndex(({ id }) => id === message.id);
   const remaining = questionsOf(prompt);
@@ -145,6 +154,7 @@ function assertRemovals(before, { prompt, displayed, isPlain }) {
   for (const [index, message] of (isPlain && askedIndex >= 0 ? before.slice(0, askedIndex) : before).entries()) {
     const [text] = questionsOf([message]);
     if (text) isTurnKept = indexOf(message) >= 0 && index !== askedIndex;
+    assert.ok(indexOf(message) >= 0 || !shownIds.has(message.id) || isOnlyThinking(message), "a shown message is gone");
     const lost = [];
     if (text && !remaining.includes(text)) lost.push(text);
     // A snapshot, which plain requests cause, moves lone reasoning into the next message.
@@ -181,9 +191,12 @@ class Chat {
   requestCount = 0;
   errors = [];
 
-  constructor(id, user) {
+  /** `users` has the user of each tab. */
+  constructor(id, tenant, users = ["ann", "ann"]) {
+    this.users = users;
     this.path = `/chats/${encodeURIComponent(id)}`;
-    this.cookie = `user=${user}`;
+    this.cookie = `tenant=${tenant}; user=${users[0]}`;
+    this.tenant = tenant;
   }
 
   get = async (path) => (await fetch(backends[0] + path, { headers: { cookie: this.cookie } })).json();
@@ -199,6 +212,12 @@ class Chat {
       const index = prompt.findIndex(({ id }) => this.plainEditIds.has(id));
       return index >= 0 && questionsOf(prompt.slice(index)).includes(text);
     });
+  }
+
+  async stopHangingAnswer() {
+    const { responseId, messages } = await this.get(this.path);
+    if (!questionsOf(messages).at(-1)?.endsWith("-hangs")) return;
+    await fetch(`${backends[0]}${this.path}/stop/${responseId}`, { method: "POST", headers: { cookie: this.cookie } });
   }
 
   /** Let the backend insert a message at the start of the chat. */
@@ -223,6 +242,10 @@ class Tab {
   failsLoad = false;
   /** Whether a request waits in `onResponse`, after it has collected its messages, until the history is shown. */
   waitsInOnResponse = false;
+  /** The questions that the backend has refused because of another user's answer. */
+  refused = new Set();
+  /** Whether the user has stopped a request since the tabs have last agreed, which leaves a waiting question unsent. */
+  hasStopped = false;
   #onReply = () => {};
   #displayed = new Set();
   /** What the tab had displayed when it collected the messages of each request, by the request's run ID. */
@@ -238,6 +261,7 @@ class Tab {
   /** With a `history`, the tab uses the official transport, and reads through ReadProxy. */
   constructor(chat, index, history) {
     this.chat = chat;
+    this.user = chat.users[index];
     this.isPlain = Boolean(history);
     const token = () => {
       this.tokenCount++;
@@ -302,7 +326,7 @@ class Tab {
   #fetch = async (url, init) => {
     const { chat } = this;
     const headers = new Headers(init.headers);
-    if (!url.startsWith(cluster)) headers.set("cookie", chat.cookie);
+    if (!url.startsWith(cluster)) headers.set("cookie", `tenant=${chat.tenant}; user=${this.user}`);
     if (!url.includes(chat.path) || url.includes("/events?")) {
       const response = await fetchWithLatency(url, { ...init, headers });
       if (!response.body) return response;
@@ -319,7 +343,7 @@ class Tab {
     chat.requestCount++;
     try {
       const response = await (init.body ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }));
-      if (![200, 202, 204, 409, 429].includes(response.status)) chat.errors.push(`status ${response.status}`);
+      if (![200, 202, 204, 409, 423, 429].includes(response.status)) chat.errors.push(`status ${response.status}`);
       return response;
     } catch (error) {
       this.#hasLoadTimedOut = error.name === "TimeoutError";
@@ -355,12 +379,19 @@ class Tab {
       `${this.isPlain ? "plain " : ""}${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`,
     );
     if (isCurrent && question && !response.ok) chat.errors.push(`a current page could not send "${question}"`);
+    if (response.status === 423) {
+      if (chat.users[0] === chat.users[1]) chat.errors.push("a user's own answer has blocked a request");
+      this.refused.add(question);
+    }
     if (response.ok) {
       const { responseId, previousResponseId } = await response.clone().json();
       const received = await (await fetch(new URL(`/prompts/${requestId}`, url))).json();
       const prompt = await withStoredReasoning(received, messages, chat);
       const displayed = this.#displayedByRunId.get(runId);
-      chat.requests.set(responseId, { previousResponseId, prompt, displayed, isPlain: this.isPlain });
+      const shownIds = new Set(messages.map(({ id }) => id));
+      const isAutomatic = !question && !resume;
+      const { user, isPlain } = this;
+      chat.requests.set(responseId, { previousResponseId, prompt, displayed, shownIds, isPlain, user, isAutomatic });
       const hasSeenAll = isCurrent || (!this.isPlain && previousResponseId === lastResponseId);
       count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page");
       for (const text of questionsOf(hasSeenAll ? messages : prompt)) chat.accepted.add(text);
@@ -391,6 +422,16 @@ class Tab {
     this.client.unsubscribe();
   }
 
+  /** Send a question again that has stopped waiting for another user's answer. */
+  retryUnsent() {
+    const { client, chat } = this;
+    const question = questionsOf(client.getMessages()).at(-1);
+    if (client.getIsLoading() || !this.refused.has(question) || chat.hasPrompt(question)) return;
+    if (!this.hasStopped && !UNSENT_ERROR.test(client.getError()?.message)) return;
+    count("retry of an unsent question");
+    client.reload().catch((error) => chat.errors.push(error.message));
+  }
+
   get errorText() {
     return this.connection.currentError({ error: this.client.getError() })?.message;
   }
@@ -412,18 +453,39 @@ class Tab {
   }
 }
 
+function stopIn(tab) {
+  tab.hasStopped = true;
+  return tab.stop();
+}
+
 /** Wait until all tabs are idle and show the stored messages. Stop a response that would never end. */
 async function assertAgree(chat, tabs) {
   for (const tab of tabs) tab.catchUp();
   await eventually(async () => {
     assert.ok(tabs[0].isLoaded, "the history has not loaded");
     const { busyReasons, messages } = tabs[0].state;
-    if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
+    // A waiting question can be in either tab, and its tab's stop would cancel only the wait.
+    const isWaiting = tabs.some((tab) => tab.refused.has(questionsOf(tab.state.messages).at(-1)));
+    if (isWaiting) await chat.stopHangingAnswer();
+    else if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await stopIn(tabs[0]);
     assert.equal(chat.requestCount, 0);
+    for (const tab of tabs) tab.retryUnsent();
     // Tabs that only watch look idle between a snapshot and the start of its run.
     assert.notEqual(messages.at(-1)?.role, "user", "the last question has no answer");
     const expected = { ...tabs[0].state, busyReasons: [] };
-    for (const tab of tabs) assert.deepEqual(tab.state, expected);
+    for (const tab of tabs) {
+      // Only the pages of the answer's user ask for the approval of a client tool.
+      const { approvals } = tabs.find(({ user }) => user === tab.user).state;
+      assert.deepEqual(tab.state, { ...expected, approvals });
+      assert.deepEqual(approvals.filter(isBackendApproval), expected.approvals.filter(isBackendApproval));
+    }
+    const call = messages.at(-1)?.parts.at(-1);
+    assert.ok(
+      call?.name !== "client_tool" ||
+        !questionsOf(messages).at(-1).endsWith("client_tool") ||
+        messages.at(-1).metadata?.tanstack?.stopReason,
+      "a client tool has no result",
+    );
     assert.deepEqual(comparable(await chat.get(`${chat.path}/messages`)), expected.messages);
     // Only the failure of a tab's own request can distinguish its error from that of the others.
     const errors = tabs.filter(({ isPlain }) => !isPlain).map(({ errorText }) => errorText);
@@ -435,6 +497,7 @@ async function assertAgree(chat, tabs) {
   });
   assert.ok(chat.errors.length === 0, chat.errors.join("\n"));
   chat.isSettled = true;
+  for (const tab of tabs) tab.hasStopped = false;
   chat.branches.push(tabs[0].client.getMessages());
 }
 
@@ -462,6 +525,8 @@ function change(chat, messages, action, index, parts, pick) {
     rewrite: () => messages.with(index, { ...edited, parts: [{ type: "text", content: `old ${parts[0].content}` }] }),
     remove: () => messages.filter(() => pick([true, true, false])),
     clear: () => [],
+    vote: () => messages.map((message) => ({ ...message, metadata: { vote: parts[0].content } })),
+    strip: () => messages.map(({ metadata, ...message }) => message),
     branch: () => pick(chat.branches) ?? messages,
     forge: () => [
       { id: FORGED_TEXT, role: "assistant", parts: forgedParts },
@@ -483,6 +548,7 @@ async function act(tab, action, text, pick) {
   if (action === "lag") return tab.lag();
   // An earlier stop would withhold the tab's question. connection.test.mjs covers that.
   if (action === "stop" && !tab.isLoaded) return;
+  tab.hasStopped ||= action === "stop";
   if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop();
   // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
   if (client.getInterruptState().resuming) return client.reload();
@@ -528,10 +594,12 @@ async function sendEarly(tab, moment, text) {
   tab.failsLoad = moment === "after failed load";
   tab.waitsInOnResponse = moment === "during onResponse";
   if (moment !== "before load") client.subscribe();
-  chat.accepted.add(text);
+  // With two users, the question may wait, and its user can discard it meanwhile.
+  if (chat.users[0] === chat.users[1]) chat.accepted.add(text);
   client.sendMessage(text).catch((error) => chat.errors.push(error.message));
   // TanStack AI drops a request that is interrupted before it reaches the connection.
-  if (tab.waitsInOnResponse) await eventually(() => assert.ok(chat.hasPrompt(text), `"${text}" was not accepted`));
+  if (tab.waitsInOnResponse)
+    await eventually(() => assert.ok(chat.hasPrompt(text) || tab.refused.has(text), `"${text}" was not accepted`));
 }
 
 /** Perform one action in a page without `chatConnection`, which has no messages, earlier ones or the stored ones. */
@@ -547,14 +615,23 @@ async function actInPlainPage(chat, index, text, pick) {
 async function runSequence(seed, trace) {
   // The Python backend uses pydantic-ai for these chats.
   const isAgent = seed % 3 === 0;
-  const chat = new Chat(`${isAgent ? "agent" : "model"} ä%41?#${seed}`, `user${seed}`);
   // The official transport sends neither tools nor approvals, and its page must reload after a conflict.
   const isOfficial = IS_PYTHON && seed % 5 === 4;
+  // These sequences favor regenerations, after which the model reuses the ID of an answered call.
+  const reusesCallIds = seed % 6 === 2 && !isOfficial;
+  const actions = [...ACTIONS, ...Array(reusesCallIds ? 20 : 0).fill("regenerate")];
+  const favorsClientTools = reusesCallIds || seed % 4 === 1;
+  const model = reusesCallIds ? "reuse" : "model";
+  const users = [`ann${seed}`, seed % 2 === 1 && !isOfficial ? `bob${seed}` : `ann${seed}`];
+  const chat = new Chat(`${isAgent ? "agent" : model} ä%41?#${seed}`, `team${seed}`, users);
   // The library's own `stop` disables client tools and approvals in its tab, and does not tell the connection.
   chat.usesLibraryStop = seed % 10 === 3;
-  const behaviors = [...BEHAVIORS, ...HANGING_BEHAVIORS, ...(isAgent ? AGENT_BEHAVIORS : [])].filter(
-    (name) => !(isOfficial || chat.usesLibraryStop) || !/client_tool$|approval/.test(name),
-  );
+  const behaviors = [
+    ...BEHAVIORS,
+    ...HANGING_BEHAVIORS,
+    ...(isAgent ? AGENT_BEHAVIORS : []),
+    ...Array(favorsClientTools ? 20 : 0).fill("client_tool"),
+  ].filter((name) => !(isOfficial || chat.usesLibraryStop) || !/client_tool$|approval/.test(name));
   async function open(index) {
     const tab = new Tab(chat, index, isOfficial && (await chat.get(chat.path)));
     tab.client.subscribe();
@@ -567,7 +644,7 @@ async function runSequence(seed, trace) {
       const bytes = [...createHash("sha256").update(`${seed} ${step}`).digest()];
       const pick = (choices) => choices[bytes.pop() % choices.length];
       const index = pick([0, 1]);
-      const action = pick(tabs[index].state.approvals.length ? [...ACTIONS, ...ACTIONS.map(() => "approve")] : ACTIONS);
+      const action = pick(tabs[index].state.approvals.length ? [...actions, ...actions.map(() => "approve")] : actions);
       const text = `${step} ${pick(behaviors)}`;
       const pause = isOfficial ? "settle" : pick([0, 20, 100, 300, "settle", "settle"]);
       trace.push(`tab ${index}: ${action} (${text}), then ${pause}`);
@@ -604,8 +681,10 @@ async function runSequence(seed, trace) {
     await assertAgree(chat, tabs);
     await assertRecoverable(chat);
     for (const request of chat.requests.values()) {
+      const previous = chat.requests.get(request.previousResponseId);
+      if (request.isAutomatic) assert.equal(request.user, previous.user, "a response has started for an idle user");
       // A notice has no prompt. `assertAgree` checks the questions in that case too.
-      assertRemovals(chat.requests.get(request.previousResponseId)?.prompt ?? [], request);
+      assertRemovals(previous?.prompt ?? [], request);
     }
     count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "backend tools" : "a model"}`);
   } finally {
