@@ -1,4 +1,4 @@
-"""The numbers that a page can add to a chat."""
+"""The numbers and object keys that a page can add to a chat."""
 
 import json
 import sys
@@ -10,6 +10,7 @@ from tests.contract.harness import Backend, Page, assert_error
 pytestmark = pytest.mark.integration
 
 HUGE_NUMBER_TEXT = "a new number must be within the range of a 64-bit float; send a larger one as a string"
+KEY_COUNT_TEXT = "The chat would exceed 100000 different object keys. Send large data as arrays."
 
 
 def test_new_huge_number_gets_400(page: Page) -> None:
@@ -33,3 +34,9 @@ def test_accepts_huge_number_that_python_has_stored(page: Page, backends: dict[s
     Page(backends["python"], page.frontend, page.login).call("updateMessages", "c", [stored])
     assert_error(page.send("c", [stored, {**stored, "id": "copy"}]), 400, HUGE_NUMBER_TEXT)
     page.complete("c", [stored, page.question("Echo")], script=page.answer("Hello"))
+
+
+def test_too_many_keys_in_text_of_tool_result_get_413(page: Page) -> None:
+    content = json.dumps({f"k{index}": 0 for index in range(100_001)})
+    answer = {"id": "a", "role": "assistant", "parts": [{"type": "tool-result", "content": content}]}
+    assert_error(page.send("c", [page.question("Hi"), answer]), 413, KEY_COUNT_TEXT)

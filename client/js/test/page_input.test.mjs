@@ -84,11 +84,12 @@ function buildQuestions(prefix, { messageCount, valueCount }) {
   return Array.from({ length: messageCount }, (_, index) => ({ id: `${prefix}${index}`, role: "user", parts }));
 }
 
-async function readBody(value) {
+async function readBody(value, stored) {
   const init = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(value) };
   let body;
   await new UserLimits().serve("user", false, async (meter) => {
-    body = await readJsonObject(new Request("http://app.test/", init), meter);
+    const messages = [{ parts: [{ output: stored }] }];
+    body = await readJsonObject(new Request("http://app.test/", init), meter, async () => ({ messages }));
     return new Response();
   });
   return body;
@@ -226,4 +227,24 @@ test("a page's tool output is not cloned for each chunk of the continuation", as
   await builder.feed([{ type: "text-start", id: "t" }], false);
   assert.deepEqual((await builder.build()).parts[0], call);
   assert.doesNotMatch(JSON.stringify(clone.mock.calls.map((entry) => entry.arguments)), /large/);
+});
+
+test("a chat with too many keys accepts its stored keys and a few new ones", async () => {
+  const stored = Object.fromEntries(Array.from({ length: 100_001 }, (_, index) => [`k${index}`, null]));
+  const rows = Array.from({ length: 1001 }, (_, index) => ({ [`new${index}`]: null }));
+  await readBody({ output: [stored, rows.slice(1), rows.slice(1)] }, stored);
+  await assert.rejects(readBody({ output: rows }, stored), /100000 different object keys/);
+});
+
+test("too many extreme numbers are rejected unless they are stored", async () => {
+  const numbers = [...Array(100_000).fill(1e-51), -1e51];
+  await readBody({ output: [numbers, 0, 1e-50, -1e50] }, numbers);
+  await assert.rejects(readBody({ output: numbers }), /100000 numbers/);
+});
+
+test("the repair of surrogates allocates little memory for objects with an integer key", () => {
+  const rows = Array(20_000).fill({ 1000: 0 });
+  const initialBytes = process.memoryUsage().heapUsed;
+  const copy = replaceLoneSurrogates(rows);
+  assert.ok(process.memoryUsage().heapUsed - initialBytes < 2000 * copy.length);
 });

@@ -9,7 +9,14 @@ from starlette.requests import ClientDisconnect, Request
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunk
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.json_text import count_text_values, parse_integer_or_infinity, parse_json
-from durable_streams_client.ai.chats.long_keys import StoredContent, find_long_keys, require_stored_keys
+from durable_streams_client.ai.chats.long_keys import (
+    MAX_UNCHECKED_KEYS,
+    StoredContent,
+    exceeds_key_count,
+    find_long_keys,
+    require_key_capacity,
+    require_stored_keys,
+)
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 
 MAX_CHAT_BYTES = 64 * 1024 * 1024
@@ -19,6 +26,9 @@ MAX_DEPTH = 100
 _MAX_REQUEST_VALUES = 1_000_000
 _MIN_HUGE_NUMBER = 2**1024 - 2**970
 """The smallest number that a 64-bit float rounds to infinity."""
+_MAX_EXTREME_NUMBERS = 100_000
+_MIN_ORDINARY_NUMBER = 1e-50
+_MAX_ORDINARY_NUMBER = 1e50
 _DEPTH_TEXT = f"the request must not be nested more than {MAX_DEPTH} levels deep"
 
 
@@ -27,11 +37,11 @@ async def read_json_object(
 ) -> dict[str, Any]:
     """Read the body of a request.
 
-    ``read_stored`` reads the chat of a body. It is called only if the body has a long ID, a long key or a huge number.
+    ``read_stored`` reads the chat of a body. It is called only if a limit depends on what the chat has stored.
 
     Raises:
-        RequestError: The body is not a JSON object, is too large or too deeply nested, or has a new long ID, long key
-            or huge number.
+        RequestError: The body is not a JSON object, is too large or too deeply nested, or exceeds a limit on new IDs,
+            keys or numbers.
     """
     # A page on another site can send the user's cookies, but not this header.
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON_TYPE:
@@ -49,24 +59,42 @@ async def read_json_object(
         raise RequestError("the connection was closed during the upload") from None
     body = await meter.compute(_parse_object, data)
     long_keys = await meter.compute(find_long_keys, body)
-    huge_count = await meter.compute(_count_huge_numbers, body)
-    if long_keys or huge_count:
+    has_many_keys = await meter.compute(exceeds_key_count, body, MAX_UNCHECKED_KEYS, set[str]())
+    numbers = await meter.compute(_collect_extreme_numbers, body, list[float]())
+    huge_count = await meter.compute(_count_huge_numbers, numbers)
+    if long_keys or has_many_keys or huge_count or len(numbers) > _MAX_EXTREME_NUMBERS:
         stored = await meter.compute((await read_stored(body)).to_request)
         await meter.compute(require_stored_keys, long_keys, stored)
-        if huge_count > await meter.compute(_count_huge_numbers, stored):
-            raise RequestError("a new number must be within the range of a 64-bit float; send a larger one as a string")
+        await meter.compute(require_key_capacity, body, stored)
+        await meter.compute(_validate_extreme_numbers, numbers, stored)
     return body
 
 
-def _count_huge_numbers(value: object) -> int:
-    """Count the numbers beyond the range of a 64-bit float, which no browser sends.
+def _validate_extreme_numbers(numbers: list[float], stored: object) -> None:
+    stored_numbers = _collect_extreme_numbers(stored, [])
+    if _count_huge_numbers(numbers) > _count_huge_numbers(stored_numbers):
+        raise RequestError("a new number must be within the range of a 64-bit float; send a larger one as a string")
+    if len(numbers) > max(_MAX_EXTREME_NUMBERS, len(stored_numbers)):
+        text = f"The request exceeds {_MAX_EXTREME_NUMBERS} numbers with a magnitude above 1e50 or below 1e-50."
+        raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
-    A provider's client encodes the prompt on the event loop, in quadratic time in the length of each integer.
-    """
+
+def _collect_extreme_numbers(value: object, numbers: list[float]) -> list[float]:
+    """Append the numbers that are slow to encode. A ``generate`` function encodes its prompt on the event loop."""
     if isinstance(value, (dict, list)):
         children = value.values() if isinstance(value, dict) else value
-        return sum(map(_count_huge_numbers, children))
-    return int(isinstance(value, (int, float)) and abs(value) >= _MIN_HUGE_NUMBER)
+        for child in children:
+            _collect_extreme_numbers(child, numbers)
+    elif isinstance(value, (int, float)) and (
+        0 < abs(value) < _MIN_ORDINARY_NUMBER or abs(value) > _MAX_ORDINARY_NUMBER
+    ):
+        numbers.append(value)
+    return numbers
+
+
+def _count_huge_numbers(numbers: list[float]) -> int:
+    """Count the numbers beyond the range of a 64-bit float, which no browser sends. Encoding takes quadratic time."""
+    return sum(abs(number) >= _MIN_HUGE_NUMBER for number in numbers)
 
 
 def _parse_object(data: bytearray) -> dict[str, Any]:

@@ -1,16 +1,24 @@
 // The JSON of requests and responses: bounded reading, validation and comparison.
 import { encodeUtf8 } from "../encoding.js";
 import { NO_STORE, RequestError } from "./errors.js";
-import { extractLongKeys, findLongKeys, requireStoredKeys, toRequest } from "./long-keys.js";
+import {
+  exceedsKeyCount,
+  extractLongKeys,
+  findLongKeys,
+  MAX_UNCHECKED_KEYS,
+  requireKeyCapacity,
+  requireStoredKeys,
+  toRequest,
+} from "./long-keys.js";
 
 /** The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory. */
 export const MAX_CHAT_BYTES = 64 * 2 ** 20;
 /** The maximum nesting of a request. A much deeper message would overflow the stack whenever it is read. */
 export const MAX_DEPTH = 100;
 const MAX_REQUEST_VALUES = 1_000_000;
-/** Each pass over a larger body can take a second, so the leases of other answers are renewed between the passes. */
-const MAX_UNINTERRUPTED_BYTES = 2 * 2 ** 20;
-const PAUSE_MS = 5;
+const MAX_EXTREME_NUMBERS = 100_000;
+const MIN_ORDINARY_NUMBER = 1e-50;
+const MAX_ORDINARY_NUMBER = 1e50;
 const UTF8_DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /**
@@ -37,10 +45,10 @@ export function requireJsonContentType(request) {
  * @param {Request} request
  * @param {import("./user-limits.js").RequestMeter} meter
  * @param {(body: Record<string, any>) => Promise<import("./long-keys.js").StoredContent>} readStored Reads the chat.
- *   It is called only if the body has a long ID, a long key or a huge number.
+ *   It is called only if a limit depends on what the chat has stored.
  * @returns {Promise<Record<string, any>>}
- * @throws {RequestError} The body is not a JSON object, is too large or too deeply nested, or has a new long ID, long
- *   key or huge number.
+ * @throws {RequestError} The body is not a JSON object, is too large or too deeply nested, or exceeds a limit on new
+ *   IDs, keys or numbers.
  */
 export async function readJsonObject(request, meter, readStored) {
   requireJsonContentType(request);
@@ -54,41 +62,74 @@ export async function readJsonObject(request, meter, readStored) {
       controller.enqueue(chunk);
     },
   });
-  async function pause() {
-    if (sizeBytes <= MAX_UNINTERRUPTED_BYTES) return;
-    await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
-    await meter.takeTurn();
-  }
   const text = await new Response(request.body?.pipeThrough(limit)).text().catch(rejectAsInvalid);
   await meter.takeTurn();
   validateValueCount(countTextValues(text));
-  await pause();
+  await meter.pause();
   const { keys, shortened } = extractLongKeys(text);
-  await pause();
+  await meter.pause();
   const body = parseObject(shortened);
-  await pause();
+  await meter.pause();
+  validateDepth(body);
+  await meter.pause();
   const longKeys = keys.concat(findLongKeys(body));
-  await pause();
-  const hugeCount = countHugeNumbers(body);
-  if (longKeys.length === 0 && hugeCount === 0) return body;
+  await meter.pause();
+  const hasCostlyKeys = longKeys.length > 0 || exceedsKeyCount(body, MAX_UNCHECKED_KEYS, new Set());
+  await meter.pause();
+  const numbers = collectExtremeNumbers(body, []);
+  await meter.pause();
+  if (!hasCostlyKeys && countHugeNumbers(numbers) === 0 && numbers.length <= MAX_EXTREME_NUMBERS) return body;
   const stored = toRequest(await readStored(body));
-  requireStoredKeys(longKeys, stored);
-  if (hugeCount > countHugeNumbers(stored)) {
+  if (longKeys.length > 0) requireStoredKeys(longKeys, stored);
+  // In the shortened text, one long key can hide the value of another.
+  const complete = keys.length > 0 ? parseObject(text) : body;
+  await meter.pause();
+  requireKeyCapacity(complete, stored);
+  await meter.pause();
+  validateDepth(complete);
+  await meter.pause();
+  validateExtremeNumbers(collectExtremeNumbers(complete, []), stored);
+  await meter.pause();
+  return complete;
+}
+
+/**
+ * @param {number[]} numbers
+ * @param {unknown} stored
+ */
+function validateExtremeNumbers(numbers, stored) {
+  if (numbers.length === 0) return;
+  const storedNumbers = collectExtremeNumbers(stored, []);
+  if (countHugeNumbers(numbers) > countHugeNumbers(storedNumbers)) {
     throw new RequestError("a new number must be within the range of a 64-bit float; send a larger one as a string");
   }
-  return parseObject(text);
+  if (numbers.length > Math.max(MAX_EXTREME_NUMBERS, storedNumbers.length)) {
+    const limit = `${MAX_EXTREME_NUMBERS} numbers with a magnitude above 1e50 or below 1e-50`;
+    throw new RequestError(`The request exceeds ${limit}.`, 413);
+  }
+}
+
+/**
+ * Append the numbers that a Python backend of the same chat would be slow to encode.
+ * @param {unknown} value
+ * @param {number[]} numbers
+ */
+function collectExtremeNumbers(value, numbers) {
+  if (typeof value === "object" && value !== null) {
+    for (const child of listChildren(value)) collectExtremeNumbers(child, numbers);
+  } else if (typeof value === "number" && value !== 0) {
+    const magnitude = Math.abs(value);
+    if (magnitude < MIN_ORDINARY_NUMBER || magnitude > MAX_ORDINARY_NUMBER) numbers.push(value);
+  }
+  return numbers;
 }
 
 /**
  * Count the numbers beyond the range of a 64-bit float, which no browser sends. They would be stored as null.
- * @param {unknown} value
+ * @param {number[]} numbers
  */
-function countHugeNumbers(value) {
-  if (typeof value === "number") return Number.isFinite(value) ? 0 : 1;
-  if (typeof value !== "object" || value === null) return 0;
-  let count = 0;
-  for (const child of listChildren(value)) count += countHugeNumbers(child);
-  return count;
+function countHugeNumbers(numbers) {
+  return numbers.filter((number) => !Number.isFinite(number)).length;
 }
 
 /** @param {string} text */
@@ -100,10 +141,14 @@ function parseObject(text) {
     rejectAsInvalid(error);
   }
   if (!isObject(body)) throw new RequestError("the request must be a JSON object");
+  return body;
+}
+
+/** @param {unknown} body */
+function validateDepth(body) {
   if (exceedsDepth(body, MAX_DEPTH)) {
     throw new RequestError(`the request must not be nested more than ${MAX_DEPTH} levels deep`);
   }
-  return body;
 }
 
 /**
@@ -254,22 +299,12 @@ export function copyJson(value) {
  * @returns {T}
  */
 export function replaceLoneSurrogates(value) {
-  // `JSON.stringify` and a reviver would block the event loop for seconds in a chat with many surrogates or values.
-  return /** @type {T} */ (copyWellFormed(value));
+  // A reviver is slow for many surrogates or values. Building the objects key by key is slow if the order of their keys
+  // varies, and V8 then allocates 12 KB for an object as small as `{"1000": 0}`.
+  return JSON.parse(JSON.stringify(value, (_key, item) => (typeof item === "string" ? toWellFormed(item) : item)));
 }
 
-/**
- * @param {unknown} value
- * @returns {unknown}
- */
-function copyWellFormed(value) {
-  if (typeof value === "string") return /\p{Surrogate}/u.test(value) ? UTF8_DECODER.decode(encodeUtf8(value)) : value;
-  if (Array.isArray(value)) return value.map(copyWellFormed);
-  if (isObject(value)) {
-    if (typeof value.toJSON === "function") return copyWellFormed(value.toJSON());
-    const keys = Object.keys(value).filter((key) => value[key] !== undefined);
-    return Object.fromEntries(keys.map((key) => [key, copyWellFormed(value[key])]));
-  }
-  if (value === undefined || (typeof value === "number" && !Number.isFinite(value))) return null;
-  return value;
+/** @param {string} text */
+function toWellFormed(text) {
+  return /\p{Surrogate}/u.test(text) ? UTF8_DECODER.decode(encodeUtf8(text)) : text;
 }

@@ -26,6 +26,9 @@ const MAX_READERS = 16;
 const LARGE_REQUEST_BYTES = 2 ** 20;
 /** The number of large requests that can have their turns at once. */
 const MAX_LARGE_LOADS = 4;
+/** The memory of a request above which its passes over JSON can together take seconds. */
+const MAX_UNINTERRUPTED_BYTES = 8 * 2 ** 20;
+const PAUSE_MS = 5;
 const VALUE_STARTS = encodeUtf8(",[{");
 /** A parsed JSON value takes this much memory in addition to its text, and a request holds several copies of it. */
 const VALUE_BYTES = 32;
@@ -174,6 +177,13 @@ export class RequestMeter {
   /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
   async takeTurn() {
     await this.#turn?.take(this.#isLarge ? 3 : 2);
+  }
+
+  /** Let the event loop renew the leases of other answers between two passes over very large JSON. */
+  async pause() {
+    if (this.#memoryBytes <= MAX_UNINTERRUPTED_BYTES) return;
+    await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
+    await this.takeTurn();
   }
 
   /** @internal @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} */
