@@ -178,6 +178,7 @@ export function createChatHandler(options) {
       await meter.takeTurn();
       const events = planRequest(log.transcript, parsed, clientTools, user);
       resume = resolveResume(log.transcript, parsed.resume);
+      await meter.pause();
       await check(findNewMessages(events));
       return events;
     }
@@ -185,7 +186,7 @@ export function createChatHandler(options) {
     await log.createIfMissing();
     const runId = createId();
     const writer = new ResponseWriter(backend, chat, runId);
-    const { history, previousResponseId } = await writer.lease.renewDuring(async () => {
+    const { history, previousResponseId, messages } = await writer.lease.renewDuring(async () => {
       const origin = { requestId: parsed.requestId, user };
       const previousResponseId = await log.startResponse(runId, origin, plan).catch(retryIfExpired);
       backend.runInBackground(log.updateTitle());
@@ -194,10 +195,11 @@ export function createChatHandler(options) {
         writer.prepare().catch(retryIfExpired),
       ]);
       await meter.takeTurn();
-      return { history, previousResponseId };
+      const messages = toUIMessages(toPrompt(log.findStart(runId).messages));
+      await meter.pause();
+      return { history, previousResponseId, messages };
     });
 
-    const messages = toUIMessages(toPrompt(log.findStart(runId).messages));
     const writing = writer.write((signal) => {
       const abortController = new AbortController();
       signal.addEventListener("abort", () => abortController.abort());
