@@ -1,5 +1,5 @@
 // The scripted backend in TypeScript. harness.py describes it, and backend.py is its counterpart.
-import { appendFileSync, existsSync } from "node:fs";
+import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
@@ -21,10 +21,15 @@ async function waitForGate(name, signal) {
   while (!existsSync(name)) await sleep(10, undefined, { signal });
 }
 
+function readScript({ request, tenant, body }) {
+  if (!request) return JSON.parse(readFileSync(`${tenant}.json`));
+  return body.script ?? [];
+}
+
 async function* generate(context) {
   record("generate", context);
   const signal = context.signal ?? context.params.abortController.signal;
-  for (const step of context.body.script ?? []) {
+  for (const step of readScript(context)) {
     if ("wait" in step) {
       await waitForGate(step.wait, signal);
     } else if ("throw" in step) {
@@ -75,7 +80,7 @@ function getHandler(frontend, request) {
 async function callMethod(handler, call) {
   let args = call.arguments;
   if (call.method === "updateMessages") args = [args[0], () => call.arguments[1]];
-  return Response.json((await handler[call.method](...args, { tenant: call.tenant })) ?? null);
+  return Response.json((await handler[call.method](...args, call.options)) ?? null);
 }
 
 async function serve(request) {

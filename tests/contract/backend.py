@@ -25,7 +25,7 @@ resources = AsyncExitStack()
 
 def record(name: str, fields: dict[str, Any]) -> None:
     call = {to_camel(key): value for key, value in fields.items() if key != "request"}
-    if "request" in fields:
+    if fields.get("request") is not None:
         call["header"] = fields["request"].headers.get("x-custom")
     with Path("calls.jsonl").open("a") as file:
         file.write(json.dumps({"name": name, **call}) + "\n")
@@ -41,9 +41,15 @@ async def wait_for_gate(name: str) -> None:
         await asyncio.sleep(0.01)
 
 
+def read_script(context: GenerateContext) -> Any:
+    if context.request is None:
+        return json.loads(Path(f"{context.tenant}.json").read_text())
+    return context.body.get("script", [])
+
+
 async def generate(context: GenerateContext) -> AsyncIterator[Any]:
     record("generate", vars(context))
-    for step in context.body.get("script", []):
+    for step in read_script(context):
         if "wait" in step:
             await wait_for_gate(step["wait"])
         elif "throw" in step:
@@ -96,7 +102,11 @@ async def call_method(request: Request) -> Response:
     chats = await get_handler(request)
     if call["method"] == "close":
         return JSONResponse(await chats.__aexit__(None, None, None))
-    return JSONResponse(await getattr(chats, to_snake(call["method"]))(*arguments, tenant=call["tenant"]))
+    options = {to_snake(name): value for name, value in call["options"].items()}
+    if call["method"] == "completeAnswer":
+        completion = await chats.complete_answer(*arguments, generate, on_finish=on_finish, **options)
+        return JSONResponse({name: value for name, value in vars(completion).items() if value is not None})
+    return JSONResponse(await getattr(chats, to_snake(call["method"]))(*arguments, **options))
 
 
 async def report_exception(request: Request, error: Exception) -> Response:

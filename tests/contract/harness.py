@@ -4,7 +4,7 @@ One process per language serves both frontends. Each request scripts the backend
 
 - The header ``X-Login`` has the login as JSON, and ``X-Cluster`` has the cluster's addresses and the timeout.
 - The body's ``script`` has the model's chunks. The step ``{"wait": GATE}`` waits for ``Backend.open_gate``, and
-  ``{"throw": TEXT}`` raises an exception.
+  ``{"throw": TEXT}`` raises an exception. A response without a request runs the script of ``Page.set_script``.
 - With the body's ``refuse``, ``beforeSend`` returns a response with that status, or returns false.
 - With the body's ``hold``, ``beforeSend`` waits for the gate of that name.
 - ``onFinish`` raises an exception for the chat ``failing-hook``.
@@ -137,13 +137,17 @@ class Page:
         request = self.backend.http.build_request(method, f"/{self.frontend}/chat{path}", **options)
         return self.backend.http.send(request, stream=stream)
 
-    def call(self, method: str, *arguments: Any) -> Any:
+    def call(self, method: str, *arguments: Any, **options: Any) -> Any:
         """Call a method of the backend for this tenant. ``updateMessages`` takes the new list instead of a function."""
-        call = {"method": method, "arguments": arguments, "tenant": self.tenant}
+        call = {"method": method, "arguments": arguments, "options": {"tenant": self.tenant, **options}}
         response = self.backend.http.post(f"/methods/{self.frontend}", json=call, headers=self._headers())
         if response.status_code != 200:
             raise RuntimeError(response.text)
         return response.json()
+
+    def set_script(self, script: list[Json]) -> None:
+        """Set the model's chunks for this tenant's calls of ``completeAnswer``."""
+        (self.backend.folder / f"{self.tenant}.json").write_text(json.dumps(script))
 
     def question(self, text: str, message_id: str | None = None) -> Json:
         part = {"type": "text", "text" if self.frontend == "ai-sdk" else "content": text}

@@ -2,19 +2,31 @@
 // SPDX-License-Identifier: Apache-2.0
 import { ChangeChecker } from "./ai-sdk/changes.js";
 import { compactResponse } from "./ai-sdk/compaction.js";
+import { findAnswerState } from "./ai-sdk/completion.js";
 import { isPendingTool } from "./ai-sdk/interruptions.js";
 import { ChatLog } from "./ai-sdk/log.js";
 import { ERROR_CHUNK, replayChunks } from "./ai-sdk/messages.js";
 import { ResponseMeter } from "./ai-sdk/progress.js";
-import { applyRequest, applyUpdate, findNewMessages, parseRequest, toPrompt } from "./ai-sdk/requests.js";
+import {
+  appendQuestion,
+  applyAttempt,
+  applyRequest,
+  applyUpdate,
+  findNewMessages,
+  parseRequest,
+  toPrompt,
+} from "./ai-sdk/requests.js";
 import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
 import { toVisitorHistory } from "./ai-sdk/visitors.js";
 import { ChatBackend } from "./chats/backend.js";
-import { ignoreMissing, RequestError, toRefusal } from "./chats/errors.js";
+import { ignoreMissing, isMissing, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
 import { childPath, createId } from "./chats/store.js";
+import { ClusterError } from "./cluster.js";
 import { keepAlive } from "./keep-alive.js";
 import { encodePath } from "./paths.js";
+
+export { ChatBusyError } from "./chats/members.js";
 
 /** @import { UIMessage, UIMessageChunk } from "ai" */
 /** @import { Chunk, Message } from "./ai-sdk/messages.js" */
@@ -35,10 +47,12 @@ import { encodePath } from "./paths.js";
  * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
  *   disconnect of the page does not abort it.
  * @property {string} tenant The owner of the chat.
- * @property {string} user The user who has sent the request.
+ * @property {string} user The user who has sent the request, or on whose behalf `completeAnswer` runs.
  * @property {string} chatId
+ * @property {string} questionId The ID of the last stored user message, for `completeAnswer`.
  * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
- * @property {Request} request The request, whose body has been read.
+ * @property {Request} [request] The request, whose body has been read. With `completeAnswer`, there is none, and `body`
+ *   is empty.
  */
 
 /**
@@ -87,9 +101,38 @@ import { encodePath } from "./paths.js";
  * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {tenant: string}) =>
  *   Promise<void>} updateMessages Replaces the conversation atomically with the result of `update`, which is called
  *   again if the chat changes meanwhile. A change stops the answer in flight.
+ * @property {(chatId: string, text: string, options: {tenant: string, user: string, messageId?: string}) =>
+ *   Promise<string>} addQuestion Stores a user's question without answering it, and returns its ID. Call it before you
+ *   queue a job for `completeAnswer`. It stops the same user's answer in flight, and throws a `ChatBusyError` during
+ *   another member's. A repeated call with the same `messageId` and text changes nothing.
+ * @property {(chatId: string, questionId: string, options: {tenant: string, user: string, signal?: AbortSignal}) =>
+ *   Promise<Completion>} completeAnswer Brings the answer to a stored question to its end: it starts an answer that has
+ *   never existed, waits for one that is running, and continues one that has failed. It throws if the response fails,
+ *   and is safe to repeat in any process. All calls together start at most three responses for each answer. `signal`
+ *   ends the call, but does not stop the answer.
+ */
+
+/**
+ * The result of `completeAnswer`. No status is a reason to retry.
+ * @typedef {object} Completion
+ * @property {"finished" | "stopped" | "missing" | "removed" | "superseded" | "foreign" | "exhausted"} status `finished`
+ *   if the answer is complete, or waits for an approval or a client tool. `stopped` if someone has stopped it. `missing`
+ *   if the chat was deleted or has never had the question. `removed` if the question or its answer was removed.
+ *   `superseded` if another turn follows. `foreign` if the answer belongs to another user. `exhausted` if it has failed
+ *   and has no attempt left.
+ * @property {UIMessage} [message] The stored answer, if the status is `finished` or `stopped`.
  */
 
 /** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
+
+/** The signal that ends a commit because the answer must not get another response. */
+class NotStartableError extends Error {
+  /** @param {Completion["status"] | "streaming"} state */
+  constructor(state) {
+    super(state);
+    this.state = state;
+  }
+}
 
 /**
  * Create the backend of the AI SDK's `useChat`, versions 6 and 7. Route all `GET`, `POST` and `DELETE` requests under
@@ -119,7 +162,9 @@ export function createChatHandler(options) {
     async function apply(responseId) {
       log.requireAvailable(user);
       await meter.takeTurn();
-      return applyRequest(log.transcript, parsed, responseId, clientTools, user);
+      const conversation = applyRequest(log.transcript, parsed, responseId, clientTools, user);
+      await meter.pause();
+      return conversation;
     }
     if (beforeSend) {
       const conversation = await apply(createId());
@@ -127,29 +172,102 @@ export function createChatHandler(options) {
       const refusal = toRefusal(await beforeSend({ newMessages, tenant, user, chatId: chat.id, body, request }));
       if (refusal) return refusal;
     }
+    const { answer, ending } = await startResponse(chat, log, apply, { user, body, request });
+    backend.runInBackground(ending);
+    return follow(chat, answer, []);
+  }
+
+  /**
+   * Store a request, and write its response in the background.
+   * @param {Chat} chat
+   * @param {ChatLog} log
+   * @param {(responseId: string) => Promise<Message[]>} change As for `ChatLog.commit`.
+   * @param {Pick<GenerateContext, "user" | "body" | "request">} origin
+   * @returns {Promise<{answer: Message, ending: Promise<unknown>}>} The message that the response extends, and the end
+   *   of the background work, which includes `onFinish`.
+   */
+  async function startResponse(chat, log, change, origin) {
+    const { tenant, meter } = chat;
+    const { user } = origin;
     /** @type {Message[]} */
     let prompt = [];
     /** @param {string} responseId */
-    async function change(responseId) {
-      const conversation = await apply(responseId);
+    async function plan(responseId) {
+      const conversation = await change(responseId);
       prompt = toPrompt(conversation);
+      await meter?.pause();
       return conversation;
     }
-    const { messages: stored, lease } = await log.commit(change, { user }, { leaseSeconds });
+    const author = origin.request ? { user } : { user, isAttempt: true };
+    const { messages: stored, lease } = await log.commit(plan, author, { leaseSeconds });
     const answer = stored[stored.length - 1];
     const path = childPath(chat, answer.metadata.responseId);
-    const context = { messages: toUIMessages(prompt), tenant, user, chatId: chat.id, body, request };
+    const questionId = stored.filter(({ role }) => role === "user").at(-1)?.id ?? "";
+    const context = { ...origin, messages: toUIMessages(prompt), tenant, chatId: chat.id, questionId };
     const responseMeter = new ResponseMeter();
     const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter };
     const writing = writeResponse(cluster, path, resources, (signal) => generate({ ...context, signal }));
-    meter.startAnswer(writing);
+    meter?.startAnswer(writing);
     const finishing = writing.catch(backend.onError).then(() => finish(chat, user, answer, responseMeter));
-    backend.runInBackground(finishing, () => stopResponse(cluster, path));
-    backend.runInBackground(log.tidy());
-    // Until the response ends, neither its writer nor a page uses the log.
     const retained = log.transcript.retainedIds.map((id) => childPath(chat, id));
-    backend.runInBackground(keepAlive(cluster, chat.path, writing, retained));
-    return follow(chat, answer, []);
+    const ending = Promise.all([
+      backend.track(finishing, () => stopResponse(cluster, path)),
+      backend.track(log.tidy()),
+      // Until the response ends, neither its writer nor a page uses the log.
+      backend.track(keepAlive(cluster, chat.path, writing, retained)),
+    ]);
+    return { answer, ending };
+  }
+
+  /**
+   * @param {Chat} chat
+   * @param {string} questionId
+   * @param {string} user
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Completion>}
+   */
+  async function completeAnswer(chat, questionId, user, signal) {
+    const log = await ChatLog.read(store, chat);
+    const { transcript } = log;
+    /** @param {string} responseId */
+    async function change(responseId) {
+      const state = findAnswerState(transcript, questionId, user);
+      if (state !== "startable") throw new NotStartableError(state);
+      signal?.throwIfAborted();
+      backend.requireOpen();
+      return applyAttempt(transcript, responseId, user);
+    }
+    const starting = startResponse(chat, log, change, { user, body: {} });
+    // A shutdown must also wait for a call that is about to start a response. The caller receives its error.
+    backend.track(starting.catch(() => {}));
+    try {
+      const { answer, ending } = await starting;
+      return await waitForAnswer(chat, answer, signal, ending);
+    } catch (error) {
+      if (!(error instanceof NotStartableError)) throw error;
+      const { state } = error;
+      if (state === "streaming")
+        return waitForAnswer(chat, /** @type {Message} */ (transcript.extendedMessage), signal);
+      if (state !== "finished" && state !== "stopped") return { status: state };
+      return { status: state, message: toUIMessages(transcript.messages).at(-1) };
+    }
+  }
+
+  /**
+   * Wait for the end of a response, and throw if it fails.
+   * @param {Chat} chat
+   * @param {Message} answer The message that the response extends.
+   * @param {AbortSignal} [signal]
+   * @param {Promise<unknown>} [ending] The background work, if the caller has started the response.
+   * @returns {Promise<Completion>}
+   */
+  async function waitForAnswer(chat, answer, signal, ending) {
+    const builder = await readToEnd(store, chat, answer, signal);
+    await ending;
+    if (builder.terminal?.type === "error") throw new Error(`the response failed: ${builder.terminal.errorText}`);
+    const stored = await builder.build();
+    const [message] = toUIMessages([stored]);
+    return { status: stored.metadata.responseStatus, message };
   }
 
   /**
@@ -259,6 +377,33 @@ export function createChatHandler(options) {
       // The change is stored, so the call must not fail.
       await log.tidy().catch(backend.onError);
     },
+    async addQuestion(chatId, text, { tenant, user, messageId }) {
+      validateUser(user);
+      const question = { id: messageId || createId(), role: "user", parts: [{ type: "text", text }] };
+      const log = await ChatLog.read(store, store.open(tenant, chatId));
+      function change() {
+        if (log.transcript.hasStored(question)) return log.transcript.messages;
+        log.requireAvailable(user);
+        return appendQuestion(log.transcript, question);
+      }
+      await log.commit(change, { user });
+      await log.tidy().catch(backend.onError);
+      return question.id;
+    },
+    async completeAnswer(chatId, questionId, { tenant, user, signal }) {
+      validateUser(user);
+      const chat = store.open(tenant, chatId);
+      try {
+        return await completeAnswer(chat, questionId, user, signal);
+      } catch (error) {
+        const isGone = isMissing(error) || (error instanceof ClusterError && error.code === "offset_gone");
+        if (!isGone) throw error;
+        // The stream of an old response is deleted even though its chat remains.
+        const { transcript } = await ChatLog.read(store, chat);
+        if (transcript.find(questionId)) throw error;
+        return { status: "missing" };
+      }
+    },
   };
   const handler = backend.createHandler({
     "POST /": send,
@@ -268,6 +413,11 @@ export function createChatHandler(options) {
     "GET /:id/changes": serveChanges,
   });
   return Object.assign(handler, methods);
+}
+
+/** @param {unknown} user */
+function validateUser(user) {
+  if (typeof user !== "string" || user === "") throw new TypeError(`the user must be a non-empty string, got ${user}`);
 }
 
 /** @param {Message[]} messages */

@@ -13,15 +13,18 @@ from uuid import UUID, uuid4, uuid5
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from durable_streams_client._internal.tasks import discard_exception, wait_shielded
 from durable_streams_client.ai.ai_sdk.changes import ChangePoller
 from durable_streams_client.ai.ai_sdk.compaction import Compactor
+from durable_streams_client.ai.ai_sdk.completion import Completion, CompletionStatus, find_answer_state
 from durable_streams_client.ai.ai_sdk.direct_reads import location_response, start_copy, store_replay
 from durable_streams_client.ai.ai_sdk.interruptions import Message, is_pending_tool
 from durable_streams_client.ai.ai_sdk.log import MAX_COPIED_BYTES, Change, ChatLog
-from durable_streams_client.ai.ai_sdk.messages import ABORT_CHUNK, error_chunk, pick, replay_chunks
+from durable_streams_client.ai.ai_sdk.messages import error_chunk, pick, replay_chunks
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
 from durable_streams_client.ai.ai_sdk.requests import (
     append_question,
+    apply_attempt,
     apply_request,
     apply_update,
     copy_messages,
@@ -57,7 +60,7 @@ from durable_streams_client.ai.chats.long_keys import StoredContent
 from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import MeteredResponse, RequestMeter
-from durable_streams_client.errors import ModelError, StreamNotFoundError
+from durable_streams_client.errors import ModelError, RetentionGoneError, StreamNotFoundError, UnavailableError
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.types import Offset
 
@@ -85,12 +88,19 @@ class AiSdkFinishContext:
     user: str
 
 
+class _NotStartableError(Exception):
+    """The signal that ends a commit because the answer must not get another response."""
+
+    def __init__(self, state: CompletionStatus | Literal["streaming"]) -> None:
+        self.state = state
+
+
 class AiSdkChats(ChatBackend):
     """The backend of the AI SDK's ``useChat``, versions 6 and 7, for Starlette or FastAPI.
 
     Use the instance as an async context manager for the lifetime of the application::
 
-        @app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"])
+        @app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"], include_in_schema=False)
         async def chat(request: Request, user: str = Depends(authenticate)) -> Response:
             return await chats.dispatch_request(request, generate, user=user)
     """
@@ -164,47 +174,86 @@ class AiSdkChats(ChatBackend):
         }
         return await self._dispatch(request, routes, user, tenant)
 
-    async def send(
-        self, chat_id: str, text: str, generate: Generate, *, tenant: str, message_id: str | None = None
-    ) -> dict[str, Any]:
-        """Add a user message from Python, such as a background job, and wait for the end of its response.
+    async def add_question(
+        self, chat_id: str, text: str, *, tenant: str, user: str, message_id: str | None = None
+    ) -> str:
+        """Store a user's question without answering it. Call this before you queue a job for ``complete_answer``.
+
+        Like a page's question, it stops the same user's response in flight.
+
+        Args:
+            chat_id: The chat ID. The chat is created if it does not exist.
+            text: The text of the question.
+            tenant: The owner of the chat.
+            user: The user on whose behalf the question is asked.
+            message_id: The ID of the question. A repeated call with the same ID and text changes nothing. Defaults to
+                a random ID.
+
+        Returns:
+            The ID of the question.
+
+        Raises:
+            ChatBusyError: Another member's answer is in progress.
+            ValueError: An argument is invalid, the chat is full, or another message has this ID.
+            DurableStreamError: The chat could not be read or written, for example because a quota is exhausted.
+        """
+        _validate_user(user)
+        question_id = message_id or uuid4().hex
+        question = repair_surrogates({"id": question_id, "role": "user", "parts": [{"type": "text", "text": text}]})
+        log = await self._read_log(self._store.open(tenant, chat_id))
+
+        async def change(_update_id: str) -> list[Message]:
+            if log.transcript.has_stored(question):
+                return log.transcript.messages
+            log.require_available(user)
+            return await asyncio.to_thread(append_question, log.transcript, question)
+
+        await log.update(change, user)
+        return question_id
+
+    async def complete_answer(
+        self,
+        chat_id: str,
+        question_id: str,
+        generate: Generate,
+        *,
+        tenant: str,
+        user: str,
+        on_finish: Callable[[AiSdkFinishContext], object] | None = None,
+    ) -> Completion:
+        """Bring the answer to a stored question to its end. It is safe to repeat the call, in any process.
+
+        The call starts an answer that has never existed, waits for one that is running, and continues one that has
+        failed. It starts at most one response, and all calls together start at most three for each answer. Cancelling
+        the call does not stop the answer.
 
         Args:
             chat_id: The chat ID.
-            text: The text of the message.
-            generate: As for ``dispatch_request``.
+            question_id: The result of ``add_question``, or the ``question_id`` that ``generate`` has received.
+            generate: As for ``dispatch_request``. Its context has no request.
             tenant: The owner of the chat.
-            message_id: The ID of the message. A retry with the same ID regenerates the answer. Defaults to a random ID.
+            user: The user on whose behalf the answer runs.
+            on_finish: As for ``dispatch_request``. It is called only for a response that this call starts.
 
         Returns:
-            The assistant message. If a user has stopped the response, its ``responseStatus`` is ``stopped``.
+            The answer, or the reason why there is nothing to do.
 
         Raises:
-            ModelError: The response failed, or a shutdown interrupted it.
-            ValueError: The chat ID is invalid, the chat is full, or ``message_id`` is repeated after a later message.
-            DurableStreamError: The chat could not be read or written, for example because a quota is exhausted.
+            ModelError: The response has failed. Repeat the call to continue the answer.
+            ValueError: An argument is invalid, or the chat is full.
+            DurableStreamError: The chat could not be read or written, or this backend is shutting down.
         """
-        question = {"id": message_id or uuid4().hex, "role": "user", "parts": [{"type": "text", "text": text}]}
-        parse_request({"messages": [question]})
-        log = await self._read_log(self._store.open(tenant, chat_id))
-
-        async def change(response_id: str) -> list[Message]:
-            request = {
-                "messages": append_question(log.transcript, question),
-                "lastResponseId": log.transcript.newest_id,
-                "removedIds": [message["id"] for message in log.transcript.messages],
-            }
-            return await asyncio.to_thread(apply_request, log.transcript, request, response_id, (), tenant)
-
-        origin = Origin(chat_id=chat_id, tenant=tenant, user=tenant, body={}, request=None)
-        message, writing = await self._start_response(log, change, Hooks(generate), origin)
-        builder = await read_to_end(log.chat, message)
-        terminal = builder.terminal or ABORT_CHUNK
-        if terminal["type"] == "error":
-            raise ModelError(f"the response failed: {terminal.get('errorText')}")
-        if terminal["type"] == "abort" and await asyncio.shield(writing):  # The writer itself has ended the response.
-            raise ModelError("the response was interrupted by a shutdown or by its source")
-        return repair_surrogates(builder.message)
+        _validate_user(user)
+        chat = self._store.open(tenant, chat_id)
+        origin = Origin(chat_id=chat_id, tenant=tenant, user=user, body={}, request=None)
+        try:
+            return await self._complete_answer(chat, question_id, Hooks(generate, on_finish=on_finish), origin)
+        except (StreamNotFoundError, RetentionGoneError):
+            # The stream of an old response is deleted even though its chat remains.
+            log = await self._read_log(chat)
+            if log.transcript.find(question_id) is not None:
+                raise
+            return Completion("missing")
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat.
@@ -341,6 +390,36 @@ class AiSdkChats(ChatBackend):
             newest_id = await self._poller.wait_for_change(self._open_chat(context), newest_id, context.meter)
         return JSONResponse({"responseId": newest_id}, headers=NO_STORE)
 
+    async def _complete_answer(
+        self, chat: Chat, question_id: str, hooks: Hooks[AiSdkFinishContext], origin: Origin
+    ) -> Completion:
+        log = await self._read_log(chat)
+
+        async def change(response_id: str) -> list[Message]:
+            state = find_answer_state(log.transcript, question_id, origin["user"])
+            if state != "startable":
+                raise _NotStartableError(state)
+            if self._writer.is_shutting_down:
+                raise UnavailableError("cannot start a response: the chat backend is shutting down")
+            return await asyncio.to_thread(apply_attempt, log.transcript, response_id, origin["user"])
+
+        # A cancellation during the commit would use up an attempt, and leave its response without a writer.
+        starting = self._writer.run_in_background(self._start_response(log, change, hooks, origin), "chat attempt")
+        starting.add_done_callback(discard_exception)
+        try:
+            message, writing = await wait_shielded(starting)
+        except _NotStartableError as refusal:
+            state = refusal.state
+        else:
+            await asyncio.wait([writing])  # The task includes on_finish.
+            return await _wait_for_answer(chat, message)
+        if state == "streaming":
+            assert log.transcript.extended_message is not None
+            return await _wait_for_answer(chat, log.transcript.extended_message)
+        if state in ("finished", "stopped"):
+            return Completion(state, repair_surrogates(log.transcript.messages[-1]))
+        return Completion(state)
+
     async def _read_log(self, chat: Chat) -> ChatLog:
         log = ChatLog(chat, self._writer, self._compactor)
         await log.refresh()
@@ -359,11 +438,12 @@ class AiSdkChats(ChatBackend):
             prompt = await chat.meter.compute(model_messages, conversation)
             return conversation
 
-        messages, producer, ttl_s = await log.start_response(plan, origin["user"])
+        messages, producer, ttl_s = await log.start_response(plan, origin["user"], is_attempt=origin["request"] is None)
         message = messages[-1]
         response_id = message["metadata"]["responseId"]
         path = chat.child(response_id).path
-        call_model = partial(hooks.generate, GenerateContext(messages=prompt, **origin))
+        question_id = next((stored["id"] for stored in reversed(messages) if stored["role"] == "user"), "")
+        call_model = partial(hooks.generate, GenerateContext(messages=prompt, question_id=question_id, **origin))
         sink = UIMessageSink(producer, partial(self._writer.report_failure, path))
         finalize = partial(
             self._finalize, self._store.open(origin["tenant"], chat.id), message, sink.meter, hooks.on_finish, origin
@@ -424,6 +504,20 @@ class AiSdkChats(ChatBackend):
         # All loads of the page share one stream.
         shared_id = uuid5(UUID(log.transcript.newest_id), str(sdk_version)).hex
         return location_response(read_url, await store_replay(log.chat, shared_id, replay))
+
+
+def _validate_user(user: object) -> None:
+    if not (isinstance(user, str) and user):
+        raise ValueError(f"the user must be a non-empty string, got {user!r}")
+
+
+async def _wait_for_answer(chat: Chat, message: Message) -> Completion:
+    """Wait for the end of the response that extends ``message``. Raise ``ModelError`` if it fails."""
+    builder = await read_to_end(chat, message)
+    if builder.terminal is not None and builder.terminal["type"] == "error":
+        raise ModelError(f"the response failed: {builder.terminal.get('errorText')}")
+    answer = repair_surrogates(builder.message)
+    return Completion(answer["metadata"]["responseStatus"], answer)
 
 
 async def _iterate(chunks: Sequence[Chunk]) -> AsyncGenerator[Chunk, None]:

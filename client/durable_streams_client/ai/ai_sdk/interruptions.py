@@ -14,6 +14,7 @@ Message = dict[str, Any]
 Part = dict[str, Any]
 
 INTERRUPTED_TOOL_TEXT = "The tool call was interrupted."
+_CONTINUE_TEXT = "Your answer was interrupted. Continue exactly where it ends, without repeating anything."
 _MARKER_TYPE = "data-interrupted"
 """The type of the part that marks an interrupted step. The AI SDK's messages do not record the end of a step."""
 _PENDING_TOOL_STATES = ("input-streaming", "input-available", "approval-requested", "approval-responded")
@@ -69,6 +70,28 @@ def repair_messages(messages: list[Message]) -> list[Message]:
         if any(map(_has_content, parts)):
             repaired.append({**message, "parts": parts})
     return repaired
+
+
+def prompt_to_continue(prompt: list[Message]) -> list[Message]:
+    """Add a user message to a prompt that ends with an interrupted answer, unless a tool's result ends that answer.
+
+    Some providers reject a prompt that ends with the assistant's own output.
+    """
+    if not prompt:
+        return prompt
+    last = prompt[-1]
+    # An empty step follows the end of an interrupted response.
+    if last["parts"][-1]["type"] != "step-start":
+        return prompt
+    output = [part for part in last["parts"] if _is_model_output(part)]
+    if not output or (is_tool(output[-1]) and not output[-1].get("providerExecuted")):
+        return prompt
+    request = {"id": f"{last['id']}-continue", "role": "user", "parts": [{"type": "text", "text": _CONTINUE_TEXT}]}
+    return [*prompt, request]
+
+
+def _is_model_output(part: Part) -> bool:
+    return is_tool(part) or part["type"] in ("text", "file", *_PROVIDER_PART_TYPES)
 
 
 def _end_unfinished_tool(part: Part) -> Part:

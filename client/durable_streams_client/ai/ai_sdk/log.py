@@ -104,13 +104,15 @@ class ChatLog:
             if not await self._read_records():
                 return
 
-    async def start_response(self, change: Change, user: str) -> StartedResponse:
+    async def start_response(self, change: Change, user: str, *, is_attempt: bool) -> StartedResponse:
         """Store a request atomically, after stopping the response in flight, and create the stream of its response."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             response_id = uuid4().hex
             # This comes first, so that a rejected request stops and creates nothing.
             messages = await change(response_id)
             header = RecordHeader(responseId=response_id, isUpdate=False, user=user)
+            if is_attempt:
+                header["isAttempt"] = True
             record = await self.chat.meter.compute(self._encode, messages, header)
             if await self._prepare_commit():
                 await self.chat.meter.begin_write(len(record))
@@ -127,14 +129,19 @@ class ChatLog:
             await self.refresh()
         raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
 
-    async def update(self, change: Change) -> None:
-        """Store an update by the backend atomically, after stopping the response in flight, unless it is empty."""
+    async def update(self, change: Change, user: str | None = None) -> None:
+        """Store an update by the backend atomically, after stopping the response in flight, unless it is empty.
+
+        With ``user``, the update adds a question on behalf of that user.
+        """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             update_id = uuid4().hex
             messages = await change(update_id)
             if is_same(messages, self.transcript.messages):
                 return
             header = RecordHeader(responseId=update_id, isUpdate=True)
+            if user is not None:
+                header["user"] = user
             record = await self.chat.meter.compute(self._encode, messages, header)
             if await self._prepare_commit() and await self._append(record, update_id):
                 await self.tidy()
@@ -175,13 +182,13 @@ class ChatLog:
         """Return the record that makes ``messages`` the conversation.
 
         Raises:
-            RequestError: The chat is full. An update is exempt, so that the backend can moderate any chat.
+            RequestError: The chat is full. A record without a user is exempt, so that any chat can be moderated.
         """
         result_bytes = self.transcript.measure_result()
         retains_result = result_bytes > MAX_COPIED_BYTES and self.transcript.newest_id not in self.transcript.compacted
         record = self.transcript.encode(messages, header, retains_result=retains_result)
         size_bytes = self._logged_bytes + len(record) + (result_bytes if retains_result else 0)
-        if size_bytes > MAX_CHAT_BYTES and not header["isUpdate"]:
+        if size_bytes > MAX_CHAT_BYTES and "user" in header:
             raise RequestError(
                 f"The chat would exceed {MAX_CHAT_BYTES // 2**20} MiB. Send a smaller message, or start a new chat.",
                 HTTPStatus.REQUEST_ENTITY_TOO_LARGE,

@@ -19,6 +19,7 @@ from durable_streams_client.ai.ai_sdk.interruptions import (
     Part,
     is_pending_tool,
     is_tool,
+    prompt_to_continue,
     repair_messages,
 )
 from durable_streams_client.ai.ai_sdk.messages import TERMINAL_STATUSES, pick, tool_name
@@ -165,14 +166,25 @@ def _find_messages_before(transcript: Transcript, message_id: str) -> list[Messa
 
 
 def append_question(transcript: Transcript, question: Message) -> list[Message]:
-    """Return the conversation with a new user message, or up to that message if it is the newest one already."""
-    messages = transcript.messages
-    if transcript.find(question["id"]) is None:
-        return [*messages, question]
-    positions = [index for index, message in enumerate(messages) if message["role"] == "user"]
-    if not positions or messages[positions[-1]]["id"] != question["id"]:
-        raise ValueError(f"cannot send message {question['id']!r} again: it is no longer the newest user message")
-    return [*messages[: positions[-1]], question]
+    """Return the conversation with a new question from the backend.
+
+    Raises:
+        RequestError: The question is invalid, its ID is in use, or the chat is full.
+    """
+    validate_messages([question], _is_message)
+    if transcript.find(question["id"]) is not None:
+        raise RequestError(f'cannot add question "{question["id"]}": the chat has another message with this ID')
+    messages = [*transcript.messages, question]
+    require_capacity(messages, transcript.all_versions)
+    validate_chat_value_count(transcript.count_values_with(messages))
+    return messages
+
+
+def apply_attempt(transcript: Transcript, response_id: str, user: str) -> list[Message]:
+    """Return the messages with which the backend answers the last question, or continues the last answer."""
+    # A page that shows the whole chat would send this request.
+    request = {"messages": transcript.messages, "lastResponseId": transcript.newest_id, "trigger": "submit-message"}
+    return apply_request(transcript, request, response_id, (), user)
 
 
 def apply_update(transcript: Transcript, updated: list[Message], update_id: str) -> list[Message]:
@@ -408,7 +420,7 @@ def model_messages(messages: list[Message]) -> list[Message]:
     for message in copies:
         for call in filter(is_tool, message["parts"]):
             _label_reason(call)
-    return repair_messages(copies)
+    return prompt_to_continue(repair_messages(copies))
 
 
 def _label_reason(call: Part) -> None:

@@ -5,7 +5,8 @@ Each request of a page and each update by the backend is one record, with these 
 - ``formatVersion``: The version of the format. A compaction record has it too.
 - ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
 - ``isUpdate``: Whether the backend made the change.
-- ``user``: The user to whom the last message belongs from now on. An update has none, and changes no ownership.
+- ``user``: The user who owns the last message from now on. An update has one only if it adds a question.
+- ``isAttempt``: True if ``complete_answer`` has started the response. Other records omit it.
 - ``result``: The message that the previous response has written. It is null if there is none or if it is large.
 - ``retained``: The IDs of all responses so far that were too large to copy. Readers need their streams.
 - ``messages``: The new and changed messages.
@@ -18,6 +19,7 @@ In ``result`` and ``messages``, a part is null if the message's previous version
 """
 
 import re
+from collections import Counter
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from durable_streams_client.ai.ai_sdk.interruptions import Message, Part
@@ -38,6 +40,7 @@ class RecordHeader(TypedDict):
     responseId: str
     isUpdate: bool
     user: NotRequired[str]
+    isAttempt: NotRequired[bool]
 
 
 class _Change(NamedTuple):
@@ -63,7 +66,9 @@ class Transcript:
         self._used_approvals: dict[str, set[str]] = {}
         """The IDs of the approvals that the last response to each message has received."""
         self._users: dict[str, str] = {}
-        """The user to whom each message belongs, by ID."""
+        """The user who owns each message, by ID."""
+        self._attempt_counts: Counter[str] = Counter()
+        self._ids_with_successor: set[str] = set()
         self._changes: list[_Change] = []
         self._stored: list[Chunk] = []
         """The records and the retained results. Only a request needs to count their values."""
@@ -107,6 +112,14 @@ class Transcript:
     def belongs_to(self, message: Message, user: str) -> bool:
         """Return whether a message belongs to a user. An answer belongs to the user of its last response."""
         return is_own_response(self._users.get(message["id"]), user)
+
+    def count_attempts(self, answer: Message) -> int:
+        """Return the number of responses that the backend has started for an answer."""
+        return self._attempt_counts[answer["id"]]
+
+    def has_had_successor(self, message: Message) -> bool:
+        """Return whether another message has ever followed this one in the conversation."""
+        return message["id"] in self._ids_with_successor
 
     def measure_result(self) -> int:
         """Return the number of bytes that ``result`` would add to the log."""
@@ -220,6 +233,10 @@ class Transcript:
         self._track_removals(old_messages, set(record["ids"]), is_update=record["isUpdate"])
         if "user" in record:
             self._users[self._ids[-1]] = record["user"]
+        if record.get("isAttempt"):
+            self._attempt_counts[self._ids[-1]] += 1
+        last_kept_index = max(record["keep"] - 1, 0)
+        self._ids_with_successor.update(self._ids[last_kept_index:-1])
         self.retained_ids = record["retained"]
         self.response_ids.append(record["responseId"])
         self.extended_message = None if record["isUpdate"] else self._logged[self._ids[-1]]

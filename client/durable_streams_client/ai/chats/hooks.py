@@ -21,9 +21,10 @@ class GenerateContext:
         messages: The stored conversation, in the frontend's ``UIMessage`` format.
         chat_id: The chat ID.
         tenant: The owner of the chat.
-        user: The user who has sent the request. After ``AiSdkChats.send``, it is the tenant.
+        user: The user who has sent the request, or on whose behalf ``AiSdkChats.complete_answer`` runs.
         body: The request's JSON, with any fields that the page has added. Do not trust it.
-        request: The request, whose body has been read. After ``AiSdkChats.send``, it is None.
+        request: The request, whose body has been read. With ``complete_answer``, it is None, and ``body`` is empty.
+        question_id: The ID of the last stored user message, for ``complete_answer``. Only ``AiSdkChats`` sets it.
     """
 
     messages: list[dict[str, Any]]
@@ -32,6 +33,7 @@ class GenerateContext:
     user: str
     body: dict[str, Any]
     request: Request | None
+    question_id: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -77,7 +77,7 @@ class TanStackChats(ChatBackend):
 
     Use the instance as an async context manager for the lifetime of the application::
 
-        @app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"])
+        @app.api_route("/api/chat{path:path}", methods=["GET", "POST", "DELETE"], include_in_schema=False)
         async def chat(request: Request, user: str = Depends(authenticate)) -> Response:
             return await chats.dispatch_request(request, generate, user=user)
     """

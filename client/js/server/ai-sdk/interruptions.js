@@ -7,6 +7,7 @@
 /** @import { Chunk, Part } from "./messages.js" */
 
 export const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
+const CONTINUE_TEXT = "Your answer was interrupted. Continue exactly where it ends, without repeating anything.";
 /** The type of the part that marks an interrupted step. The AI SDK's messages do not record the end of a step. */
 const MARKER_TYPE = "data-interrupted";
 const PENDING_TOOL_STATES = ["input-streaming", "input-available", "approval-requested", "approval-responded"];
@@ -147,4 +148,24 @@ function hasContent(part) {
  */
 function omit(part, names) {
   return Object.fromEntries(Object.entries(part).filter(([name]) => !names.includes(name)));
+}
+
+/**
+ * Add a user message to a prompt that ends with an interrupted answer, unless a tool's result ends that answer. Some
+ * providers reject a prompt that ends with the assistant's own output.
+ * @param {Message[]} prompt
+ * @returns {Message[]}
+ */
+export function promptToContinue(prompt) {
+  const last = prompt.at(-1);
+  // An empty step follows the end of an interrupted response.
+  if (last?.parts.at(-1)?.type !== "step-start") return prompt;
+  const output = last.parts.filter(isModelOutput).at(-1);
+  if (!output || (isTool(output) && !output.providerExecuted)) return prompt;
+  return [...prompt, { id: `${last.id}-continue`, role: "user", parts: [{ type: "text", text: CONTINUE_TEXT }] }];
+}
+
+/** @param {Part} part */
+function isModelOutput(part) {
+  return isTool(part) || ["text", "file", ...PROVIDER_PART_TYPES].includes(part.type);
 }

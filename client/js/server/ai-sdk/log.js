@@ -74,7 +74,7 @@ export class ChatLog {
    * Store a new conversation atomically, after stopping the response in flight.
    * @param {(id: string) => Message[] | Promise<Message[]>} change Takes the ID of the record, and returns the
    *   conversation. It is called again whenever the chat has changed.
-   * @param {Pick<RecordHeader, "user">} [author]
+   * @param {Pick<RecordHeader, "user" | "isAttempt">} [author]
    * @param {{leaseSeconds: number}} [response] Creates the stream of a response that extends the last message. Without
    *   it, the change is an update by the backend.
    * @returns {Promise<{messages: Message[], lease?: LeaseKeeper}>} The conversation that was stored, and the lease of
@@ -127,7 +127,7 @@ export class ChatLog {
 
   /**
    * @param {Message[]} messages
-   * @param {RecordHeader} header An update may exceed the size limit, so that the backend can moderate any chat.
+   * @param {RecordHeader} header A record without a user may exceed the size limit, so that any chat can be moderated.
    */
   #encode(messages, header) {
     const { resultBytes, compacted, newestId } = this.transcript;
@@ -135,7 +135,7 @@ export class ChatLog {
     const record = this.transcript.toRecord(messages, { ...header, retainsResult });
     const body = encodeUtf8(JSON.stringify(record));
     const sizeBytes = this.#loggedBytes + body.length + (retainsResult ? resultBytes : 0);
-    if (sizeBytes > MAX_CHAT_BYTES && !header.isUpdate) {
+    if (sizeBytes > MAX_CHAT_BYTES && header.user !== undefined) {
       const limit = `${MAX_CHAT_BYTES / 2 ** 20} MiB`;
       throw new RequestError(`The chat would exceed ${limit}. Send a smaller message, or start a new chat.`, 413);
     }

@@ -26,7 +26,7 @@ import {
 import { ForeignAnswerError } from "../chats/members.js";
 import { resolveReferences, validateChange } from "../chats/references.js";
 import { createId } from "../chats/store.js";
-import { INTERRUPTED_TOOL_TEXT, isPendingTool, isTool, repairUIMessages } from "./interruptions.js";
+import { INTERRUPTED_TOOL_TEXT, isPendingTool, isTool, promptToContinue, repairUIMessages } from "./interruptions.js";
 import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
 /** @import { Change } from "../chats/references.js" */
@@ -380,6 +380,35 @@ function chooseAnswerId(transcript, { answerId, messages }) {
 }
 
 /**
+ * Return the conversation with a new question from the backend.
+ * @param {Transcript} transcript
+ * @param {Message} question
+ * @throws {RequestError} The question is invalid, its ID is in use, or the chat is full.
+ */
+export function appendQuestion(transcript, question) {
+  validateMessages([question], isMessage);
+  if (transcript.find(question.id)) {
+    throw new RequestError(`cannot add question "${question.id}": the chat has another message with this ID`);
+  }
+  const messages = [...transcript.messages, question];
+  requireCapacity(messages, transcript.allVersions);
+  validateChatValueCount(transcript.countValuesWith(messages));
+  return messages;
+}
+
+/**
+ * Return the messages with which the backend answers the last question, or continues the last answer.
+ * @param {Transcript} transcript
+ * @param {string} responseId
+ * @param {string} user
+ */
+export function applyAttempt(transcript, responseId, user) {
+  // A page that shows the whole chat would send this request.
+  const request = { messages: transcript.messages, lastResponseId: transcript.newestId, trigger: "submit-message" };
+  return applyRequest(transcript, request, responseId, [], user);
+}
+
+/**
  * Return the messages to store for the result of the backend's update function.
  * @param {Transcript} transcript
  * @param {Message[]} updated
@@ -425,7 +454,7 @@ function isReplayable(part) {
 export function toPrompt(conversation) {
   const copies = replaceLoneSurrogates(conversation);
   for (const call of copies.flatMap(({ parts }) => parts.filter(isTool))) labelReason(call);
-  return repairUIMessages(copies);
+  return promptToContinue(repairUIMessages(copies));
 }
 
 /**

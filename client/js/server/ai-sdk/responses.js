@@ -46,14 +46,14 @@ const END = "end";
  * Store the chunks of a model call in a response's stream, and close that stream.
  * @param {Cluster} cluster
  * @param {string} path
- * @param {{lease: LeaseKeeper, meter: RequestMeter, responseMeter: ResponseMeter}} resources
+ * @param {{lease: LeaseKeeper, meter?: RequestMeter, responseMeter: ResponseMeter}} resources
  * @param {(signal: AbortSignal) => any} generate
  */
 export async function writeResponse(cluster, path, { lease, meter, responseMeter }, generate) {
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => ({ "Producer-Id": "answer", "Producer-Epoch": "0" }),
     lease,
-    ticksPerAppend: meter.ticksPerAppend,
+    ticksPerAppend: meter?.ticksPerAppend,
     endHeaders: CLOSE_HEADERS,
     finishType: END,
     toStored: (chunk) => (chunk.type === END ? endChunks(chunk.terminal) : [chunk]),
@@ -148,13 +148,19 @@ async function endResponse(cluster, path, terminal) {
  * @param {ChatStore} store
  * @param {Chat} chat
  * @param {Message} message The message that the response extends.
+ * @param {AbortSignal} [signal] It replaces the timeout of each read.
  */
-export async function readToEnd(store, chat, message) {
+export async function readToEnd(store, chat, message, signal) {
   const path = childPath(chat, message.metadata.responseId);
   const builder = new MessageBuilder(message);
   let offset = "-1";
   while (!builder.terminal) {
-    const page = await store.read(chat, path, { offset, live: "long-poll" }, AbortSignal.timeout(READ_TIMEOUT_MS));
+    const page = await store.read(
+      chat,
+      path,
+      { offset, live: "long-poll" },
+      signal ?? AbortSignal.timeout(READ_TIMEOUT_MS),
+    );
     await builder.feed(page.items, page.isClosed);
     offset = page.nextOffset;
   }

@@ -16,8 +16,9 @@ import { encodeUtf8 } from "../encoding.js";
  * @property {number} formatVersion
  * @property {string} responseId The record's ID. The response to a request extends the last message.
  * @property {boolean} isUpdate Whether the backend made the change. An update has no response.
- * @property {string} [user] The user to whom the last message belongs from now on. An update has none, and changes no
- *   ownership.
+ * @property {string} [user] The user who owns the last message from now on. An update has one only if it adds
+ *   a question.
+ * @property {boolean} [isAttempt] Whether `completeAnswer` has started the response.
  * @property {Message | null} result The message that the previous response has written, unless it is large.
  * @property {string[]} retained The IDs of all responses so far that were too large to copy. Readers need their
  *   streams.
@@ -26,7 +27,7 @@ import { encodeUtf8 } from "../encoding.js";
  * @property {string[]} ids
  */
 
-/** @typedef {Pick<LogRecord, "responseId" | "isUpdate" | "user">} RecordHeader */
+/** @typedef {Pick<LogRecord, "responseId" | "isUpdate" | "user" | "isAttempt">} RecordHeader */
 
 /**
  * The result of the newest response, which replaces that response's stream. It repeats the `responseId` and `retained`
@@ -53,8 +54,12 @@ export class Transcript {
   #revokedCounts = new Map();
   /** @type {Map<string, Set<string>>} The IDs of the approvals that the last response to each message has received. */
   #usedApprovals = new Map();
-  /** @type {Map<string, string>} The user to whom each message belongs, by ID. */
+  /** @type {Map<string, string>} The user who owns each message, by ID. */
   #users = new Map();
+  /** @type {Map<string, number>} */
+  #attemptCounts = new Map();
+  /** @type {Set<string>} */
+  #idsWithSuccessor = new Set();
   /** @type {{keep: number, oldIds: string[]}[]} For each record, how many messages it has kept, and the others' IDs. */
   #changes = [];
   /** The number of JSON values in the records and the retained results. */
@@ -110,6 +115,22 @@ export class Transcript {
    */
   belongsTo(message, user) {
     return isOwnResponse(this.#users.get(message.id), user);
+  }
+
+  /**
+   * Return the number of responses that the backend has started for an answer.
+   * @param {Message} answer
+   */
+  countAttempts(answer) {
+    return this.#attemptCounts.get(answer.id) ?? 0;
+  }
+
+  /**
+   * Return whether another message has ever followed this one in the conversation.
+   * @param {Message} message
+   */
+  hasHadSuccessor(message) {
+    return this.#idsWithSuccessor.has(message.id);
   }
 
   /**
@@ -242,6 +263,9 @@ export class Transcript {
     this.#trackRemovals(old, record);
     const last = this.#conversation.at(-1);
     if (last && record.user !== undefined) this.#users.set(last.id, record.user);
+    if (last && record.isAttempt) this.#attemptCounts.set(last.id, this.countAttempts(last) + 1);
+    const lastKeptIndex = Math.max(record.keep - 1, 0);
+    for (const { id } of this.#conversation.slice(lastKeptIndex, -1)) this.#idsWithSuccessor.add(id);
     this.extendedMessage = record.isUpdate ? undefined : last;
     if (this.extendedMessage) this.#trackApprovals(this.extendedMessage);
     this.retainedIds = record.retained;

@@ -181,7 +181,7 @@ export class ChatBackend {
    * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
    */
   runInBackground(work, stop) {
-    this.#keepAlive(this.#track(work, stop));
+    this.#keepAlive(this.track(work, stop));
   }
 
   /** @param {Promise<unknown>} work A serverless host waits for it, but `close` does not. */
@@ -190,10 +190,11 @@ export class ChatBackend {
   }
 
   /**
+   * Make a shutdown wait for work, and report its error. Unlike `waitUntil`, this also works outside a request.
    * @param {Promise<unknown>} work
    * @param {() => Promise<unknown>} [stop]
    */
-  #track(work, stop) {
+  track(work, stop) {
     const task = work.catch(this.onError).finally(() => this.#tasks.delete(task));
     this.#tasks.set(task, stop);
     return task;
@@ -359,7 +360,7 @@ export class ChatBackend {
     await this.#waitForTasks(timeoutMs);
     // A fenced writer can end before its stop has been stored.
     for (const stop of this.#tasks.values()) {
-      if (stop) this.#track(stop());
+      if (stop) this.track(stop());
     }
     await this.#waitForTasks(STOP_TIMEOUT_MS);
   }

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from datetime import date
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -14,7 +15,6 @@ import pytest
 
 from durable_streams_client import (
     Client,
-    ModelError,
     OutcomeUnknownError,
     QuotaExceededError,
     Stream,
@@ -567,33 +567,35 @@ async def test_other_tenant_cannot_stop_response(server: Server) -> None:
         assert (await read_events(sent))[-1] == {"type": "finish"}
 
 
-async def test_job_sees_failure_and_retries_without_duplicate(server: Server) -> None:
-    async with open_chat(server) as chat:
-        await chat.complete([user("a")], *say("A"))
-        source = FakeResponse()
-        source.emit(RuntimeError("no model"), *say("B"), None)
-        with pytest.raises(ModelError):
-            await chat.helper.send(chat.id, "b", lambda _: source, tenant=chat.tenant, message_id="job")
-        answer = await chat.helper.send(chat.id, "b", lambda _: source, tenant=chat.tenant, message_id="job")
-        assert (await chat.texts(), (await chat.messages())[-1]) == (list("aAbB"), answer)
+@pytest.mark.parametrize("step", ["commit", "response"])
+async def test_cancelled_completion_does_not_stop_answer(
+    server: Server, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    append = ChatLog._append
+    source = FakeResponse()
+    started = asyncio.Event()
 
-
-async def test_job_distinguishes_stop_from_shutdown(server: Server) -> None:
-    started = asyncio.Semaphore(0)
+    async def append_after_cancellation(*arguments: Any) -> bool:
+        call.cancel()
+        return await append(*arguments)
 
     def generate(_context: object) -> FakeResponse:
-        started.release()
-        return FakeResponse()
+        started.set()
+        return source
 
-    async with chat_client(server) as (client, tenant):
-        async with AiSdkChats(client, drain_timeout_s=0) as helper:
-            jobs = []
-            for text in ("stopped by the next message", "stopped by the shutdown"):
-                jobs.append(asyncio.create_task(helper.send("chat", text, generate, tenant=tenant)))
-                await started.acquire()
-        assert (await jobs[0])["metadata"]["responseStatus"] == "stopped"
-        with pytest.raises(ModelError, match="shutdown"):
-            await jobs[1]
+    async with open_chat(server) as chat:
+        question_id = await chat.helper.add_question(chat.id, "a", tenant=chat.tenant, user="ann")
+        complete = partial(chat.helper.complete_answer, chat.id, question_id, generate, tenant=chat.tenant, user="ann")
+        if step == "commit":
+            monkeypatch.setattr(ChatLog, "_append", append_after_cancellation)
+        call = asyncio.create_task(complete())
+        await started.wait()
+        call.cancel()
+        await asyncio.wait([call])
+        assert await chat.newest("responseStatus") == "streaming"
+        source.emit(*say("A"), None)
+        assert (await complete()).status == "finished"
+        assert await chat.texts() == ["a", "A"]
 
 
 async def test_shutdown_stops_response(server: Server) -> None:

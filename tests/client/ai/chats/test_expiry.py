@@ -30,6 +30,13 @@ def answer_with(chunks: list[dict[str, Any]], after_s: float = 0) -> Generate:
     return generate
 
 
+async def store_first_turn(chats: AiSdkChats) -> Any:
+    """Store a question and its answer, and return the answer."""
+    question_id = await chats.add_question("c", "a", tenant="t", user="t")
+    completion = await chats.complete_answer("c", question_id, answer_with(say("first")), tenant="t", user="t")
+    return completion.message
+
+
 @pytest.mark.parametrize("later_ttl_s", [TTL_S, None])
 async def test_chat_expires_only_after_response_has_ended(
     later_ttl_s: int | None, monkeypatch: pytest.MonkeyPatch
@@ -37,7 +44,7 @@ async def test_chat_expires_only_after_response_has_ended(
     monkeypatch.setattr(log, "MAX_COPIED_BYTES", 0)  # The first answer stays in a stream of its own.
     async with virtual_time_client() as client:
         async with AiSdkChats(client, ttl_s=TTL_S) as chats:
-            await chats.send("c", "a", answer_with(say("first")), tenant="t")
+            await store_first_turn(chats)
         async with AiSdkChats(client, ttl_s=later_ttl_s) as chats:
             body = {"messages": [user("b")]}
             await post_messages(chats, "c", body, answer_with(say("second"), LONG_S), user="t")
@@ -50,7 +57,7 @@ async def test_chat_expires_only_after_response_has_ended(
 @pytest.mark.parametrize("is_current", [True, False])
 async def test_polls_do_not_let_chat_outlive_its_answer(is_current: bool) -> None:
     async with virtual_time_client() as client, AiSdkChats(client, ttl_s=TTL_S) as chats:
-        answer = await chats.send("c", "a", answer_with(say("first")), tenant="t")
+        answer = await store_first_turn(chats)
         after = answer["metadata"]["responseId"] if is_current else ""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + LONG_S
@@ -62,7 +69,7 @@ async def test_polls_do_not_let_chat_outlive_its_answer(is_current: bool) -> Non
 
 async def test_chat_accepts_longest_ttl() -> None:
     async with virtual_time_client() as client, AiSdkChats(client, ttl_s=MAX_TTL_S) as chats:
-        assert texts_of([await chats.send("c", "a", answer_with(say("first")), tenant="t")]) == ["first"]
+        assert texts_of([await store_first_turn(chats)]) == ["first"]
 
 
 async def test_session_survives_silent_response_with_rare_heartbeats() -> None:

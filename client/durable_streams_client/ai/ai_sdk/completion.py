@@ -1,0 +1,57 @@
+"""The decision whether the backend may start or continue the answer to a question, without I/O.
+
+The decision depends only on the stored chat, and the commit repeats it. Concurrent and repeated calls therefore agree.
+"""
+
+from dataclasses import dataclass
+from typing import Any, Literal, cast
+
+from durable_streams_client.ai.ai_sdk.transcript import Transcript
+
+MAX_ATTEMPTS = 3
+"""The number of responses that the backend may start for one answer.
+
+Each costs a model call. A worker's default of five deliveries covers the wait for a page's response, these attempts,
+and the call that reports their exhaustion.
+"""
+
+CompletionStatus = Literal["finished", "stopped", "missing", "removed", "superseded", "foreign", "exhausted"]
+AnswerState = CompletionStatus | Literal["startable", "streaming"]
+
+
+@dataclass(frozen=True)
+class Completion:
+    """The result of ``AiSdkChats.complete_answer``. No status is a reason to retry.
+
+    Attributes:
+        status: ``finished`` if the answer is complete, or waits for an approval or a client tool. ``stopped`` if
+            someone has stopped it. ``missing`` if the chat was deleted or has never had the question. ``removed`` if
+            the question or its answer was removed. ``superseded`` if another turn follows. ``foreign`` if the answer
+            belongs to another user. ``exhausted`` if it has failed and has no attempt left.
+        message: The stored answer if the status is ``finished`` or ``stopped``, and otherwise None.
+    """
+
+    status: CompletionStatus
+    message: dict[str, Any] | None = None
+
+
+def find_answer_state(transcript: Transcript, question_id: str, user: str) -> AnswerState:
+    """Return the state of a question's answer. It is ``startable`` if the backend may start or continue it."""
+    question = transcript.find(question_id)
+    if question is None or question["role"] != "user":
+        return "missing"
+    ids = [message["id"] for message in transcript.messages]
+    if question_id not in ids:
+        return "removed"
+    answer = transcript.last_answer
+    later_ids = ids[ids.index(question_id) + 1 :]
+    if later_ids != ([answer["id"]] if answer else []):
+        return "superseded"
+    if not transcript.belongs_to(answer or question, user):
+        return "foreign"
+    if answer is None:
+        return "removed" if transcript.has_had_successor(question) else "startable"
+    status = answer["metadata"]["responseStatus"]
+    if status == "failed":
+        return "startable" if transcript.count_attempts(answer) < MAX_ATTEMPTS else "exhausted"
+    return cast("AnswerState", status)

@@ -1,0 +1,33 @@
+// The decision whether the backend may start or continue the answer to a question, without I/O.
+//
+// The decision depends only on the stored chat, and the commit repeats it. Concurrent and repeated calls therefore agree.
+
+/** @import { Completion } from "../ai-sdk.js" */
+/** @import { Transcript } from "./transcript.js" */
+
+/**
+ * The number of responses that the backend may start for one answer. Each costs a model call. A worker's default of
+ * five deliveries covers the wait for a page's response, these attempts, and the call that reports their exhaustion.
+ */
+const MAX_ATTEMPTS = 3;
+
+/**
+ * Return the state of a question's answer. It is `startable` if the backend may start or continue it.
+ * @param {Transcript} transcript
+ * @param {string} questionId
+ * @param {string} user
+ * @returns {Completion["status"] | "startable" | "streaming"}
+ */
+export function findAnswerState(transcript, questionId, user) {
+  const question = transcript.find(questionId);
+  if (question?.role !== "user") return "missing";
+  const { messages, lastAnswer: answer } = transcript;
+  const index = messages.findIndex(({ id }) => id === questionId);
+  if (index < 0) return "removed";
+  if (messages.slice(index + 1).some((later) => later !== answer)) return "superseded";
+  if (!transcript.belongsTo(answer ?? question, user)) return "foreign";
+  if (!answer) return transcript.hasHadSuccessor(question) ? "removed" : "startable";
+  const status = answer.metadata.responseStatus;
+  if (status === "failed") return transcript.countAttempts(answer) < MAX_ATTEMPTS ? "startable" : "exhausted";
+  return status;
+}
