@@ -4,7 +4,7 @@
 // signatures. Its reasoning and its hosted tool calls are omitted, because they are invalid without those. A call of
 // the application that has no result ends with an error.
 
-/** @import { Chunk, Part } from "./messages.js" */
+/** @import { Chunk, Message, Part } from "./messages.js" */
 
 export const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
 const CONTINUE_TEXT = "Your answer was interrupted. Continue exactly where it ends, without repeating anything.";
