@@ -26,6 +26,12 @@ function readScript({ request, tenant, body }) {
   return body.script ?? [];
 }
 
+function beginShutdown(request) {
+  const [, frontend] = new URL(request.url).pathname.split("/");
+  const { drainSeconds = 20 } = JSON.parse(request.headers.get("x-cluster"));
+  getHandler(frontend, request).close({ timeoutMs: 1000 * drainSeconds });
+}
+
 async function* generate(context) {
   record("generate", context);
   const signal = context.signal ?? context.params.abortController.signal;
@@ -34,6 +40,10 @@ async function* generate(context) {
       await waitForGate(step.wait, signal);
     } else if ("throw" in step) {
       throw new Error(step.throw);
+    } else if ("cancel" in step) {
+      AbortSignal.abort().throwIfAborted();
+    } else if ("close" in step) {
+      beginShutdown(context.request);
     } else {
       yield step;
     }

@@ -47,6 +47,13 @@ def read_script(context: GenerateContext) -> Any:
     return context.body.get("script", [])
 
 
+async def begin_shutdown(request: Any) -> None:
+    chats = await get_handler(request)
+    closing = asyncio.create_task(chats.__aexit__(None, None, None))
+    resources.push_async_callback(asyncio.wait, [closing])
+    await asyncio.sleep(0)
+
+
 async def generate(context: GenerateContext) -> AsyncIterator[Any]:
     record("generate", vars(context))
     for step in read_script(context):
@@ -54,6 +61,10 @@ async def generate(context: GenerateContext) -> AsyncIterator[Any]:
             await wait_for_gate(step["wait"])
         elif "throw" in step:
             raise RuntimeError(step["throw"])
+        elif "cancel" in step:
+            raise asyncio.CancelledError
+        elif "close" in step:
+            await begin_shutdown(context.request)
         else:
             yield step
 
@@ -77,7 +88,7 @@ async def get_handler(request: Request) -> Any:
     if key not in handlers:
         cluster = json.loads(key[1])
         client = Client(cluster["grpc"], token=os.environ["TOKEN"], timeout_s=cluster["timeoutSeconds"])
-        handlers[key] = CLASSES[key[0]](client)
+        handlers[key] = CLASSES[key[0]](client, drain_timeout_s=cluster.get("drainSeconds", 20))
         await resources.enter_async_context(client)
         await resources.enter_async_context(handlers[key])
     return handlers[key]

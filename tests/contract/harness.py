@@ -2,9 +2,11 @@
 
 One process per language serves both frontends. Each request scripts the backend:
 
-- The header ``X-Login`` has the login as JSON, and ``X-Cluster`` has the cluster's addresses and the timeout.
+- The header ``X-Login`` has the login as JSON, and ``X-Cluster`` has the cluster's addresses and the timeout. Its
+  ``drainSeconds`` is the time for which the step ``close`` lets answers finish.
 - The body's ``script`` has the model's chunks. The step ``{"wait": GATE}`` waits for ``Backend.open_gate``, and
   ``{"throw": TEXT}`` raises an exception. A response without a request runs the script of ``Page.set_script``.
+- The step ``{"cancel": true}`` raises a cancellation, and ``{"close": true}`` begins the handler's shutdown.
 - With the body's ``refuse``, ``beforeSend`` returns a response with that status, or returns false.
 - With the body's ``hold``, ``beforeSend`` waits for the gate of that name.
 - ``onFinish`` raises an exception for the chat ``failing-hook``.
@@ -163,6 +165,21 @@ class Page:
             {"type": "TEXT_MESSAGE_START", "role": "assistant", **message},
             {"type": "TEXT_MESSAGE_CONTENT", "delta": text, **message},
             {"type": "TEXT_MESSAGE_END", **message},
+        ]
+
+    def tool_chunks(self, output: str) -> list[Json]:
+        """Return the model's chunks for a call of a backend tool, and for its result."""
+        call = {"toolCallId": new_id()}
+        if self.frontend == "ai-sdk":
+            return [
+                {"type": "tool-input-available", "toolName": "search", "input": {}, **call},
+                {"type": "tool-output-available", "output": output, **call},
+            ]
+        return [
+            {"type": "TOOL_CALL_START", "toolCallName": "search", **call},
+            {"type": "TOOL_CALL_ARGS", "delta": "{}", **call},
+            {"type": "TOOL_CALL_END", **call},
+            {"type": "TOOL_CALL_RESULT", "messageId": new_id(), "content": output, **call},
         ]
 
     def answer(self, text: str, *, gate: str | None = None) -> list[Json]:

@@ -205,13 +205,14 @@ export function createChatHandler(options) {
     const questionId = stored.filter(({ role }) => role === "user").at(-1)?.id ?? "";
     const context = { ...origin, messages: toUIMessages(prompt), tenant, chatId: chat.id, questionId };
     const responseMeter = new ResponseMeter();
-    const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter };
-    const writing = writeResponse(cluster, path, resources, (signal) => generate({ ...context, signal }));
+    const shutdown = new AbortController();
+    const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter, shutdownSignal: shutdown.signal };
+    const writing = writeResponse(backend, path, resources, (signal) => generate({ ...context, signal }));
     meter?.startAnswer(writing);
     const finishing = writing.catch(backend.onError).then(() => finish(chat, user, answer, responseMeter));
     const retained = log.transcript.retainedIds.map((id) => childPath(chat, id));
     const ending = Promise.all([
-      backend.track(finishing, () => stopResponse(cluster, path)),
+      backend.track(finishing, shutdown),
       backend.track(log.tidy()),
       // Until the response ends, neither its writer nor a page uses the log.
       backend.track(keepAlive(cluster, chat.path, writing, retained)),

@@ -14,6 +14,9 @@ const FLUSH_INTERVAL_MS = 50;
 const START_TYPES = ["start", "RUN_STARTED"];
 /** How long the source of an interrupted answer may take to end, which includes the application's callbacks. */
 const DRAIN_TIMEOUT_MS = 10_000;
+/** The same timeout after a shutdown has interrupted the answer. The handler's `onFinish` must still run after it. */
+const SHUTDOWN_DRAIN_TIMEOUT_MS = 2000;
+export const SHUTDOWN_MESSAGE = "a shutdown interrupted the response";
 /** The writer stops reading from the model while it has queued this many characters. */
 const MAX_QUEUED_LENGTH = 1 << 18;
 /** The rejections that a writer gets after a stop, or after its own last append. */
@@ -38,6 +41,7 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
  *   source. It goes into one append.
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
+ * @property {AbortSignal} [shutdownSignal] Fails the answer, after the chunks that the writer has received are stored.
  * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
  *   append. It returns the lease's new final messages, if any, which are set before and after that append.
  */
@@ -60,6 +64,8 @@ export class AnswerWriter {
   #nextOffset;
   /** Aborted with the first error. That ends the model call and all requests. */
   #controller = new AbortController();
+  /** Ends only the model call. */
+  #sourceController = new AbortController();
   /** @type {ClusterError | undefined} The rejection that has revealed the end of the answer. */
   #endedBy;
   #queue = new ChunkBatch();
@@ -85,6 +91,9 @@ export class AnswerWriter {
     this.#format = format;
     this.#sequence = format.firstSequence ?? 0;
     this.#intervalMs = FLUSH_INTERVAL_MS * (format.ticksPerAppend ?? 1);
+    const { signal } = this.#controller;
+    signal.addEventListener("abort", () => this.#sourceController.abort(signal.reason));
+    format.shutdownSignal?.addEventListener("abort", () => this.#failAfterFlush());
   }
 
   /**
@@ -114,9 +123,17 @@ export class AnswerWriter {
         return copying;
       });
     } finally {
-      await Promise.race([copying, sleep(DRAIN_TIMEOUT_MS, draining.signal)]).catch(() => {});
+      const timeoutMs = this.#format.shutdownSignal?.aborted ? SHUTDOWN_DRAIN_TIMEOUT_MS : DRAIN_TIMEOUT_MS;
+      await Promise.race([copying, sleep(timeoutMs, draining.signal)]).catch(() => {});
       draining.abort();
     }
+  }
+
+  /** A tool whose result is still queued would otherwise run again when the answer is continued. */
+  async #failAfterFlush() {
+    this.#sourceController.abort();
+    await this.#flushing;
+    this.#controller.abort(new Error(SHUTDOWN_MESSAGE));
   }
 
   /** @param {() => Promise<void>} work */
@@ -144,7 +161,7 @@ export class AnswerWriter {
    * @param {AbortSignal} drainSignal Aborted when the writer no longer waits for the source.
    */
   async #copy(generate, drainSignal) {
-    const { signal } = this.#controller;
+    const { signal } = this.#sourceController;
     // A finish chunk is held back, so that it is stored atomically with the end of the lease.
     const held = [];
     try {

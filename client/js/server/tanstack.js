@@ -200,7 +200,8 @@ export function createChatHandler(options) {
       return { history, previousResponseId, messages };
     });
 
-    const writing = writer.write((signal) => {
+    const shutdown = new AbortController();
+    const writing = writer.write(shutdown.signal, (signal) => {
       const abortController = new AbortController();
       signal.addEventListener("abort", () => abortController.abort());
       const continuation = resume.length > 0 ? { resume, parentRunId: previousResponseId } : {};
@@ -208,16 +209,12 @@ export function createChatHandler(options) {
       return options.generate({ params, tenant, user, chatId: chat.id, body, request });
     });
     meter.startAnswer(writing);
-    const shutdown = new AbortController();
     const finalizing = writing.catch(backend.onError).then(async () => {
       if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) {
         await finalize(chat, user, runId, shutdown.signal);
       }
     });
-    backend.runInBackground(finalizing, () => {
-      shutdown.abort();
-      return endResponse(backend, chat, runId, STOPPED);
-    });
+    backend.runInBackground(finalizing, shutdown);
     const reply = { ...history, ...log.describeAnswer(user), previousResponseId };
     return Response.json(reply, { status: 202, headers: NO_STORE });
   }

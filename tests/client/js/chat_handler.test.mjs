@@ -262,7 +262,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     }
   });
 
-  it("stops the answers that a shutdown cannot wait for, and ends the polls", async () => {
+  it("fails the answers that a shutdown cannot wait for, and ends the polls", async () => {
     const app = new Application({ generate: answerWith("Hel", createGate().opened) });
     await (await app.start("c")).body.cancel();
     const { responseId } = await (await app.call("GET", "/c")).json();
@@ -270,7 +270,7 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     await app.messages("c");
     await app.handler.close({ timeoutMs: 0 });
     assert.deepEqual(await (await poll).json(), { responseId });
-    assert.equal((await app.messages("c"))[1].metadata.responseStatus, "stopped");
+    assert.equal((await app.messages("c"))[1].metadata.responseStatus, "failed");
     assert.equal((await app.start("c")).status, 503);
   });
 

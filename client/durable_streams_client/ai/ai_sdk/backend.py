@@ -62,7 +62,6 @@ from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import MeteredResponse, RequestMeter
 from durable_streams_client.errors import ModelError, RetentionGoneError, StreamNotFoundError, UnavailableError
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
-from durable_streams_client.types import Offset
 
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
 
@@ -427,7 +426,7 @@ class AiSdkChats(ChatBackend):
 
     async def _start_response(
         self, log: ChatLog, change: Change, hooks: Hooks[AiSdkFinishContext], origin: Origin
-    ) -> tuple[Message, "asyncio.Task[Offset]"]:
+    ) -> tuple[Message, "asyncio.Task[None]"]:
         """Store a request. Return the message that its response extends, and the task that writes the response."""
         chat = log.chat
         prompt: list[Message] = []
@@ -525,7 +524,7 @@ async def _iterate(chunks: Sequence[Chunk]) -> AsyncGenerator[Chunk, None]:
         yield chunk
 
 
-def _renew_while_writing(log: ChatLog, ttl_s: int, writing: "asyncio.Task[Offset]") -> None:
+def _renew_while_writing(log: ChatLog, ttl_s: int, writing: "asyncio.Task[None]") -> None:
     """Keep a chat from expiring during a response. Until that ends, neither its writer nor a page uses the log."""
     retained = [log.chat.child(response_id) for response_id in log.transcript.retained_ids]
     keep_alive = KeepAlive(log.chat.stream, ttl_s, dependencies=retained)

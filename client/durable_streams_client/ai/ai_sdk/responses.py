@@ -41,7 +41,7 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import Offset, WriterLease
+from durable_streams_client.types import WriterLease
 
 log = logging.getLogger(__name__)
 
@@ -173,21 +173,21 @@ class UIMessageSink:
         if metadata := chunk.get("messageMetadata"):
             await self._writer.write({"type": "message-metadata", "messageMetadata": metadata})
 
-    async def finish(self) -> Offset:
+    async def finish(self) -> None:
         """End a response whose source is exhausted."""
-        return await self._close([self._terminal] if self._is_copy else end_chunks(self._terminal))
+        await self._close([self._terminal] if self._is_copy else end_chunks(self._terminal))
 
-    async def fail(self, text: str) -> Offset:
+    async def fail(self, text: str) -> None:
         """End the response with an error message."""
         chunks = end_chunks(error_chunk(text))
         # Over HTTP, a stream that was recreated at this path would accept a producer's first batch. It has no lease, so
         # it rejects this request.
         await self.producer.set_final_message(encode_chunks(chunks))
-        return await self._close(chunks)
+        await self._close(chunks)
 
-    async def stop(self) -> Offset:
-        """End the response as cancelled."""
-        return await self._close(end_chunks(ABORT_CHUNK))
+    def is_abort(self, chunk: Chunk) -> bool:
+        """Return whether the application ends its response as stopped with this chunk."""
+        return chunk.get("type") == "abort" and not self._is_copy
 
     def _check_limits(self, chunk: Chunk) -> None:
         if chunk.keys() == {"type", "id", "delta"} and isinstance(delta := chunk["delta"], str):
@@ -197,8 +197,8 @@ class UIMessageSink:
         else:
             self.meter.add(chunk, len(encode_chunk(chunk)))
 
-    async def _close(self, chunks: Sequence[Chunk]) -> Offset:
-        return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
+    async def _close(self, chunks: Sequence[Chunk]) -> None:
+        await self.producer.close_stream(*map(encode_chunk, chunks))
 
 
 def _protect_metadata(chunk: Chunk) -> Chunk:

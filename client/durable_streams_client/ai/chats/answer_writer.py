@@ -19,6 +19,7 @@ from durable_streams_client.errors import (
     DurableStreamError,
     LeaseExpiredError,
     LeaseNotHeldError,
+    ModelError,
     OutcomeUnknownError,
     ProducerFencedError,
     SequenceGapError,
@@ -27,7 +28,6 @@ from durable_streams_client.errors import (
     UnsupportedPartError,
 )
 from durable_streams_client.streams.producer import Producer, ProducerConfig
-from durable_streams_client.types import Offset
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +43,7 @@ A source with a backlog never suspends, so it would otherwise block the appends 
 """
 DEFAULT_ERROR_TEXT = "The answer was interrupted."
 """The default error text for readers. It is generic because an exception can contain secrets."""
+SHUTDOWN_MESSAGE = "a shutdown interrupted the response"
 
 T = TypeVar("T")
 OpenSource = Callable[[], ResponseSource]
@@ -64,8 +65,7 @@ async def resolve(result: T | Awaitable[T]) -> T:
 class ResponseSink(Protocol):
     """The destination of one response, in the protocol of one frontend.
 
-    ``finish``, ``fail`` and ``stop`` write the last chunks and end the lease in one append. They return the offset just
-    after the response.
+    ``finish`` and ``fail`` write the last chunks and end the lease in one append, which follows all earlier chunks.
     """
 
     producer: Producer
@@ -74,16 +74,16 @@ class ResponseSink(Protocol):
         """Write a chunk of the source."""
         ...
 
-    async def finish(self) -> Offset:
+    async def finish(self) -> None:
         """End a response whose source is exhausted."""
         ...
 
-    async def fail(self, text: str) -> Offset:
+    async def fail(self, text: str) -> None:
         """End a response with an error message."""
         ...
 
-    async def stop(self) -> Offset:
-        """End a response as cancelled."""
+    def is_abort(self, chunk: Chunk) -> bool:
+        """Return whether the application ends its response as stopped with this chunk."""
         ...
 
 
@@ -109,9 +109,9 @@ class ResponseWriter:
         """An event for each response in flight, by path and ID. It is set when this process stops the response."""
 
     async def close(self) -> None:
-        """Wait for the responses in flight, and stop those that outlast the drain timeout."""
+        """Wait for the responses in flight, and fail those that outlast the drain timeout."""
         self.is_shutting_down = True
-        # The first cancellation stops a response. The second abandons it to its lease, if the cluster is unreachable.
+        # The first cancellation fails a response. The second abandons it to its lease, if the cluster is unreachable.
         for timeout_s in (self._drain_timeout_s, self.lease_duration_s):
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
@@ -143,22 +143,20 @@ class ResponseWriter:
         open_source: OpenSource,
         sink: ResponseSink,
         finalize: Callable[[], Awaitable[None]] | None = None,
-    ) -> "asyncio.Task[Offset]":
+    ) -> "asyncio.Task[None]":
         """Start a task that writes a response to the stream at ``path``.
 
-        The task's result is the offset just after the response, or an empty string if another client ended it.
         The task awaits ``finalize`` after the writer has ended, and logs its exception. If the writer has failed, the
         response may still be open then, until its lease expires.
         """
 
-        async def run() -> Offset:
+        async def run() -> None:
             try:
-                offset = await self._run(path, open_source, sink, stopped)
+                await self._run(path, open_source, sink, stopped)
             except Exception:
                 await run_finalize()
                 raise
             await run_finalize()
-            return offset
 
         async def run_finalize() -> None:
             if finalize is None:
@@ -169,7 +167,7 @@ class ResponseWriter:
             except Exception:
                 log.exception("failed to finalize model response", extra={"fields": {"stream": path}})
 
-        def on_done(task: "asyncio.Task[Offset]") -> None:
+        def on_done(task: "asyncio.Task[None]") -> None:
             del self._stop_events[path, response_id]
             sink.producer.abort()  # If the lease is still held, it now expires and ends the response.
             if not task.cancelled() and (error := task.exception()) is not None:
@@ -190,59 +188,69 @@ class ResponseWriter:
         if stopped := self._stop_events.get((path, response_id)):
             stopped.set()
 
-    async def _run(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> Offset:
+    async def _run(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> None:
         """Write a response. If it ends early, abort the model calls that the durable proxy would continue."""
         calls: list[RemoteCall] = []
         REMOTE_CALLS.set(calls)
-        offset = await self._write(path, open_source, sink, stopped)
-        if not offset:
+        has_written_end = await self._write(path, open_source, sink, stopped)
+        if not has_written_end:
             await asyncio.gather(*(call.abort() for call in calls))
         elif self.is_shutting_down:
             await asyncio.gather(*(call.abort() for call in calls if not call.is_resumable))
-        return offset
 
-    async def _write(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> Offset:
-        copying = asyncio.create_task(_copy(open_source, sink))
+    async def _write(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> bool:
+        """Write a response, and return False if another client has ended it."""
+        copying = asyncio.create_task(self._copy(open_source, sink))
         # A stop must end the model call even while the model produces no output.
         producer_stopped = asyncio.create_task(sink.producer.wait_stopped())
         tasks = (copying, producer_stopped, asyncio.create_task(stopped.wait()))
+        is_interrupted = False
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            # The application is shutting down, and the response is marked as stopped below. If the event loop has
+            # The application is shutting down, and the response is marked as failed below. If the event loop has
             # cancelled the transport's tasks too, no acknowledgement arrives, and the lease ends the response.
-            writing = cast("asyncio.Task[Offset]", asyncio.current_task())
+            is_interrupted = not copying.done()  # The source may suppress its cancellation and end normally.
+            writing = cast("asyncio.Task[None]", asyncio.current_task())
             asyncio.get_running_loop().call_later(self.lease_duration_s, writing.cancel)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         if stopped.is_set():
-            return ""
+            return False
         try:
             if not producer_stopped.cancelled():
                 raise producer_stopped.result()
-            if copying.cancelled():
-                return await sink.stop()
-            if isinstance(error := copying.exception(), ProducerFencedError):
+            error = ModelError(SHUTDOWN_MESSAGE) if is_interrupted else _get_source_error(copying)
+            if isinstance(error, ProducerFencedError):
                 raise error  # The sink has noticed a stop before its producer did. The model has not failed.
             if isinstance(error, Exception):
-                return await sink.fail(self.report_failure(path, error))
-            return await sink.finish()
+                await sink.fail(self.report_failure(path, error))
+            else:
+                await sink.finish()
         except DurableStreamError as failure:
             if was_ended_by_other_client(failure):
-                return ""
+                return False
             raise
+        return True
+
+    async def _copy(self, open_source: OpenSource, sink: ResponseSink) -> None:
+        copied_chunks = 0
+        async with aclosing(cast("Any", iter_chunks(open_source()))) as chunks:
+            async for chunk in chunks:
+                if self.is_shutting_down and sink.is_abort(chunk):
+                    raise ModelError(SHUTDOWN_MESSAGE)
+                await sink.append(chunk)
+                copied_chunks += 1
+                if copied_chunks % CHUNKS_PER_TURN == 0:
+                    await asyncio.sleep(0)
 
 
-async def _copy(open_source: OpenSource, sink: ResponseSink) -> None:
-    copied_chunks = 0
-    async with aclosing(cast("Any", iter_chunks(open_source()))) as chunks:
-        async for chunk in chunks:
-            await sink.append(chunk)
-            copied_chunks += 1
-            if copied_chunks % CHUNKS_PER_TURN == 0:
-                await asyncio.sleep(0)
+def _get_source_error(copying: "asyncio.Task[None]") -> BaseException | None:
+    if copying.cancelled():
+        return ModelError("the source of the response was cancelled without a stop request")
+    return copying.exception()
 
 
 def was_ended_by_other_client(error: DurableStreamError) -> bool:

@@ -70,7 +70,7 @@ class ChatBackend:
             flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
                 token and all chunks other than deltas are sent at once. With 0, every delta is.
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
-                still running are then stopped.
+                still running then fail.
             lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
             format_error: A function that converts an exception to the error text for readers. The default returns a
                 generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``. If the

@@ -10,7 +10,7 @@ from uuid import uuid4
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.chats.fields import get_text, to_text
+from durable_streams_client.ai.chats.fields import get_object, get_text, to_text
 from durable_streams_client.ai.chats.input import pick_allowed
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.ai.tanstack.compaction import is_discardable
@@ -32,7 +32,7 @@ from durable_streams_client.errors import (
     ModelError,
     UnavailableError,
 )
-from durable_streams_client.types import Offset, WriterLease
+from durable_streams_client.types import WriterLease
 
 
 async def mark_generating(writer: ResponseWriter, chat: Chat, response_id: str, ended: asyncio.Event) -> None:
@@ -124,17 +124,17 @@ class AgUiSink:
         else:
             await self._write(self._whitespace.apply(chunk))
 
-    async def finish(self) -> Offset:
+    async def finish(self) -> None:
         """End a response whose source is exhausted."""
-        return await self._release(self._open_items.finish_events(self._terminal))
+        await self._release(self._open_items.finish_events(self._terminal))
 
-    async def fail(self, text: str) -> Offset:
+    async def fail(self, text: str) -> None:
         """End the response with an error message."""
-        return await self._release(self._open_items.error_events(text))
+        await self._release(self._open_items.error_events(text))
 
-    async def stop(self) -> Offset:
-        """End the response as cancelled."""
-        return await self._release(self._open_items.stop_events())
+    def is_abort(self, chunk: Chunk) -> bool:
+        """Return whether the application ends its response as stopped with this chunk."""
+        return chunk.get("type") == "RUN_FINISHED" and get_object(chunk, "outcome").get("type") == "cancelled"
 
     def _hide_subagent_error(self, event: Chunk) -> Chunk:
         """Replace the text of a subagent's error, which can contain secrets. The result of its call repeats it."""
@@ -184,8 +184,8 @@ class AgUiSink:
             await self.update_final_message()
         await self._writer.write(event)
 
-    async def _release(self, events: Sequence[Chunk]) -> Offset:
+    async def _release(self, events: Sequence[Chunk]) -> None:
         if self._open_items.missing_run_start():
             # A recreated stream would accept the first batch of a producer, but it rejects a change to the lease.
             await self.update_final_message()
-        return (await self.producer.release_lease(*map(encode_chunk, events))).next_offset
+        await self.producer.release_lease(*map(encode_chunk, events))

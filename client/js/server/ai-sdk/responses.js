@@ -1,5 +1,5 @@
 // The stream of one AI SDK response: writing it, stopping it, and sending it to a page.
-import { AnswerWriter, hasEnded } from "../answer-writer.js";
+import { AnswerWriter, hasEnded, SHUTDOWN_MESSAGE } from "../answer-writer.js";
 import { isMissing } from "../chats/errors.js";
 import { exceedsDepth, isObject, MAX_DEPTH } from "../chats/json.js";
 import { childPath } from "../chats/store.js";
@@ -17,6 +17,7 @@ import {
 } from "./messages.js";
 import { toVisitorChunks } from "./visitors.js";
 
+/** @import { ChatBackend } from "../chats/backend.js" */
 /** @import { Chat, ChatStore } from "../chats/store.js" */
 /** @import { RequestMeter } from "../chats/user-limits.js" */
 /** @import { Cluster } from "../cluster.js" */
@@ -44,23 +45,31 @@ const END = "end";
 
 /**
  * Store the chunks of a model call in a response's stream, and close that stream.
- * @param {Cluster} cluster
+ * @param {ChatBackend} backend
  * @param {string} path
- * @param {{lease: LeaseKeeper, meter?: RequestMeter, responseMeter: ResponseMeter}} resources
+ * @param {{lease: LeaseKeeper, meter?: RequestMeter, responseMeter: ResponseMeter, shutdownSignal: AbortSignal}} resources
  * @param {(signal: AbortSignal) => any} generate
  */
-export async function writeResponse(cluster, path, { lease, meter, responseMeter }, generate) {
+export async function writeResponse(backend, path, { lease, meter, responseMeter, shutdownSignal }, generate) {
+  const { cluster } = backend.store;
+  const isShuttingDown = backend.watchShutdown();
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => ({ "Producer-Id": "answer", "Producer-Epoch": "0" }),
     lease,
+    shutdownSignal,
     ticksPerAppend: meter?.ticksPerAppend,
     endHeaders: CLOSE_HEADERS,
     finishType: END,
     toStored: (chunk) => (chunk.type === END ? endChunks(chunk.terminal) : [chunk]),
     storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
   });
+  const source = writer.toSource(async (signal) => {
+    // Once the writer has aborted the signal, an abort chunk only confirms that.
+    const isAbortFailure = () => isShuttingDown() && !signal.aborted;
+    return toStoredChunks(await generate(signal), responseMeter, isAbortFailure);
+  });
   try {
-    await writer.toSource(async (signal) => toStoredChunks(await generate(signal), responseMeter)).next();
+    await source.next();
   } catch (error) {
     // The user has deleted the chat.
     if (!isMissing(error)) throw error;
@@ -71,8 +80,9 @@ export async function writeResponse(cluster, path, { lease, meter, responseMeter
  * Check the chunks of a model call, and yield those to store.
  * @param {any} source
  * @param {ResponseMeter} meter
+ * @param {() => boolean} isAbortFailure Whether an abort chunk that arrives now is the result of a shutdown.
  */
-async function* toStoredChunks(source, meter) {
+async function* toStoredChunks(source, meter, isAbortFailure) {
   if (typeof source?.[Symbol.asyncIterator] !== "function") {
     throw new TypeError(
       "generate must return a stream of UI message chunks, such as streamText(...).toUIMessageStream()",
@@ -80,10 +90,12 @@ async function* toStoredChunks(source, meter) {
   }
   /** @type {Chunk} */
   let terminal = { type: "finish" };
+  let isInterrupted = false;
   for await (const chunk of source) {
     // The SDK can continue after an error, where pages stop. The source still runs to its end, for its callbacks.
     if (terminal.type !== "finish") continue;
     meter.add(chunk, await measure(chunk));
+    if (chunk.type === "abort") isInterrupted = isAbortFailure();
     const { messageMetadata, ...rest } = chunk;
     if (TERMINAL_STATUSES.has(chunk.type)) terminal = rest;
     // The stream already has a start chunk, with the ID of the stored message.
@@ -93,6 +105,7 @@ async function* toStoredChunks(source, meter) {
       yield { type: "message-metadata", messageMetadata: allowed };
     }
   }
+  if (isInterrupted) throw new Error(SHUTDOWN_MESSAGE);
   yield { type: END, terminal };
 }
 

@@ -29,8 +29,8 @@ const TERMINATING_POLL_TIMEOUT_MS = 1000;
 /** The reason for aborting a poll. Creating one for each poll would be expensive. */
 const POLL_ENDED = new Error("the poll has ended");
 const DRAIN_TIMEOUT_MS = 20_000;
-/** How long a shutdown waits for the answers that it has stopped. */
-const STOP_TIMEOUT_MS = 5000;
+/** How long a shutdown waits for the answers that it has interrupted. */
+const INTERRUPT_TIMEOUT_MS = 5000;
 
 /**
  * The ID of the signed-in user, who is then their own tenant, or the IDs of both a tenant and a user. A tenant owns
@@ -70,7 +70,7 @@ const STOP_TIMEOUT_MS = 5000;
  *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
  *   default, which is the first user message. It throws if the chat does not exist.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
- *   and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
+ *   and fails those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
  *   polls and messages get status 503.
  */
 
@@ -99,7 +99,7 @@ export class ChatBackend {
   #listings;
   #chatPollTimeoutMs;
   #isClosing = false;
-  /** @type {Map<Promise<unknown>, (() => Promise<unknown>) | undefined>} The work in flight, and how to stop it. */
+  /** @type {Map<Promise<unknown>, AbortController | undefined>} The work in flight, and how to end it. */
   #tasks = new Map();
   /** @type {Set<AbortController>} */
   #polls = new Set();
@@ -178,10 +178,10 @@ export class ChatBackend {
   /**
    * Keep the process alive for work that continues after a response, and report its error.
    * @param {Promise<unknown>} work
-   * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
+   * @param {AbortController} [shutdown] Aborted if a shutdown cannot wait for the work any longer.
    */
-  runInBackground(work, stop) {
-    this.#keepAlive(this.track(work, stop));
+  runInBackground(work, shutdown) {
+    this.#keepAlive(this.track(work, shutdown));
   }
 
   /** @param {Promise<unknown>} work A serverless host waits for it, but `close` does not. */
@@ -192,12 +192,18 @@ export class ChatBackend {
   /**
    * Make a shutdown wait for work, and report its error. Unlike `waitUntil`, this also works outside a request.
    * @param {Promise<unknown>} work
-   * @param {() => Promise<unknown>} [stop]
+   * @param {AbortController} [shutdown]
    */
-  track(work, stop) {
+  track(work, shutdown) {
     const task = work.catch(this.onError).finally(() => this.#tasks.delete(task));
-    this.#tasks.set(task, stop);
+    this.#tasks.set(task, shutdown);
     return task;
+  }
+
+  /** Return a function that tells whether a shutdown has begun, either with `close` or with SIGTERM. */
+  watchShutdown() {
+    const termination = watchTermination();
+    return () => this.#isClosing || termination.hasBegun;
   }
 
   /** Throw a `RequestError` if a shutdown has begun. */
@@ -358,11 +364,8 @@ export class ChatBackend {
     this.#endPolls();
     this.#watcher.close();
     await this.#waitForTasks(timeoutMs);
-    // A fenced writer can end before its stop has been stored.
-    for (const stop of this.#tasks.values()) {
-      if (stop) this.track(stop());
-    }
-    await this.#waitForTasks(STOP_TIMEOUT_MS);
+    for (const shutdown of this.#tasks.values()) shutdown?.abort();
+    await this.#waitForTasks(INTERRUPT_TIMEOUT_MS);
   }
 
   /** @param {number} timeoutMs */

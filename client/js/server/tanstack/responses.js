@@ -1,6 +1,6 @@
 // The writing of one response to a chat's stream.
 import { sleep } from "../../connection/abort.js";
-import { AnswerWriter, hasEnded } from "../answer-writer.js";
+import { AnswerWriter, hasEnded, SHUTDOWN_MESSAGE } from "../answer-writer.js";
 import { ignoreMissing } from "../chats/errors.js";
 import { childPath } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
@@ -101,13 +101,15 @@ export class ResponseWriter {
 
   /**
    * Store the model's events, and list the chat as generating meanwhile.
+   * @param {AbortSignal} shutdownSignal Fails the response.
    * @param {Generate} generate
    */
-  async write(generate) {
+  async write(shutdownSignal, generate) {
     const producer = producerHeaders(this.#responseId);
     const writer = new AnswerWriter(this.#backend.store.cluster, this.#chat.path, {
       appendHeaders: async () => producer,
       lease: this.lease,
+      shutdownSignal,
       endHeaders: { "Stream-Lease": "release" },
       firstSequence: 1,
       ticksPerAppend: this.#chat.meter?.ticksPerAppend,
@@ -136,6 +138,7 @@ export class ResponseWriter {
    */
   async *#encode(generate, signal) {
     const encoder = this.#encoder;
+    const isShuttingDown = this.#backend.watchShutdown();
     yield { events: encoder.start() };
     try {
       for await (const event of await generate(signal)) {
@@ -144,7 +147,10 @@ export class ResponseWriter {
         this.hasDiscardableEvents ||= events.some(isDiscardable);
         if (events.length > 0) yield { events };
       }
-      yield { type: "end", events: encoder.finish() };
+      const events = encoder.finish();
+      const isAborted = events.some(({ outcome }) => outcome?.type === "cancelled");
+      if (isAborted && isShuttingDown() && !signal.aborted) throw new Error(SHUTDOWN_MESSAGE);
+      yield { type: "end", events };
     } catch (error) {
       if (signal.aborted) throw error;
       this.#backend.onError(error);

@@ -598,11 +598,11 @@ async def test_cancelled_completion_does_not_stop_answer(
         assert await chat.texts() == ["a", "A"]
 
 
-async def test_shutdown_stops_response(server: Server) -> None:
+async def test_shutdown_fails_response(server: Server) -> None:
     async with open_chat(server) as other:
         async with open_chat(server, other.tenant) as chat:
             await chat.send([user("a")])
-        assert await other.newest("responseStatus") == "stopped"
+        assert await other.newest("responseStatus") == "failed"
 
 
 async def test_lease_ends_response_of_dead_writer(server: Server) -> None:

@@ -229,7 +229,7 @@ async def test_interrupted_response_leaves_nothing_open(server: Server, cause: s
             if cause != "shutdown":
                 await source.ended.wait()
                 await read_until(chat.stream.consume(offset).iter_json(), "CUSTOM")
-        assert_ends_open_items(await chat.events(offset), "RUN_ERROR" if cause == "error" else "RUN_FINISHED")
+        assert_ends_open_items(await chat.events(offset), "RUN_FINISHED" if cause == "stop" else "RUN_ERROR")
 
 
 async def test_lease_ends_run_of_dead_writer_and_next_message_answers_its_call(server: Server) -> None:
