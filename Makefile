@@ -186,6 +186,9 @@ nightly-ai-frontends: node ## The AI SDK and TanStack AI in Node.js, with genera
 nightly-ai-typescript: node ## The same sequences of user actions against the TypeScript chat backends
 	$(NIGHTLY)
 
+nightly-long-runs: node ## The guide "Long-running agents" while backends are stopped, killed or paused
+	$(NIGHTLY) -n 2
+
 nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing; time limits of task queues
 	@$(REQUIRE) chromium=chromium redis-server=redis-server
 	$(NIGHTLY)
