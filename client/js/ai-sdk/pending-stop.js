@@ -1,4 +1,7 @@
 // The user's Stop, from the click until the backend has received it.
+//
+// A Stop can arrive after its response has failed, and the backend's `completeAnswer` may then continue the answer. Such
+// a Stop is deferred: it applies to each later response of that answer, until any page requests a response.
 import { isStreaming, metadataOf } from "./conversation.js";
 
 /** @import { UIMessage } from "ai" */
@@ -9,6 +12,8 @@ export class PendingStop {
   #requestedIds = new Set();
   /** @type {Set<string>} */
   #stoppedIds = new Set();
+  /** @type {{answerId: string, requestedResponseId?: string} | undefined} */
+  #deferred;
   /** The ID of the last response for which the backend has received a stop. */
   deliveredId = "";
 
@@ -20,6 +25,7 @@ export class PendingStop {
   recordRequest(answerId) {
     this.#requestedIds.add(answerId);
     this.#stoppedIds.delete(answerId);
+    if (this.#deferred?.answerId === answerId) this.#deferred = undefined;
   }
 
   /** @param {UIMessage | undefined} answer The newest answer that the page knows of. */
@@ -41,6 +47,22 @@ export class PendingStop {
     if (!answer || !this.#stoppedIds.has(answer.id)) return undefined;
     const { responseId } = metadataOf(answer);
     return responseId === this.deliveredId ? undefined : responseId;
+  }
+
+  /**
+   * Decide after a load whether the Stop is pending, deferred or complete.
+   * @param {UIMessage | undefined} answer The last stored message, if it is an answer.
+   * @param {string} [requestedResponseId] The ID of the newest response that any page has requested.
+   */
+  recordLoad(answer, requestedResponseId) {
+    const deferred = this.#deferred;
+    this.#deferred = undefined;
+    if (deferred && deferred.requestedResponseId === requestedResponseId) this.#stoppedIds.add(deferred.answerId);
+    if (this.findResponseId(answer)) return;
+    if (answer && this.#stoppedIds.has(answer.id) && metadataOf(answer).responseStatus === "failed") {
+      this.#deferred = { answerId: answer.id, requestedResponseId };
+    }
+    this.clear();
   }
 
   clear() {

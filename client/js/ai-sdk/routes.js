@@ -15,7 +15,7 @@ const RESPONSE_TIMEOUT_MS = 60_000;
 /**
  * The response of the history route. docs/reference/ai-sdk.md explains the fields.
  * @typedef {{keep: number, messages: UIMessage[], removedIds: string[], responseId: string, cursor: string,
- *   isOwnResponse?: boolean, errorText?: string}} History
+ *   isOwnResponse?: boolean, requestedResponseId?: string, errorText?: string}} History
  */
 
 /**

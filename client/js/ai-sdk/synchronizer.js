@@ -13,7 +13,7 @@ import { Takeover } from "./takeover.js";
 /** @import { AbstractChat, ChatStatus, UIMessage } from "ai" */
 /** @import { ConnectionState } from "../ai-sdk.js" */
 /** @import { RequestValidity } from "./conversation.js" */
-/** @import { ChatRoutes, SendOptions } from "./routes.js" */
+/** @import { ChatRoutes, History, SendOptions } from "./routes.js" */
 
 const RETRY_DELAY_MS = 1000;
 /** A request fails after this many failed loads and conflicts. */
@@ -316,11 +316,14 @@ export class Synchronizer {
     const history = await this.#routes.load(conversation.cursor, signal);
     throwIfAborted(signal);
     const wasCurrent = history.responseId === conversation.responseId;
+    const wasOwn = conversation.isLoaded && conversation.isOwnResponse;
     const request = this.#request;
     const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
-    if (!request) this.#finishLoad(history.errorText);
+    // Another member has taken over deliberately, and the user's Stop was not meant for that response.
+    if (!request && wasOwn && conversation.foreignAnswer) this.#stop.clear();
+    if (!request) this.#finishLoad(history);
     else if (request.conflict && wasCurrent) this.#failWithResponse(request, request.conflict);
     else this.#revalidate(request, validity);
     this.#connection.report("connected");
@@ -342,14 +345,14 @@ export class Synchronizer {
 
   /**
    * Show the status of the stored chat, and choose the next state.
-   * @param {string} errorText
+   * @param {History} history
    */
-  #finishLoad(errorText = FAILED_ANSWER_TEXT) {
+  #finishLoad({ errorText = FAILED_ANSWER_TEXT, requestedResponseId }) {
     const chat = this.#chat;
     const { answer } = this.#conversation;
     const { responseId = "", responseStatus } = metadataOf(answer);
-    if (this.#stop.findResponseId(answer)) return;
-    this.#stop.clear();
+    this.#stop.recordLoad(answer, requestedResponseId);
+    if (this.#stop.isPending) return;
     // A resume would clear a failure, or add an answer that the user has removed. The page then polls the answer.
     this.#backgroundState = isStreaming(answer) ? "delayed" : "watching";
     if (chat.error && chat.error === this.#failure?.error) return;

@@ -206,7 +206,12 @@ export function createChatHandler(options) {
     const context = { ...origin, messages: toUIMessages(prompt), tenant, chatId: chat.id, questionId };
     const responseMeter = new ResponseMeter();
     const shutdown = new AbortController();
-    const resources = { lease: /** @type {LeaseKeeper} */ (lease), meter, responseMeter, shutdownSignal: shutdown.signal };
+    const resources = {
+      lease: /** @type {LeaseKeeper} */ (lease),
+      meter,
+      responseMeter,
+      shutdownSignal: shutdown.signal,
+    };
     const writing = writeResponse(backend, path, resources, (signal) => generate({ ...context, signal }));
     meter?.startAnswer(writing);
     const finishing = writing.catch(backend.onError).then(() => finish(chat, user, answer, responseMeter));
@@ -314,9 +319,9 @@ export function createChatHandler(options) {
       // With an unfinished tool call, the page would add the replay to the message.
       return { ...message, parts: message.parts.filter((part) => !isPendingTool(part)) };
     });
-    const { lastAnswer } = transcript;
+    const { lastAnswer, requestedResponseId } = transcript;
     const isOwnResponse = !lastAnswer || transcript.belongsTo(lastAnswer, user);
-    return respond({ ...changes, messages, isOwnResponse, errorText: terminal?.errorText });
+    return respond({ ...changes, messages, isOwnResponse, requestedResponseId, errorText: terminal?.errorText });
   }
 
   /**

@@ -41,8 +41,10 @@ async function* play(kind, ending, question, signal, id = crypto.randomUUID()) {
   yield { type: "finish", finishReason: { unified: kind === "text" ? "stop" : "tool-calls" }, usage: USAGE };
 }
 
-async function generate({ messages, signal, request, user }) {
-  promptListeners.get(request)({ messages, user });
+async function generate({ messages: received, signal, request, user }) {
+  // The script depends only on the stored messages, and not on the backend's instruction to continue.
+  const messages = received.filter(({ id }) => !id.endsWith("-continue"));
+  promptListeners.get(request)?.({ messages: received, user });
   const question = questionOf(messages) || "text ends 0"; // A page can remove the question while a tool runs.
   const [kind, ending, number] = question.split(" ");
   // In half of the tool calls, the ending applies to what follows the call.
@@ -59,7 +61,8 @@ async function generate({ messages, signal, request, user }) {
       if (repeatedTool) {
         return { stream: ReadableStream.from(play(repeatedTool, "ends", question, abortSignal, calls[0]?.toolCallId)) };
       }
-      const stepEnding = isFirstStep && isEndingLate ? "ends" : ending;
+      let stepEnding = isFirstStep && isEndingLate ? "ends" : ending;
+      if (ending === "fails_once") stepEnding = isFirstStep ? "errs" : "hangs";
       const parts = play(isFirstStep ? kind : "text", stepEnding, question, abortSignal);
       isFirstStep = false;
       return { stream: ReadableStream.from(parts) };
@@ -70,7 +73,7 @@ async function generate({ messages, signal, request, user }) {
     approved_tool: tool({ inputSchema, needsApproval: true, execute: ({ city }) => city }),
     server_tool: tool({ inputSchema, execute: ({ city }) => applyEnding(ending, signal).then(() => city) }),
   };
-  const prompt = await convertToModelMessages(messages, { tools });
+  const prompt = await convertToModelMessages(received, { tools });
   const options = { model, tools, messages: prompt, stopWhen: stepCountIs(2), abortSignal: signal, onError() {} };
   return streamText(options).toUIMessageStream({ onError: (error) => String(error) });
 }
@@ -130,6 +133,10 @@ export async function serve(request) {
     return new Response(await mint(signingKey, { read: tenantPrefix(searchParams.get("chat_id")), ttlSeconds }));
   }
   if (request.method === "POST" && !id) return send(transport, request);
+  if (action === "complete") {
+    const options = { tenant: id, user: `ann.${id}` };
+    return Response.json((await chats.completeAnswer(id, searchParams.get("question_id"), options)).status);
+  }
   if (action === "removed") return Response.json(await chats.removedMessages(id, { tenant: id }));
   if (action !== "messages") return handlers[transport](request);
   if (request.method === "GET") return Response.json(await chats.messages(id, { tenant: id }));

@@ -64,12 +64,16 @@ def call_ids_of(message: Any) -> list[str]:
 
 def plan(messages: list[Any]) -> tuple[str, str, list[str]]:
     """Return the kind, the ending and the text deltas of the next response."""
+    # The script depends only on the stored messages, and not on the backend's instruction to continue.
+    messages = [message for message in messages if not message["id"].endswith("-continue")]
     question = question_of(messages) or "text ends 0"  # A page can remove the question while a tool runs.
     kind, ending, number = question.split()
     call_count = len(call_ids_of(messages[-1]))
     if kind == "repeated_tool" and call_count < len(REPEATED_TOOLS):
         return REPEATED_TOOLS[call_count], "dies" if ending == "dies" else "ends", []
     is_continuation = messages[-1]["role"] == "assistant"
+    if ending == "fails_once":
+        ending = "hangs" if is_continuation else "fails"
     if kind.endswith("_tool") and not is_continuation and int(number) % 2 and ending != "dies":
         ending = "ends"  # The ending applies to the continuation.
     return "text" if is_continuation else kind, ending, ["Answer to ", question]
@@ -156,6 +160,14 @@ async def main(target: str, read_url: str, key: str, lease_s: str) -> None:
     @app.get("/api/chat/{chat_id}/removed")
     async def removed(chat_id: str) -> Response:
         return Response(json.dumps(await chats.removed_messages(chat_id, tenant=chat_id)))
+
+    @app.post("/api/chat/{chat_id}/complete")
+    async def complete(chat_id: str, question_id: str) -> str:
+        def generate(context: GenerateContext) -> AsyncIterator[Any]:
+            return generate_scripted(context.messages)
+
+        completion = await chats.complete_answer(chat_id, question_id, generate, tenant=chat_id, user=f"ann.{chat_id}")
+        return completion.status
 
     @app.put("/api/chat/{chat_id}/messages")
     async def replace(chat_id: str, request: Request) -> None:

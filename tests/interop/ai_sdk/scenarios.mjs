@@ -5,6 +5,7 @@ import { NETWORK_ERROR } from "./network.mjs";
 import { assertFreshLoadShows, Page, TOOL_OUTPUT } from "./page.mjs";
 import {
   assertStored,
+  completeAnswer,
   config,
   importTexts,
   newChatId,
@@ -755,6 +756,75 @@ scenario("a question waits for another member's answer", VERSIONS, async (tabs) 
   await ann.chat.stop();
   for (const page of [ann, bob]) await page.waitForTexts(["text hangs 0", "Answer to ", ...turns(1)]);
   assert.deepEqual(bob.errors, []);
+});
+
+// Recovery
+
+/** Return a page that shows its answer as running, although the response has failed. */
+async function missFailure(tabs) {
+  const page = tabs.synced();
+  page.network.interceptOnce("send", async (forward) => {
+    const response = await forward();
+    const events = (await response.text()).split(/(?<=\n\n)/);
+    const count = events.findIndex((event) => event.includes("text-delta")) + 1;
+    const start = (body) => body.enqueue(Buffer.from(events.slice(0, count).join("")));
+    return new Response(new ReadableStream({ start }), response);
+  });
+  page.send("text fails_once 0");
+  await page.waitForFirstWords();
+  return page;
+}
+
+scenario("a late Stop ends the attempt that is running", VERSIONS, async (tabs) => {
+  const page = await missFailure(tabs);
+  const completing = completeAnswer(tabs.id, page.chat.messages[0].id);
+  await tabs.waitForStatus("streaming");
+  await page.chat.stop();
+  assert.equal(await completing, "stopped");
+});
+
+scenario("a late Stop ends the attempt that starts after it", VERSIONS, async (tabs) => {
+  const page = await missFailure(tabs);
+  await page.chat.stop();
+  await eventually(() => assert.ok(page.chat.error && page.isWatching));
+  assert.equal(await completeAnswer(tabs.id, page.chat.messages[0].id), "stopped");
+  await eventually(() => assert.deepEqual([statusOf(page.chat.messages), page.chat.status], ["stopped", "ready"]));
+});
+
+async function assertFollowsContinuation(page) {
+  await eventually(() => assert.deepEqual([page.texts[1], page.chat.status], ["Answer to Answer to ", "streaming"]));
+  assert.equal(page.network.count("stop"), 1);
+}
+
+for (const [name, user] of [["the same page"], ["another tab", "ann"], ["another member", "bob"]]) {
+  scenario(`a late Stop does not end a Continue by ${name}`, LATEST, async (tabs) => {
+    const page = await missFailure(tabs);
+    await page.chat.stop();
+    await eventually(() => assert.ok(page.chat.error && page.isWatching));
+    const sender = user ? await tabs.synced({ user }).waitUntilWatching() : page;
+    sender.chat.sendMessage();
+    await assertFollowsContinuation(page);
+  });
+}
+
+scenario("a late Stop does not end another member's Continue that overtakes it", LATEST, async (tabs) => {
+  const page = await missFailure(tabs);
+  const stopping = page.network.holdRequests("stop");
+  await page.chat.stop();
+  const bob = await tabs.synced({ user: "bob" }).waitUntilWatching();
+  bob.chat.sendMessage();
+  await tabs.waitForStatus("streaming");
+  stopping.release();
+  await assertFollowsContinuation(page);
+});
+
+scenario("Continue sends a question again whose request has failed", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  await page.send(question(0));
+  page.network.loseNext("request");
+  await page.send(question(1));
+  await page.chat.sendMessage();
+  await page.waitForTexts(turns(0, 1));
 });
 
 // Scenarios that run alone

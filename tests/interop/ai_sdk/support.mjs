@@ -42,6 +42,11 @@ export async function assertStored(id, texts) {
   assert.deepEqual((await storedMessages(id)).map(textOf), texts);
 }
 
+/** Answer Ann's question as a worker would, and return the status of the result. */
+export async function completeAnswer(id, questionId) {
+  return (await callBackend(`/api/chat/${id}/complete?question_id=${questionId}`, { method: "POST" })).json();
+}
+
 export async function stopResponse(id, message) {
   const url = `/api/chat/${id}/stop?response_id=${message.metadata.responseId}`;
   assert.equal((await callBackend(url, { method: "POST" })).status, 204);

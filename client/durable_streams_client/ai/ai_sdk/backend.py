@@ -539,5 +539,6 @@ def _encode_history(log: ChatLog, after: str, user: str) -> bytes:
         messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_pending_tool(part)]
     answer = log.transcript.last_answer
     changes["isOwnResponse"] = answer is None or log.transcript.belongs_to(answer, user)
+    changes["requestedResponseId"] = log.transcript.requested_response_id
     fields = encode_chunk(changes | pick(log.terminal or {}, "errorText"))
     return b'{"messages":%b,%b' % (encode_chunks(messages), fields.removeprefix(b"{"))

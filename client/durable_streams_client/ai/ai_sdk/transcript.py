@@ -68,6 +68,8 @@ class Transcript:
         self._users: dict[str, str] = {}
         """The user who owns each message, by ID."""
         self._attempt_counts: Counter[str] = Counter()
+        self.requested_response_id = ""
+        """The ID of the newest response that a page has requested, or an empty string."""
         self._ids_with_successor: set[str] = set()
         self._changes: list[_Change] = []
         self._stored: list[Chunk] = []
@@ -235,6 +237,8 @@ class Transcript:
             self._users[self._ids[-1]] = record["user"]
         if record.get("isAttempt"):
             self._attempt_counts[self._ids[-1]] += 1
+        elif not record["isUpdate"]:
+            self.requested_response_id = record["responseId"]
         last_kept_index = max(record["keep"] - 1, 0)
         self._ids_with_successor.update(self._ids[last_kept_index:-1])
         self.retained_ids = record["retained"]

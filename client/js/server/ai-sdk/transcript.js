@@ -70,6 +70,8 @@ export class Transcript {
   result;
   /** @type {string[]} */
   responseIds = [];
+  /** The ID of the newest response that a page has requested, or an empty string. */
+  requestedResponseId = "";
   /** @type {string[]} */
   retainedIds = [];
   /** @type {Map<string, Chunk>} The terminal chunk of each compacted response, by ID. */
@@ -264,6 +266,7 @@ export class Transcript {
     const last = this.#conversation.at(-1);
     if (last && record.user !== undefined) this.#users.set(last.id, record.user);
     if (last && record.isAttempt) this.#attemptCounts.set(last.id, this.countAttempts(last) + 1);
+    if (!record.isUpdate && !record.isAttempt) this.requestedResponseId = record.responseId;
     const lastKeptIndex = Math.max(record.keep - 1, 0);
     for (const { id } of this.#conversation.slice(lastKeptIndex, -1)) this.#idsWithSuccessor.add(id);
     this.extendedMessage = record.isUpdate ? undefined : last;
