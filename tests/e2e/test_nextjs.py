@@ -23,7 +23,7 @@ from tests.interop.failover.deployment import running_deployment
 from tests.interop.failover.test_node_tutorial import kill_during_write
 from tests.support import nginx, npm
 from tests.support.cluster_process import free_base_port
-from tests.support.server_process import LOOPBACK, Process, free_ports, wait_until
+from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Process, free_ports, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
 
@@ -351,6 +351,11 @@ async def test_shows_an_error_after_an_instance_is_killed(application: Applicati
         application.first.process.kill()
         await call.wait_until_shown(tab, error="The answer was interrupted.")
         await tab.wait_until(f"!{IS_GENERATING}")
+        await click(tab, "Continue")
+        continuation = await asyncio.wait_for(model.get(), READY_TIMEOUT_S)
+        assert continuation.messages[-2]["content"] == call.text
+        await continuation.continue_in(tab)
+        continuation.finish()
         await ask(tab, model)
 
 

@@ -125,6 +125,14 @@ async def test_two_tabs_share_one_chat(application: Application, tmp_path: Path)
             await tab.wait_until(f"{ALERT} && {ALERT} !== 'Reconnecting...'")
         await wait_for_messages(tabs, messages)
 
+        await click(tabs[0], "Continue")
+        call = await asyncio.wait_for(calls.get(), READY_TIMEOUT_S)
+        assert [message["role"] for message in call.messages[-2:]] == ["assistant", "user"]
+        call.send_tokens()
+        call.finish()
+        messages[-1] += call.text
+        await wait_for_messages(tabs, messages)
+
 
 async def test_sidebar_follows_chats_of_other_tab(application: Application, tmp_path: Path) -> None:
     async with running_model(application.model_port, ".assistant") as calls, running_browser(tmp_path) as browser:

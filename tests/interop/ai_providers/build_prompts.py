@@ -1,8 +1,9 @@
-"""A filter that reads interrupted answers, and writes the Python backend's next prompt for each."""
+"""A filter that reads interrupted answers, and writes the Python backend's next prompts for each."""
 
 import json
 import sys
 
+from durable_streams_client.ai import chat_completions_prompt
 from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder, end_chunks
 from durable_streams_client.ai.ai_sdk.requests import model_messages
 
@@ -14,7 +15,14 @@ def main() -> None:
     for case in inputs["cases"]:
         builder = UIMessageBuilder(answer)
         builder.feed([*case["chunks"], *end_chunks(case["terminal"])], is_last=True)
-        prompts.append(model_messages([question, builder.message, next_question]))
+        continuation = model_messages([question, builder.message])
+        prompts.append(
+            {
+                "nextQuestion": model_messages([question, builder.message, next_question]),
+                "continuation": continuation,
+                "chatCompletions": chat_completions_prompt(continuation),
+            }
+        )
     json.dump(prompts, sys.stdout)
 
 

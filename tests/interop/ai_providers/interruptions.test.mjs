@@ -80,10 +80,10 @@ async function generateCases(script) {
   return [...new Map(cases.map((item) => [JSON.stringify([item.chunks, item.terminal]), item])).values()];
 }
 
-async function promptOfHandler({ chunks, terminal }) {
+async function buildAnswer({ chunks, terminal }) {
   const builder = new MessageBuilder(EMPTY_ANSWER);
   await builder.feed([...chunks, ...endChunks(terminal)], true);
-  return toPrompt(conversationWith(await builder.build()));
+  return builder.build();
 }
 
 async function promptOfProtectedAnswer({ chunks, terminal }) {
@@ -106,6 +106,7 @@ function checkRequest(script, chunks, request, label) {
   const calls = script.listCalls(request);
   assert.deepEqual(script.listResults(request), calls, `${label}: each call needs one result`);
   check(!text.includes('"text":""'), "no text may be empty");
+  check(script.endsWithInput(request), "a user's message or a tool's result must come last");
   check(!text.includes("loading"), "a preliminary result is not a result");
   const steps = [];
   for (const chunk of chunks) {
@@ -138,12 +139,19 @@ for (const [scriptName, script] of Object.entries(SCRIPTS)) {
     /** Many cases have the same prompt, which is sent only once. */
     const sent = new Map();
     for (const [index, interruption] of cases.entries()) {
+      const answer = await buildAnswer(interruption);
+      const { nextQuestion, continuation, chatCompletions } = pythonPrompts[index];
       const prompts = {
-        createChatHandler: await promptOfHandler(interruption),
-        AiSdkChats: pythonPrompts[index],
+        createChatHandler: toPrompt(conversationWith(answer)),
+        AiSdkChats: nextQuestion,
         protectAnswer: await promptOfProtectedAnswer(interruption),
       };
       assert.deepEqual(prompts.AiSdkChats, prompts.createChatHandler);
+      if (interruption.terminal.type !== "finish") {
+        prompts.continuation = toPrompt([question("first"), answer]);
+        assert.deepEqual(continuation, prompts.continuation);
+        assert.match(chatCompletions.at(-1).role, /^(user|tool)$/, `chat_completions_prompt, ${interruption.name}`);
+      }
       for (const [backend, prompt] of Object.entries(prompts)) {
         const label = `${backend}, ${interruption.name}`;
         const key = JSON.stringify(await convertToModelMessages(prompt));

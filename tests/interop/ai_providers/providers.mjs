@@ -83,6 +83,7 @@ const OPENAI = {
     sequence_number: 0,
     error: { type: "server_error", code: "server_error", message: "Failed" },
   },
+  endsWithInput: ({ input }) => input.at(-1).role === "user" || input.at(-1).type === "function_call_output",
   listCalls: ({ input }) => input.filter(({ type }) => type === "function_call").map((item) => item.call_id),
   listResults: ({ input }) => input.filter(({ type }) => type === "function_call_output").map((item) => item.call_id),
 };
@@ -94,6 +95,7 @@ const ANTHROPIC = {
   createModel: (fetch) => createAnthropic({ apiKey: "none", fetch })("claude-sonnet-4-5"),
   hostedTools: { web_search: anthropic.tools.webSearch_20250305({}) },
   errorEvent: { type: "error", error: { type: "overloaded_error", message: "Failed" } },
+  endsWithInput: ({ messages }) => messages.at(-1).role === "user",
   listCalls: (request) => blocksOf(request, "tool_use").map((block) => block.id),
   listResults: (request) => blocksOf(request, "tool_result").map((block) => block.tool_use_id),
 };

@@ -32,6 +32,7 @@ export default function ChatPage() {
             </Message>
           ))}
           {error && <p role="alert">{error.message}</p>}
+          {error && messages.length > 0 && <Button label="Continue" onClick={() => sendMessage()} />}
           {messages.length > 0 && !isBusy && <Button label="Regenerate" onClick={() => regenerate()} />}
         </section>
       </div>
