@@ -96,7 +96,7 @@ function createSubclassInstance(Chat, options) {
       this.#synchronizer = new Synchronizer(this, routes, {
         showError,
         onRetry,
-        isStepComplete: async () => Boolean(await sendAutomaticallyWhen?.({ messages: this.messages })),
+        isStepComplete: async (messages) => Boolean(await sendAutomaticallyWhen?.({ messages })),
         runTool: async (toolCall) => onToolCall?.({ toolCall }),
       });
 
@@ -115,6 +115,7 @@ function createSubclassInstance(Chat, options) {
       this.sendMessage = (message, request) => {
         if (message?.messageId) return rewrite(() => sendMessage(message, request));
         if (message) return sendMessage(message, request);
+        this.#synchronizer.prepareManualContinuation();
         // The base class would continue an earlier answer whose approval has failed, instead of the last message.
         if (this.lastMessage?.role === "user") return this.regenerate(request);
         const continuation = { ...request, messageId: this.lastMessage?.id };

@@ -151,6 +151,14 @@ export class Conversation {
   }
 
   /**
+   * Return the stored messages, followed by the page's unsent questions.
+   * @param {UIMessage[]} page
+   */
+  revertChanges(page) {
+    return [...this.#base, ...this.findUnsentQuestions(page)];
+  }
+
+  /**
    * Return the user messages at the end of the page that have never been stored.
    * @param {UIMessage[]} page
    */

@@ -24,8 +24,8 @@ const TEMPORARY_STATUS_CODES = [401, 408, 429];
 const CONFLICT_STATUS_CODE = 409;
 /** Another member's response is in flight. */
 const BUSY_STATUS_CODE = 423;
-const UNSENT_TEXT =
-  "Another member's answer has not finished. Your message was not sent. Send it again to interrupt that answer.";
+const UNSENT_TEXT = "Your message was not sent, because another member's answer had not finished. Send it again.";
+const DELETED_TEXT = "The chat was deleted.";
 const CONFLICT_TEXT = "The chat was changed in another tab. Check the new messages and try again.";
 const FAILED_ANSWER_TEXT = "The answer was interrupted.";
 
@@ -64,7 +64,7 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @typedef {object} Callbacks
  * @property {(error: Error) => void} showError
  * @property {(error: Error) => void} onRetry
- * @property {() => Promise<boolean>} isStepComplete Evaluates `sendAutomaticallyWhen`.
+ * @property {(messages: UIMessage[]) => Promise<boolean>} isStepComplete Evaluates `sendAutomaticallyWhen`.
  * @property {(toolCall: ReturnType<Takeover["takeCalls"]>[number]) => Promise<void>} runTool Calls `onToolCall`.
  */
 
@@ -94,6 +94,10 @@ export class Synchronizer {
   #delivery;
   /** @type {Failure | undefined} */
   #failure;
+  /** @type {{questions: UIMessage[], failure?: Failure} | undefined} The unsent questions during a continuation. */
+  #hidden;
+  /** Whether the user has decided an approval since the last request for a new answer. */
+  #hasNewDecision = false;
   /** The ID of the last response whose end the page has reported since its last request. */
   #reportedId = "";
   /** The ID of an answer whose delivery has ended early, until the page has recovered it or sent a request. */
@@ -128,6 +132,18 @@ export class Synchronizer {
     return this.#chat.messages.map((message) => this.#conversation.restoreMetadata(message));
   }
 
+  /** The number of messages in a continuation, which omits the unsent questions after the last stored answer. */
+  get #continuationLength() {
+    const { messages } = this.#chat;
+    const { answer } = this.#conversation;
+    const length = messages.length - this.#conversation.findUnsentQuestions(messages).length;
+    return answer && messages[length - 1]?.id === answer.id ? length : messages.length;
+  }
+
+  get #continuedMessage() {
+    return this.#page.at(this.#continuationLength - 1);
+  }
+
   /**
    * Keep the chat up to date until the returned function is called.
    * @param {(state: ConnectionState) => void} [onChange]
@@ -143,21 +159,27 @@ export class Synchronizer {
 
   /** @param {string} approvalId An approval that the user is deciding in this page. */
   recordDecision(approvalId) {
-    this.#takeover.recordDecision(this.#page.at(-1), approvalId);
+    this.#takeover.recordDecision(this.#continuedMessage, approvalId);
+    this.#hasNewDecision = true;
+  }
+
+  /** Make `sendMessage()` without arguments send a decision that is newer than the unsent questions. */
+  prepareManualContinuation() {
+    if (this.#hasNewDecision && this.#takeover.hasDecided(this.#continuedMessage)) this.#hideQuestions();
   }
 
   /**
-   * Return whether to send the tool answers of the last message automatically. If the user has decided an approval of
+   * Return whether to send the tool answers of the last answer automatically. If the user has decided an approval of
    * another member's answer, start the client tools that its step still needs. Each result causes another call.
    */
   async prepareContinuation() {
     const { isStepComplete, runTool, showError } = this.#callbacks;
-    const isComplete = await isStepComplete();
-    const last = this.#page.at(-1);
+    const isComplete = await isStepComplete(this.#chat.messages.slice(0, this.#continuationLength));
+    const last = this.#continuedMessage;
     if (this.isReceiving || isStreaming(last)) return false;
-    if (this.isOwnResponse) return isComplete;
-    if (!this.#takeover.hasDecided(last)) return false;
-    if (isComplete) return true;
+    if (!this.isOwnResponse && !this.#takeover.hasDecided(last)) return false;
+    if (isComplete) return this.#hideQuestions();
+    if (this.isOwnResponse) return false;
     for (const call of this.#takeover.takeCalls(last)) {
       runTool(call).catch((error) => {
         this.#failure = { error };
@@ -168,12 +190,44 @@ export class Synchronizer {
   }
 
   /**
+   * Take the unsent questions off the page, because the AI SDK continues and resumes the last message.
+   * They return with the next question, or when a load finds nothing more to receive.
+   * @returns {boolean} False if they have to stay, because they are being sent.
+   */
+  #hideQuestions() {
+    const { messages } = this.#chat;
+    const questions = messages.slice(this.#continuationLength);
+    if (questions.length === 0) return true;
+    if (this.#request) return false;
+    this.#hidden ??= { questions: [], failure: this.#failure };
+    this.#hidden.questions.push(...questions);
+    this.#chat.messages = messages.slice(0, -questions.length);
+    this.#backgroundState = "loading";
+    this.#wake();
+    return true;
+  }
+
+  /** Put the hidden questions back. Their failure returns too, unless there is a newer one. */
+  #restoreQuestions() {
+    const { questions = [], failure } = this.#hidden ?? {};
+    this.#hidden = undefined;
+    const { messages } = this.#chat;
+    const shownIds = new Set(messages.map(({ id }) => id));
+    const missing = questions.filter(({ id }) => !shownIds.has(id) && !this.#conversation.hasStored(id));
+    if (missing.length === 0) return;
+    const newer = this.#conversation.findUnsentQuestions(messages);
+    this.#chat.messages = [...messages.slice(0, messages.length - newer.length), ...missing, ...newer];
+    this.#failure ??= failure;
+  }
+
+  /**
    * Accept a request of the `Chat`, and return the stream of its response. It replaces the earlier response, and an
    * earlier request that has not been sent, whose messages it contains.
    * @param {SendOptions} options
    */
   submit(options) {
     const chat = this.#chat;
+    if (this.#conversation.findUnsentQuestions(chat.messages).length > 0) this.#restoreQuestions();
     const refusedId = this.#failure?.refusedId;
     this.#failure = undefined;
     this.#reportedId = "";
@@ -183,6 +237,7 @@ export class Synchronizer {
 
     const last = chat.lastMessage;
     const isContinuation = last?.role === "assistant" && options.trigger === "submit-message";
+    if (!isContinuation) this.#hasNewDecision = false;
     const delivery = new Delivery(isContinuation ? last.id : chat.generateId(), this.#conversation);
     delivery.abortOn(options.abortSignal);
     this.#delivery?.cancel();
@@ -247,7 +302,8 @@ export class Synchronizer {
   #chooseState() {
     const request = this.#request;
     const isReceiving = this.isReceiving || isBusy(this.#chat.status);
-    if (!request && !isReceiving && !this.#stop.isPending && !this.#connection.isObserved) return "idle";
+    const needsUpdates = this.#connection.isObserved || (this.#hidden && !this.#connection.isReleased);
+    if (!request && !isReceiving && !this.#stop.isPending && !needsUpdates) return "idle";
     if (this.#backgroundState === "delayed") return "delayed";
     // A request stops only its user's own answer, so the Stop of another member's answer has to precede it.
     if (this.#stop.findResponseId(this.#conversation.foreignAnswer)) return "stopping";
@@ -317,6 +373,7 @@ export class Synchronizer {
     throwIfAborted(signal);
     const wasCurrent = history.responseId === conversation.responseId;
     const wasOwn = conversation.isLoaded && conversation.isOwnResponse;
+    const wasDeleted = !wasCurrent && history.responseId === "";
     const request = this.#request;
     const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
@@ -324,9 +381,22 @@ export class Synchronizer {
     // Another member has taken over deliberately, and the user's Stop was not meant for that response.
     if (!request && wasOwn && conversation.foreignAnswer) this.#stop.clear();
     if (!request) this.#finishLoad(history);
+    else if (request.wait && wasDeleted) this.#failRequest(request, new Error(DELETED_TEXT));
     else if (request.conflict && wasCurrent) this.#failWithResponse(request, request.conflict);
     else this.#revalidate(request, validity);
+    if (!request && this.#backgroundState !== "resuming") this.#reviewUnsent().catch(this.#callbacks.showError);
     this.#connection.report("connected");
+  }
+
+  /** Show the hidden questions with their error, or send a decision that a question's wait has held back. */
+  async #reviewUnsent() {
+    if (this.#hidden) {
+      this.#restoreQuestions();
+      const error = this.#failure?.error;
+      if (error && error !== this.#chat.error) this.#callbacks.showError(error);
+    } else if (this.#failure?.error.message === UNSENT_TEXT && this.#takeover.hasDecided(this.#continuedMessage)) {
+      if (await this.prepareContinuation()) await this.#chat.sendMessage();
+    }
   }
 
   /**
@@ -461,7 +531,7 @@ export class Synchronizer {
     if (!isChatBusy && statusCode !== CONFLICT_STATUS_CODE) {
       this.#failWithResponse(request, error);
     } else if (request.failureCount >= MAX_REQUEST_FAILURES) {
-      this.#failRequest(request, isChatBusy ? error : new Error(CONFLICT_TEXT));
+      this.#failWithResponse(request, isChatBusy ? error : new Error(CONFLICT_TEXT));
     } else if (isChatBusy && this.#conversation.onlyAddsQuestions(this.#page)) {
       request.wait = "active";
     } else {
@@ -476,9 +546,15 @@ export class Synchronizer {
    */
   #failWithResponse(request, error) {
     const statusCode = statusCodeOf(error);
-    const isClientError = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
-    const isEarlyQuestion = statusCode === BUSY_STATUS_CODE && !this.#conversation.hasStored(request.lastId ?? "");
-    this.#failRequest(request, error, { isRefused: isClientError && !isEarlyQuestion });
+    const conversation = this.#conversation;
+    if (statusCode === BUSY_STATUS_CODE && !conversation.hasStored(request.lastId ?? "")) {
+      // A removal must not stay with the question, because it would later apply to an answer that the user has not seen.
+      this.#chat.messages = conversation.revertChanges(this.#page);
+      this.#failRequest(request, isStreaming(conversation.foreignAnswer) ? new Error(UNSENT_TEXT) : error);
+      return;
+    }
+    const isRefused = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
+    this.#failRequest(request, error, { isRefused });
   }
 
   /** @param {PendingRequest} request */

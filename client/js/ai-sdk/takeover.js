@@ -16,7 +16,7 @@ export class Takeover {
 
   /**
    * Record a decision before the page applies it. Ignore it unless the last message waits for it.
-   * @param {UIMessage | undefined} last The last message of the page.
+   * @param {UIMessage | undefined} last The last message of the page, apart from unsent questions.
    * @param {string} approvalId
    */
   recordDecision(last, approvalId) {

@@ -599,6 +599,111 @@ for (const [name, status, parts] of [
   });
 }
 
+const UNSENT_TEXT = "Your message was not sent, because another member's answer had not finished. Send it again.";
+
+/** Return a page whose question has stayed unsent, because the answer waits for these calls. */
+async function openKeptQuestion(parts, options) {
+  const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
+  const page = await new MemberPage({ sendAutomaticallyWhen, ...options }).follow();
+  await page.ask();
+  await page.show("finished", parts);
+  return page.show("finished", parts);
+}
+
+function assertKeepsQuestion({ chat }, errorText = UNSENT_TEXT) {
+  assert.deepEqual([textsOf(chat.messages), chat.error?.message], [["one", "", "two"], errorText]);
+}
+
+/** Check that the page sends only a decision, and shows its unsent question after the response. */
+async function assertSendsDecision(page, approved) {
+  const { body, writer } = await page.beginAnswer("r2");
+  assert.deepEqual([body.answerId, body.messages.length, body.removedIds], ["a", 1, []]);
+  assert.equal(body.messages[0].parts[0].approval.approved, approved);
+  writer.write(toEvent({ type: "tool-output-available", toolCallId: "call", output: 1 }) + toEvent(FINISH_CHUNK));
+  await page.reload(turn("finished", [], "r2"), "r2");
+  assertKeepsQuestion(page);
+}
+
+for (const approved of [true, false]) {
+  test(`sends the decision ${approved} without the unsent question`, async () => {
+    const page = await openKeptQuestion([APPROVAL_PART]);
+    page.chat.addToolApprovalResponse({ id: "p", approved });
+    await assertSendsDecision(page, approved);
+  });
+}
+
+test("sends a decision on request without the unsent question", async () => {
+  const page = await openKeptQuestion([APPROVAL_PART], { sendAutomaticallyWhen: undefined });
+  await page.chat.addToolApprovalResponse({ id: "p", approved: true });
+  page.chat.sendMessage();
+  await assertSendsDecision(page, true);
+});
+
+test("shows the unsent question until the decided step is complete", async () => {
+  const onToolCall = mock.fn();
+  const page = await openKeptQuestion([APPROVAL_PART, CLIENT_PART], { onToolCall });
+  await page.chat.addToolApprovalResponse({ id: "p", approved: false });
+  assert.equal(onToolCall.mock.callCount(), 1);
+  assertKeepsQuestion(page);
+  page.chat.addToolOutput({ toolCallId: "other", output: 1 });
+  await assertSendsDecision(page, false);
+});
+
+test("sends a decision that the user has made during the wait", async () => {
+  const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
+  const page = await new MemberPage({ sendAutomaticallyWhen }).follow();
+  await page.ask();
+  await page.show("streaming", [APPROVAL_PART]);
+  await page.chat.addToolApprovalResponse({ id: "p", approved: false });
+  await advance(1000);
+  await page.show("finished", [APPROVAL_PART]);
+  await page.show("finished", [APPROVAL_PART]);
+  await assertSendsDecision(page, false);
+});
+
+test("keeps the unsent question if the decision fails, and repeats that only on request", async () => {
+  const page = await openKeptQuestion([APPROVAL_PART]);
+  page.chat.addToolApprovalResponse({ id: "p", approved: true });
+  await page.respond("/api/chat", new Response("unavailable", { status: 503 }));
+  await page.show("finished", [APPROVAL_PART]);
+  await page.notify("r1", "r1");
+  assertKeepsQuestion(page, "unavailable");
+  page.chat.sendMessage();
+  const { body } = await page.beginAnswer("r2");
+  assert.equal(body.answerId, "a");
+});
+
+test("a message during the continuation also sends the unsent question", async () => {
+  const page = await openKeptQuestion([APPROVAL_PART]);
+  page.chat.addToolApprovalResponse({ id: "p", approved: true });
+  await page.beginAnswer("r2");
+  page.chat.sendMessage({ text: "three" });
+  const { body } = await page.beginAnswer("r3");
+  assert.deepEqual(textsOf(body.messages), ["two", "three"]);
+});
+
+test("reverts a removal during another member's answer, and keeps its question", async () => {
+  const page = await new MemberPage().follow();
+  page.chat.messages = [];
+  page.chat.sendMessage({ text: "two" });
+  await page.refuse();
+  await page.show("streaming");
+  await page.show("finished");
+  assertKeepsQuestion(page);
+  page.chat.sendMessage({ text: "three" });
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([textsOf(body.messages), body.removedIds], [["two", "three"], []]);
+});
+
+test("a waiting question does not create a deleted chat again", async () => {
+  const page = await new MemberPage().follow();
+  await page.ask();
+  await page.reload([], "");
+  await page.reload([], "");
+  await page.notify("", "");
+  assert.deepEqual([textsOf(page.chat.messages), page.chat.error.message], [["two"], "The chat was deleted."]);
+});
+
 test("checks the answer again if a question that has waited meets a conflict", async () => {
   const page = await new MemberPage().follow();
   await page.ask();

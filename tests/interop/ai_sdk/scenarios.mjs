@@ -743,6 +743,22 @@ scenario("a member runs no tool of another member's answer, but can approve one"
   assert.deepEqual([bob.executedCalls, bob.errors, ann.errors], [[], [], []]);
 });
 
+for (const user of ["ann", "bob"]) {
+  scenario(`an unsent question does not hold back the approval of ${user}`, VERSIONS, async (tabs) => {
+    const page = await tabs.synced({ user }).waitUntilWatching();
+    await tabs.plain({ user: "ann" }).send("approved_tool ends 0");
+    await eventually(() => assert.ok(page.pendingApproval && page.isWatching));
+    const id = page.pendingApproval;
+    page.network.interceptOnce("send", respondWith(503));
+    await page.send(question(1));
+    await page.chat.addToolApprovalResponse({ id, approved: true });
+    await eventually(() => assert.deepEqual(page.texts, [...turn("approved_tool ends 0"), question(1)]));
+    assert.equal(page.chat.error.statusCode, 503);
+    await page.chat.regenerate();
+    await page.waitForTexts([...turn("approved_tool ends 0"), ...turns(1)]);
+  });
+}
+
 scenario("a question waits for another member's answer", VERSIONS, async (tabs) => {
   const ann = tabs.synced();
   const bob = tabs.synced({ user: "bob" });

@@ -72,7 +72,7 @@ const METADATA_CHANGES = {
 };
 const REFUSAL = "scripted refusal";
 const CONFLICT = /changed in another tab|removed or replaced/;
-const BUSY = /Another member's answer (is in progress|has not finished)/;
+const BUSY = /another member's answer (is in progress|had not finished)/i;
 const ANSWER_FAILURE = /scripted (failure|death)|The answer was interrupted/;
 const ACTION_COUNT = 8;
 const CONCURRENCY = 10;
