@@ -8,7 +8,8 @@ import { createChatHandler as createTanStackHandler } from "durable-streams-clus
 
 const [url, storedChatsDirectory] = process.argv.slice(2);
 const cluster = new Cluster({ url });
-const SIGNATURE_LENGTH = 32;
+/** The number of characters with which a share ID encodes its IV. */
+const IV_LENGTH = 22;
 const readFixture = (file) => JSON.parse(readFileSync(`${storedChatsDirectory}/${file}`));
 
 const FRONTENDS = {
@@ -186,6 +187,13 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       for (const user of ["", "bob", app.user]) assert.match(await app.readAll(shareId, user), /Published/);
     });
 
+    it("does not reveal the owner in a share ID", async () => {
+      const { app, shareId } = await createSharedChat();
+      for (let start = 0; start < 4; start++) {
+        assert.ok(!Buffer.from(shareId.slice(start), "base64url").includes(app.user));
+      }
+    });
+
     it("shares nothing unless the application has enabled it", async () => {
       const { app, shareId } = await createSharedChat();
       const disabled = new Application(frontend, { user: app.user, shareSecret: undefined });
@@ -201,9 +209,13 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       const forger = new Application(frontend, { user: app.user, shareSecret: "f".repeat(32) });
       const forgedIds = [
         await forger.share("c"),
-        shareId.slice(0, SIGNATURE_LENGTH) + otherId.slice(SIGNATURE_LENGTH),
-        shareId.slice(SIGNATURE_LENGTH),
+        shareId.slice(0, IV_LENGTH) + otherId.slice(IV_LENGTH),
+        shareId.slice(IV_LENGTH),
         `${shareId}=`,
+        `${shareId}==`,
+        `%20${shareId}`,
+        // Base64 decoders ignore the unused bits of the last character.
+        shareId.slice(0, -1) + String.fromCharCode(shareId.at(-1).charCodeAt(0) + 1),
         "c",
         "u".repeat(5000),
       ];

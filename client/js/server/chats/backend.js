@@ -47,7 +47,7 @@ const INTERRUPT_TIMEOUT_MS = 5000;
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
- * @property {string} [shareSecret] Enables sharing, and signs the share IDs. It is a random string of at least 32
+ * @property {string} [shareSecret] Enables sharing, and encrypts the share IDs. It is a random string of at least 32
  *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.

@@ -1,16 +1,16 @@
 // Share IDs, with which visitors read a chat without a login.
 //
-// A share ID is a signed `Share`, so a forged one costs the cluster nothing. Only the cluster knows whether a share was
-// revoked. The process therefore remembers the revoked IDs.
-import { decodeBase64Url, encodeBase64Url, encodeHex, encodeUtf8 } from "../encoding.js";
+// A share ID is a `Share` under authenticated encryption, so it hides the tenant, and a forged one costs the cluster
+// nothing. The HMAC of the plaintext is the synthetic IV for AES-CTR, which gives each share exactly one ID.
+// Only the cluster knows whether a share was revoked. The process therefore remembers the revoked IDs.
+import { decodeBase64Url, encodeBase64Url, encodeUtf8 } from "../encoding.js";
 import { RequestError } from "./errors.js";
 import { digest } from "./store.js";
 
 /** @import { ChatStore, Share } from "./store.js" */
 
 const MIN_SECRET_LENGTH = 32;
-/** The number of hexadecimal digits with which a share ID starts. */
-const SIGNATURE_LENGTH = 32;
+const IV_BYTES = 16;
 /** How long a revoked ID is remembered. */
 const REVOKED_TTL_MS = 60_000;
 const NOT_SHARED_TEXT = "This chat does not exist, or is no longer shared.";
@@ -20,6 +20,8 @@ export class ShareAuthority {
   #store;
   #secret;
   #prefix;
+  /** @type {ReturnType<typeof deriveKeys> | undefined} */
+  #keys;
   /** @type {Map<string, number>} The time at which each revoked ID is forgotten, earliest first. */
   #revokedIds = new Map();
   /** @type {Map<string, Promise<void>>} The lookups that new requests can join. */
@@ -45,8 +47,7 @@ export class ShareAuthority {
    * @param {Share} share
    */
   async encode({ chat, nonce, version }) {
-    const payload = encodeBase64Url(encodeUtf8(JSON.stringify([chat.tenant, chat.id, nonce, version])));
-    return (await this.#sign(payload)) + payload;
+    return this.#encrypt(encodeUtf8(JSON.stringify([chat.tenant, chat.id, nonce, version])));
   }
 
   /**
@@ -76,25 +77,46 @@ export class ShareAuthority {
    * @throws {RequestError} The ID is forged, or is known to be revoked.
    */
   async verify(shareId) {
-    const signature = shareId.slice(0, SIGNATURE_LENGTH);
-    const payload = shareId.slice(SIGNATURE_LENGTH);
-    const expected = await this.#sign(payload);
-    // Comparing the digests keeps the duration from revealing the signature.
-    if ((await digest(signature)) !== (await digest(expected))) throw new RequestError(NOT_SHARED_TEXT, 404);
+    const plaintext = await this.#decrypt(shareId);
+    if (!plaintext) throw new RequestError(NOT_SHARED_TEXT, 404);
     this.#evictExpiredIds();
     if (this.#revokedIds.has(shareId)) throw new RequestError(NOT_SHARED_TEXT, 404);
-    const [tenant, chatId, nonce, version] = JSON.parse(new TextDecoder().decode(decodeBase64Url(payload)));
+    const [tenant, chatId, nonce, version] = JSON.parse(new TextDecoder().decode(plaintext));
     return { chat: this.#store.open(tenant, chatId), nonce, version };
   }
 
-  /** @param {string} payload */
-  async #sign(payload) {
-    const algorithm = { name: "HMAC", hash: "SHA-256" };
-    const key = await crypto.subtle.importKey("raw", encodeUtf8(this.#secret), algorithm, false, ["sign"]);
-    // The label keeps the signature from being valid elsewhere, if the application has other uses for the secret.
-    const message = encodeUtf8(JSON.stringify(["durable-streams.share", this.#prefix, payload]));
-    const signature = await crypto.subtle.sign(algorithm, key, message);
-    return encodeHex(new Uint8Array(signature)).slice(0, SIGNATURE_LENGTH);
+  #getKeys() {
+    this.#keys ??= deriveKeys(this.#secret, this.#prefix);
+    return this.#keys;
+  }
+
+  /** @param {BufferSource} plaintext */
+  async #encrypt(plaintext) {
+    const { macKey, cipherKey } = await this.#getKeys();
+    const iv = new Uint8Array(await crypto.subtle.sign("HMAC", macKey, plaintext)).slice(0, IV_BYTES);
+    const ciphertext = new Uint8Array(await crypto.subtle.encrypt(counterMode(iv), cipherKey, plaintext));
+    return encodeBase64Url(Uint8Array.from([...iv, ...ciphertext]));
+  }
+
+  /**
+   * Return the plaintext of an ID, or undefined if the ID is forged.
+   * @param {string} shareId
+   */
+  async #decrypt(shareId) {
+    let bytes;
+    try {
+      bytes = decodeBase64Url(shareId);
+    } catch {
+      return undefined;
+    }
+    if (bytes.length <= IV_BYTES) return undefined;
+    const { cipherKey } = await this.#getKeys();
+    const iv = bytes.slice(0, IV_BYTES);
+    const plaintext = await crypto.subtle.decrypt(counterMode(iv), cipherKey, bytes.slice(IV_BYTES));
+    // This checks the HMAC and also the spelling. Another spelling would bypass the cache of revoked IDs.
+    const expected = await this.#encrypt(plaintext);
+    // Comparing the digests keeps the duration from revealing the expected ID.
+    return (await digest(shareId)) === (await digest(expected)) ? plaintext : undefined;
   }
 
   /**
@@ -127,4 +149,30 @@ export class ShareAuthority {
       this.#revokedIds.delete(shareId);
     }
   }
+}
+
+/**
+ * Derive one handler's independent keys for authentication and encryption.
+ * @param {string} secret
+ * @param {string} prefix
+ */
+async function deriveKeys(secret, prefix) {
+  const { subtle } = crypto;
+  const material = await subtle.importKey("raw", encodeUtf8(secret), "HKDF", false, ["deriveKey"]);
+  // The label keeps the keys from being valid elsewhere, if the application has other uses for the secret.
+  const salt = encodeUtf8(JSON.stringify(["durable-streams.share", prefix]));
+  /** @type {(algorithm: HmacImportParams | AesDerivedKeyParams, usages: KeyUsage[]) => Promise<CryptoKey>} */
+  const derive = (algorithm, usages) => {
+    const hkdf = { name: "HKDF", hash: "SHA-256", salt, info: encodeUtf8(algorithm.name) };
+    return subtle.deriveKey(hkdf, material, algorithm, false, usages);
+  };
+  return {
+    macKey: await derive({ name: "HMAC", hash: "SHA-256", length: 256 }, ["sign"]),
+    cipherKey: await derive({ name: "AES-CTR", length: 256 }, ["encrypt", "decrypt"]),
+  };
+}
+
+/** @param {BufferSource} iv */
+function counterMode(iv) {
+  return { name: "AES-CTR", counter: iv, length: 64 };
 }
