@@ -5,8 +5,8 @@ import hashlib
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,14 +14,25 @@ from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Request, Resp
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
-from durable_streams_client import Client, Stream, StreamNotFoundError, Tls, WorkItem, tenant_prefix, tokens
+from durable_streams_client import (
+    Client,
+    DurableStreamError,
+    RetryPolicy,
+    Stream,
+    StreamNotFoundError,
+    Tls,
+    WorkItem,
+    WriterLease,
+    tenant_prefix,
+    tokens,
+)
 from durable_streams_client.ai import AiSdkChats, GenerateContext, chat_completions_prompt, ui_message_chunks
 
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your identity provider.
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5.4-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
-PREFIXES = ["tenants/", "logins/", "deleted/", "wakes/"]
+PREFIXES = ["tenants/", "logins/", "deleted/", "answer-jobs/", "wakes/"]
 
 
 def connect() -> Client:
@@ -32,26 +43,52 @@ def connect() -> Client:
     )
 
 
-async def generate(context: GenerateContext) -> AsyncIterator[Any]:
-    if (await app.state.client.measure_prefix(f"deleted/{tenant_prefix(context.user)}")).streams:
-        # A request or a task was in flight during the deletion, and has stored a new chat.
-        await delete_account(context.user)
-        return
+async def purge_if_deleted(user: str) -> bool:
+    """Return whether the account was deleted. If so, remove what a request in flight has stored since then."""
+    is_deleted = bool((await app.state.client.measure_prefix(f"deleted/{tenant_prefix(user)}")).streams)
+    if is_deleted:
+        await delete_account(user)
+    return is_deleted
+
+
+async def call_model(context: GenerateContext) -> AsyncGenerator[Any, None]:
     model: AsyncOpenAI = app.state.model
     call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(context.messages), stream=True)
     async for chunk in ui_message_chunks(call):
         yield chunk
 
 
-async def run_task(work: WorkItem) -> None:
-    """Answer a queued task in a chat of its own. After a failure or a crash, the subscription delivers it again."""
-    for task_id, user, text in work.json():
-        await app.state.chats.send(task_id, text, generate, tenant=user, message_id=task_id)
+async def generate(context: GenerateContext) -> AsyncIterator[Any]:
+    """Answer a page, and leave a job that continues the answer if it fails. See docs/guides/long-running-agents.md."""
+    if await purge_if_deleted(context.user):
+        return
+    job = {"chatId": context.chat_id, "questionId": context.question_id, "user": context.user}
+    stream = app.state.client.stream(f"answer-jobs/{secrets.token_hex(16)}", content_type="application/json")
+    await stream.create(ttl_s=24 * 3600, lease=WriterLease(duration_s=5, final_message=job))
+    heartbeats = stream.producer()
+    try:
+        async with aclosing(call_model(context)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+    finally:
+        heartbeats.abort()
+        with suppress(DurableStreamError):  # If this fails, the lease expires and appends the job.
+            await stream.append(job, close=True, timeout_s=1)
 
 
-async def run_agent() -> None:
-    async with app.state.client.worker("wakes/agents") as worker:
-        await worker.run(run_task)
+async def run_job(work: WorkItem) -> None:
+    """Start or continue an answer. After a failure or a crash, the subscription delivers the job again."""
+    (job,) = work.json()
+    user = job["user"]
+    if not await purge_if_deleted(user):
+        await app.state.chats.complete_answer(job["chatId"], job["questionId"], call_model, tenant=user, user=user)
+    if work.subscription == "answers":  # The other jobs share their user's queue of tasks.
+        await app.state.client.stream(work.path).delete()
+
+
+async def run_worker(wake_stream: str) -> None:
+    async with app.state.client.worker(wake_stream, retry=RetryPolicy(max_attempts=10, timeout_s=3600)) as worker:
+        await worker.run(run_job, concurrency=100)
 
 
 @asynccontextmanager
@@ -67,10 +104,12 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         app.state.chats = chats
         for user in PASSWORDS:  # With a subscription for each user, a slow task occupies only one agent.
             await client.subscription(user).create(f"{tenant_prefix(user)}tasks", wake_stream="wakes/agents", lease_s=5)
-        agents = [group.create_task(run_agent()) for _ in range(4)]
+        await client.subscription("answers").create("answer-jobs/*", wake_stream="wakes/answers", lease_s=5)
+        workers = [group.create_task(run_worker("wakes/agents")) for _ in range(4)]
+        workers.append(group.create_task(run_worker("wakes/answers")))
         yield
-        for agent in agents:
-            agent.cancel()
+        for worker in workers:
+            worker.cancel()
 
 
 def login_stream(session: Annotated[str, Cookie()] = "") -> Stream:
@@ -111,7 +150,7 @@ async def log_out(user: User, login: Annotated[Stream, Depends(login_stream)]) -
 @app.post("/api/delete-account")
 async def delete_account(user: User) -> None:
     client: Client = app.state.client
-    await client.stream(f"deleted/{tenant_prefix(user)}marker").create(ttl_s=24 * 3600)  # generate() checks this.
+    await client.stream(f"deleted/{tenant_prefix(user)}marker").create(ttl_s=24 * 3600)  # See purge_if_deleted().
     await client.delete_prefix(f"logins/{tenant_prefix(user)}")
     await client.revoke_tokens(f"user:{user}")
     await client.delete_prefix(tenant_prefix(user))  # This also ends the user's tasks and responses in flight.
@@ -134,9 +173,11 @@ async def chat(request: Request, user: User) -> Response:
 
 @app.post("/api/tasks")
 async def queue_task(text: Field, user: User) -> None:
+    chat_id = f"{time.time_ns() // 10**6}-task-{secrets.token_hex(8)}"  # IDs sort by time.
+    question_id = await app.state.chats.add_question(chat_id, text, tenant=user, user=user)
     tasks = app.state.client.stream(f"{tenant_prefix(user)}tasks", content_type="application/json")
     await tasks.create()
-    await tasks.append([f"{time.time_ns() // 10**6}-task-{secrets.token_hex(8)}", user, text])  # IDs sort by time.
+    await tasks.append({"chatId": chat_id, "questionId": question_id, "user": user})
 
 
 app.mount("/", StaticFiles(directory=Path(__file__).parent / "built", html=True))

@@ -316,7 +316,7 @@ async def test_account_deletion_ends_everything(example: Example, example_dir: P
         # A request that was authenticated before the deletion stores its task afterwards.
         tasks = operator.stream("tenants/alice/tasks", content_type="application/json")
         await tasks.create()
-        await tasks.append(["late", "alice", LONG_QUESTION])
+        await tasks.append({"chatId": "late", "questionId": "1", "user": "alice"})
         async with asyncio.timeout(TIMEOUT_S):
             while (await operator.measure_prefix("tenants/alice/")).streams:
                 await expect_growth(bob, ANSWER_LENGTH)
@@ -370,10 +370,11 @@ async def test_user_cannot_read_stop_or_change_chat_of_other_user(example: Examp
         await expect(alice, f"[{QUESTIONS}, {RUN_STATUSES}]", [[LONG_QUESTION], ["running"]])
 
 
-async def test_killed_backend_fails_its_runs_and_agent_retries_after_restart(example: Example, tmp_path: Path) -> None:
+async def test_killed_backend_fails_its_runs_and_continues_them_after_restart(example: Example, tmp_path: Path) -> None:
     task = "Write a long report on Raft"
     async with logged_in(example.url, "alice", tmp_path) as (_, tab):
         await submit(tab, ".agent form", text=task)
+        await expect_growth(tab, RUN_LENGTH)
         await send_message(tab, LONG_QUESTION)
         await expect_growth(tab, ANSWER_LENGTH)
         await expect(tab, RUN_STATUSES, ["running", "running"])
@@ -385,17 +386,24 @@ async def test_killed_backend_fails_its_runs_and_agent_retries_after_restart(exa
         (shown,) = await tab.evaluate(ANSWERS)
 
         await example.restart_backend()
-        await load(tab)
-        await tab.wait_until(f"{ERRORS}[0]?.includes('interrupted')")
-        (stored,) = await tab.evaluate(ANSWERS)
-        assert stored.startswith(shown)
-        await send_message(tab, QUESTION)
-        await expect_answer(tab, [LONG_QUESTION, QUESTION])
+        await expect_answer(tab, [LONG_QUESTION])  # The scripted model continues with its short answer.
+        interrupted, _ = await tab.evaluate(ANSWERS)
+        assert interrupted.startswith(shown)
+        await expect(tab, f"{texts('.assistant')}.length", 1)
 
-        await expect(tab, texts(".running .title"), [task])
-        await click(tab, ".running")
-        await expect(tab, QUESTIONS, [task])
-        await expect_growth(tab, ANSWER_LENGTH)
+        await expect(tab, RUN_STATUSES, ["finished", "failed"] * 2)
+        await click(tab, '.run[href*="-task-"]')
+        await expect_answer(tab, [task])
+
+
+async def test_page_continues_answer_that_has_used_its_attempts(example: Example, tmp_path: Path) -> None:
+    async with logged_in(example.url, "alice", tmp_path) as (_, tab):
+        await send_message(tab, "Please fail halfway")
+        shown = f"[{RUN_STATUSES}, {texts('.reasoning')}.length, {ERRORS}.length, {texts('.continue')}]"
+        await expect(tab, shown, [["failed"] * 4, 4, 1, ["Continue"]])
+        await save_screenshot(tab, "continue")
+        await click(tab, ".continue")
+        await expect(tab, shown, [["failed"] * 5, 5, 1, ["Continue"]])
 
 
 async def test_agent_runs_tasks_in_order_without_blocking_other_user(example: Example, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ export function Conversation({ chat }) {
   useEffect(() => chat.connect(setConnection), [chat])
   const { messages, sendMessage, regenerate, stop, status, error } = useChat({ chat })
   const isBusy = status === "submitted" || status === "streaming"
+  const hasFailed = messages.at(-1)?.metadata?.responseStatus === "failed"
 
   function submit(event) {
     event.preventDefault()
@@ -33,6 +34,11 @@ export function Conversation({ chat }) {
               </article>
             ))}
             {error && <p role="alert">{error.message}</p>}
+            {hasFailed && !isBusy && (
+              <button type="button" className="continue" onClick={() => sendMessage()}>
+                Continue
+              </button>
+            )}
             {messages.length > 0 && !isBusy && (
               <button type="button" className="regenerate" onClick={() => regenerate()}>
                 Regenerate
@@ -89,7 +95,7 @@ function Welcome() {
           <b>Start another chat</b> The answer continues without its page. Watch it under Runs.
         </li>
         <li>
-          <b>Kill the backend</b> The terminal has the command. Within seconds, the cluster marks the run as failed.
+          <b>Kill the backend</b> The terminal has the command. The run fails, and continues after the restart.
         </li>
         <li>
           <b>Log out</b> Every tab loses access. Log in as the other user, and you see none of this.

@@ -102,7 +102,7 @@ function TaskForm() {
   return (
     <div className="agent">
       <h2>Background agent</h2>
-      <small>It works through your tasks in order, and retries after a crash.</small>
+      <small>It works through your tasks in order, and continues after a crash.</small>
       {error && <p role="alert">{error.message}</p>}
       <form className="composer" action={queue}>
         <input name="text" placeholder="Describe a task" aria-label="Task" autoComplete="off" required />
