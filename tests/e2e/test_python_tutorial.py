@@ -130,7 +130,7 @@ async def test_two_tabs_share_one_chat(application: Application, tmp_path: Path)
         assert [message["role"] for message in call.messages[-2:]] == ["assistant", "user"]
         call.send_tokens()
         call.finish()
-        messages[-1] += call.text
+        messages[-1] += " t9 t10 t11"
         await wait_for_messages(tabs, messages)
 
 
