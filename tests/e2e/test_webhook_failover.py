@@ -72,7 +72,7 @@ class Scenario:
 
     async def process(self, wake: Wake) -> dict[str, str]:
         """Process the pending messages and return the offset reached in each stream."""
-        claim = wake.claim(self.client, LEASE_S)
+        claim = wake.claim(self.client)
         offsets = {}
         for pending in claim.streams:
             page = await self.client.stream(pending.path).read(pending.offset)
@@ -126,7 +126,7 @@ async def kill_before_redelivery(scenario: Scenario) -> None:
 
 async def kill_during_processing(scenario: Scenario) -> None:
     async def work(wake: Wake) -> None:
-        claim = wake.claim(scenario.client, LEASE_S)
+        claim = wake.claim(scenario.client)
         await claim.ack({})
         scenario.kill_leader()
         offsets = await scenario.process(wake)
@@ -138,7 +138,7 @@ async def kill_during_processing(scenario: Scenario) -> None:
 async def kill_during_final_ack(scenario: Scenario) -> None:
     async def work(wake: Wake) -> None:
         ack_task = asyncio.ensure_future(
-            await_ack(wake.claim(scenario.client, LEASE_S).ack(await scenario.process(wake), done=True))
+            await_ack(wake.claim(scenario.client).ack(await scenario.process(wake), done=True))
         )
         scenario.kill_leader()
         await ack_task

@@ -37,6 +37,7 @@ from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseK
 from durable_streams_client.subscriptions.scheduler import Handler, StreamScheduler
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
+from durable_streams_client.types import SubscriptionLeaseGrant
 
 __all__ = ["Wake", "WebhookReceiver", "WebhookVerificationError"]
 
@@ -76,14 +77,13 @@ class Wake:
 
         Args:
             client: An asyncio client of the cluster.
-            lease_s: The subscription's lease duration, in seconds.
+            lease_s: The subscription's lease duration, in seconds. It applies only if another server omits it from
+                the request.
 
         Returns:
             The claim. No request is sent.
         """
-        return Claim(
-            client.session, decode_grant(self.subscription, self._payload, self._payload["callback_token"], lease_s)
-        )
+        return Claim(client.session, self._decode_grant(lease_s))
 
     async def run(
         self,
@@ -105,14 +105,14 @@ class Wake:
             handler: An async function that processes one item. The item counts as processed when it returns.
             concurrency: The maximum number of streams to process concurrently.
             retry: The rules for a failing message. Defaults to ``RetryPolicy()``.
-            lease_s: The subscription's lease duration, in seconds.
+            lease_s: The subscription's lease duration, in seconds. It applies only if another server omits it from
+                the request.
 
         Raises:
             DurableStreamError: The lease was lost, or a request failed. Respond with 503. The cluster sends the
                 unacknowledged work again.
         """
-        grant = decode_grant(self.subscription, self._payload, self._payload["callback_token"], lease_s)
-        lease = SubscriptionLeaseKeeper(client.session, grant, {})
+        lease = SubscriptionLeaseKeeper(client.session, self._decode_grant(lease_s), {})
         try:
             await StreamScheduler(client.session, lease, retry or RetryPolicy(), _stop).run(handler, concurrency)
         except BaseException:
@@ -123,6 +123,11 @@ class Wake:
             await lease.finish()
         finally:
             lease.stop_heartbeats()
+
+    def _decode_grant(self, fallback_lease_s: float) -> SubscriptionLeaseGrant:
+        lease_ttl_ms = self._payload.get("lease_ttl_ms")
+        lease_s = fallback_lease_s if lease_ttl_ms is None else lease_ttl_ms / 1000
+        return decode_grant(self.subscription, self._payload, self._payload["callback_token"], lease_s)
 
     @property
     def streams(self) -> tuple[str, ...]:

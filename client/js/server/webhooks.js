@@ -21,6 +21,7 @@ const MAX_BODY_BYTES = 4 * 1024 * 1024;
  * @property {import("./attempts.js").PendingStream[]} streams
  * @property {string} callback_url
  * @property {string} callback_token
+ * @property {number} [lease_ttl_ms] How long the lease lasts without a heartbeat. Other servers may omit it.
  */
 
 /** A webhook request that is forged, stale or for another subscription. */
@@ -51,8 +52,8 @@ export class WebhookReceiver {
    * the remaining work is left to the next request.
    * @param {Request} request A request whose body has not been read.
    * @param {import("./claim.js").Handler} handler
-   * @param {import("./claim.js").WorkOptions & {leaseMs?: number}} [options] Pass the subscription's `leaseMs` if it
-   *   is shorter than the default.
+   * @param {import("./claim.js").WorkOptions & {leaseMs?: number}} [options] `leaseMs` is the subscription's lease
+   *   duration. It applies only if another server omits it from the request.
    * @returns {Promise<Response>} The response to send: 204, 401 if the verification fails, or 503 if the cluster should
    *   send the work again.
    */
@@ -63,7 +64,8 @@ export class WebhookReceiver {
       const wake = await this.verify(request);
       subscription = wake.subscription_id;
       const worker = { cluster: this.#cluster, subscription, handler, options: resolved, unsent: new Map() };
-      const grant = { ...wake, token: wake.callback_token, lease_ttl_ms: options.leaseMs ?? DEFAULT_LEASE_MS };
+      const leaseMs = wake.lease_ttl_ms ?? options.leaseMs ?? DEFAULT_LEASE_MS;
+      const grant = { ...wake, token: wake.callback_token, lease_ttl_ms: leaseMs };
       await new Claim(worker, grant).run();
       return new Response(null, { status: 204 });
     } catch (error) {

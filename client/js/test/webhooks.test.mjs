@@ -79,3 +79,21 @@ test("if the keys cannot be fetched, a cached key works and another one gets 503
 test("rejects an invalid option", async () => {
   await assert.rejects(receiver.handle(request(), assert.fail, { timeoutMs: Infinity }), /invalid timeoutMs/);
 });
+
+for (const [source, fields, leaseMs] of [
+  ["the request", { lease_ttl_ms: 30 }, 600_000],
+  ["the option if the request has none", {}, 30],
+]) {
+  test(`takes the lease duration from ${source}`, async () => {
+    await receiver.verify(request());
+    const acks = [];
+    fetchKeys.mock.mockImplementation(async (_, { body }) => {
+      acks.push(JSON.parse(body));
+      return Response.json({ error: { code: "FENCED" } }, { status: 409 });
+    });
+    // A claim without work holds its lease for a second. Only a short lease needs a heartbeat before it ends.
+    const body = JSON.stringify({ ...WAKE, ...fields });
+    await receiver.handle(request({ body }), assert.fail, { leaseMs, onWarning() {} });
+    assert.deepEqual(acks, [{ wake_id: "w", generation: 1 }]);
+  });
+}

@@ -447,7 +447,7 @@ async def test_rejects_dot_segments_and_unentered_worker(target: str) -> None:
 async def test_verifies_webhook_and_acknowledges_later(target: str, server: Server) -> None:
     async with client_and_name(target) as (client, name), running_webhook_server() as endpoint:
         subscription = client.subscription(name)
-        info = await subscription.create(f"{name}/*", webhook=endpoint.url)
+        info = await subscription.create(f"{name}/*", webhook=endpoint.url, lease_s=45)
         assert info.jwks_url == f"{server.url}/v1/stream/__ds/jwks.json"
         receiver = WebhookReceiver(client, name)
 
@@ -463,6 +463,7 @@ async def test_verifies_webhook_and_acknowledges_later(target: str, server: Serv
         ).wake_id == wake.wake_id
         assert (wake.subscription, wake.streams, wake.generation) == (name, (f"{name}/a",), 1)
         claim = wake.claim(client)
+        assert claim.lease_s == 45
         assert not await claim.ack({item.path: item.tail for item in claim.streams}, done=True)
         assert (await subscription.read()).streams[0].offset == claim.streams[0].tail
         with pytest.raises(ValueError, match="it is a webhook subscription"):

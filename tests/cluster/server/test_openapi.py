@@ -162,8 +162,10 @@ def test_pages_of_other_origins_can_read_every_protocol_header(document: Json) -
 def test_describes_the_body_and_the_signature_of_webhook_requests(document: Json) -> None:
     webhook = document["webhooks"]["receiveWake"]["post"]
     lease = SubscriptionLease(1, Wake("wake", 0))
-    body = json.loads(schemas.encode_webhook("billing", "https://streams.test", lease, "token", []))
-    assert set(webhook["requestBody"]["content"]["application/json"]["schema"]["required"]) == set(body)
+    body = json.loads(schemas.encode_webhook("billing", "https://streams.test", lease, "token", [], lease_ttl_ms=8000))
+    schema = webhook["requestBody"]["content"]["application/json"]["schema"]
+    assert set(schema["properties"]) == set(body)
+    assert set(schema["required"]) == set(body) - {"lease_ttl_ms"}
     assert webhook["parameters"] == [{"$ref": "#/components/parameters/Webhook-Signature"}]
     assert set(webhook["responses"]) == {"200", "default"}
 

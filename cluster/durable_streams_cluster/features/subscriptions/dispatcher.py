@@ -464,9 +464,11 @@ class WakeDispatcher:
             key = await self._keys.current()
             now_ms = self._clock.wall_ms()
             token = key.issue_token(subscription.id, lease.generation, (now_ms + TOKEN_TTL_MS) // 1000)
-            body = schemas.encode_webhook(subscription.id, self._service.base_url(definition), lease, token, work)
+            base_url = self._service.base_url(definition)
+            ttl_ms = definition.spec.lease_ttl_ms
+            body = schemas.encode_webhook(subscription.id, base_url, lease, token, work, lease_ttl_ms=ttl_ms)
             headers = {"Content-Type": JSON, "Webhook-Signature": key.sign_webhook(body, now_ms // 1000)}
-            async with asyncio.timeout(definition.spec.lease_ttl_ms / 1000):
+            async with asyncio.timeout(ttl_ms / 1000):
                 with self._webhook_seconds.time(self._clock.monotonic_ns):
                     response = await self._sender.post(url, headers, body)
         except TimeoutError:

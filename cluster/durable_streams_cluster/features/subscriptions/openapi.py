@@ -118,7 +118,8 @@ _WAKE = record(
         "streams": _WORK,
         "callback_url": explain(STRING, "The URL at which to acknowledge offsets and renew the lease."),
         "callback_token": explain(STRING, "The bearer token for `callback_url`."),
-    }
+    },
+    lease_ttl_ms=explain(integer(), "How long the lease lasts without a callback. Other servers may omit it."),
 )
 _SIGNATURE = Header(
     "Webhook-Signature",

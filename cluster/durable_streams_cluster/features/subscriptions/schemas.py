@@ -257,9 +257,9 @@ def is_wake_event(body: bytes) -> bool:
 
 
 def encode_webhook(
-    name: str, base_url: str, lease: SubscriptionLease, token: str, work: Iterable[StreamProgress]
+    name: str, base_url: str, lease: SubscriptionLease, token: str, work: Iterable[StreamProgress], *, lease_ttl_ms: int
 ) -> bytes:
-    """Encode the body of a webhook request (PROTOCOL 7.1)."""
+    """Encode the body of a webhook request (PROTOCOL 7.1). ``lease_ttl_ms`` is an extension."""
     assert lease.wake is not None
     return _encode(
         {
@@ -269,6 +269,7 @@ def encode_webhook(
             "streams": [_pending_stream(stream.to_pending()) for stream in work],
             "callback_url": f"{base_url}/__ds/subscriptions/{quote(name, safe='')}/callback",
             "callback_token": token,
+            "lease_ttl_ms": lease_ttl_ms,
         }
     )
 
