@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from durable_streams_client.testing.postgres import PostgresNotFoundError, PostgresNotReadyError, running_postgres
+from durable_streams_common.signals import termination_signals
 
 HERE = Path(__file__).parent
 BACKENDS = {"ai-chat": "app:app", "notes": "notes:app", "presence": "board:app"}
@@ -234,6 +235,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for signum in (signal.SIGINT, *termination_signals()):
         signal.signal(signum, lambda *_: sys.exit())
     main()

@@ -51,6 +51,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The same applies to SIGHUP under nohup. Children do not inherit a handler.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import contextlib
 import logging
-import signal
 import sys
 from functools import partial
 
@@ -15,6 +14,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus
 from durable_streams_common.log_format import JsonFormatter, TextFormatter
 from durable_streams_common.output import queued_stdio
+from durable_streams_common.signals import termination_signals
 
 _REDRAW_INTERVAL_S = 0.2
 _SNAPSHOT_LOG_INTERVAL_S = 5.0
@@ -90,7 +90,8 @@ class ProgressReporter(logging.Handler):
 async def _sync(config: SyncConfig, reporter: ProgressReporter, client: Client, options: argparse.Namespace) -> int:
     connector = PostgresConnector(client, config)
     terminated = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
+    for signum in termination_signals():
+        asyncio.get_running_loop().add_signal_handler(signum, terminated.set)
     log.info("starting", extra={"fields": {"stream": config.stream, "slot": config.slot_name}})
     jobs = [connector.run(), terminated.wait(), reporter.follow(connector.status)]
     if options.ops:

@@ -7,7 +7,6 @@ import dataclasses
 import json
 import os
 import shutil
-import signal
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -19,6 +18,7 @@ from durable_streams_client.cli.streams import format_page_text
 from durable_streams_client.client import Client
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.types import SubscriptionInfo
+from durable_streams_common.signals import termination_signals
 
 _TERMINATION_GRACE_S = 10.0
 _DESCRIPTION = """\
@@ -172,9 +172,18 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
         raise ValueError(f"cannot run {options.command[0]!r}: it does not exist or is not executable")
     task = asyncio.current_task()
     assert task is not None
-    # Treat SIGTERM like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
+    is_stopping = False
+
+    def stop() -> None:
+        nonlocal is_stopping
+        if not is_stopping:  # A second cancellation would interrupt the cleanup.
+            is_stopping = True
+            task.cancel()
+
+    # Treat these signals like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
     # running while another worker processes the same item.
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    for signum in termination_signals():
+        asyncio.get_running_loop().add_signal_handler(signum, stop)
     try:
         return await _run_worker(client, options)
     except asyncio.CancelledError:

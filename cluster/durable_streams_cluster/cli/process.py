@@ -85,7 +85,7 @@ def serve(
     log_fields: Mapping[str, object] | None = None,
     is_worker: bool = False,
 ) -> int:
-    """Run ``main`` on a new event loop until SIGTERM or SIGINT, and return the exit code.
+    """Run ``main`` on a new event loop until SIGTERM, SIGINT or SIGHUP, and return the exit code.
 
     Args:
         config: The configuration. ``main`` gets a lower connection limit if the open-file limit requires it.

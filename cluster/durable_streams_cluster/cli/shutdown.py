@@ -1,4 +1,4 @@
-"""The handling of SIGTERM and SIGINT, and the deadline for the exit of a server process.
+"""The handling of SIGTERM, SIGINT and SIGHUP, and the deadline for the exit of a server process.
 
 A thread receives the signals, so that they also end a process whose event loop is blocked. That thread needs the
 GIL, which RocksDB holds during a write or a read on the event loop. ``_FreezeAlarm`` covers such a call that hangs.
@@ -17,11 +17,11 @@ from collections.abc import Callable
 from typing import NoReturn, Self
 
 from durable_streams_common.output import drain_stdio
+from durable_streams_common.signals import termination_signals
 
 EXIT_GRACE_S = 15.0
 """The time that a process gets to exit beyond its drain timeout. Closing the store may take 10 seconds of it."""
 _RENEW_INTERVAL_S = 1.0
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +69,8 @@ class _FreezeAlarm:
 class ShutdownWatchdog:
     """A context that ends the process at a second signal, or if the context lasts too long after the first one.
 
-    Only the main thread may enter it.
+    SIGHUP starts the shutdown, but does not count as one of the two signals. Only the main thread may enter the
+    context.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -82,7 +83,9 @@ class ShutdownWatchdog:
         self._timer.daemon = True
         self._lock = threading.Lock()
         self._on_signal: Callable[[], object] | None = None
+        self._signals = (signal.SIGINT, *termination_signals())
         self._has_signal = False
+        self._signal_count = 0
         self._cleanup = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
@@ -92,7 +95,7 @@ class ShutdownWatchdog:
         self._cleanup.callback(self._thread.join)
         self._cleanup.callback(os.close, self._sender)  # This ends the thread.
         self._cleanup.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(self._sender))
-        for signum in _SIGNALS:
+        for signum in self._signals:
             # Python writes a signal's number to the wakeup descriptor only if the signal has a handler.
             self._cleanup.callback(signal.signal, signum, signal.signal(signum, lambda *_: None))
         return self
@@ -125,13 +128,18 @@ class ShutdownWatchdog:
                 received = os.read(self._receiver, 1)
                 if not received:
                     return
-                if received[0] in _SIGNALS:
-                    self._handle(signal.Signals(received[0]).name)
+                if received[0] in self._signals:
+                    self._handle(signal.Signals(received[0]))
 
-    def _handle(self, name: str) -> None:
-        if self._has_signal:
+    def _handle(self, signum: signal.Signals) -> None:
+        name = signum.name
+        if signum != signal.SIGHUP:
+            self._signal_count += 1
+        if self._signal_count > 1:
             sys.stderr.write(f"durable-streams: received a second signal ({name}); exiting immediately\n")
             exit_now()
+        if self._has_signal:
+            return
         self.start_deadline()
         _log.info("draining; a second signal exits immediately", extra={"fields": {"signal": name}})
         with self._lock:

@@ -164,8 +164,11 @@ def test_unknown_stream_lists_existing_slots(
     assert "--slot with one of: durable_streams_old" in capsys.readouterr().err
 
 
-def test_ctrl_c_warns_that_slot_retains_wal(database: Database, environ: dict[str, str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+def test_signal_warns_that_slot_retains_wal(
+    database: Database, environ: dict[str, str], tmp_path: Path, number: int
+) -> None:
     database.execute("CREATE TABLE todos (id int PRIMARY KEY)")
     with running_connector(environ, tmp_path / "log", "streaming") as (process, _):
-        os.kill(process.pid, signal.SIGINT)
+        os.kill(process.pid, number)
         wait_until(lambda: "the replication slot retains WAL" in process.stderr, "no warning was logged")

@@ -58,6 +58,24 @@ def test_worker_runs_command_for_each_item(run: Run, tmp_path: Path) -> None:
     assert ", idle; " in details
 
 
+@pytest.mark.parametrize("signal_name", ["TERM", "HUP"])
+def test_signal_terminates_command_and_releases_its_item(run: Run, signal_name: str) -> None:
+    name = uuid4().hex
+    run("sub", "create", name, f"{name}/*")
+    run("append", f"{name}/a", "--create", "one")
+    # The command signals the worker, and sends a SIGHUP while the worker is stopping.
+    script = f"""
+        trap 'kill -HUP $PPID; echo stopped; exit' TERM
+        cat > /dev/null
+        kill -{signal_name} $PPID
+        while kill -0 $PPID; do sleep 0.01; done
+    """
+    assert run("sub", "work", name, "--", "sh", "-c", script)[:2] == (130, "stopped\n")
+    details = json.loads(run("sub", "show", name, "-o", "json")[1])
+    assert (details["holder"], details["pending"]) == (None, True)
+    assert details["streams"][0]["checkpoint"]["failures"] == 0
+
+
 def test_link_unlink_show_and_delete(run: Run) -> None:
     name = uuid4().hex
     assert run("sub", "create", name, "--stream", f"{name}-1", "--webhook", "https://worker.test/")[0] == 0

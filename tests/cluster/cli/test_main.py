@@ -13,6 +13,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -71,7 +72,7 @@ def run(*argv: str, node: FakeNode | None = None, environ: dict[str, str] | None
 # --- serve
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_signal_drains_and_exits_cleanly(number: int, capsys: pytest.CaptureFixture[str]) -> None:
     node = FakeNode(signals=(number,))
     assert run("serve", "--node", "n7", "--data-dir", "/tmp/my data", node=node) == 0
@@ -80,6 +81,25 @@ def test_signal_drains_and_exits_cleanly(number: int, capsys: pytest.CaptureFixt
     addresses = "http=127.0.0.1:1111 ops=[::1]:2222 console=http://127.0.0.1:1111/console/"
     assert out == f"ready {addresses} node=n7 data=/tmp/my data\n"
     assert f"draining; a second signal exits immediately signal={signal.Signals(number).name}" in err
+
+
+@pytest.mark.parametrize(
+    "signals", [(signal.SIGHUP, signal.SIGHUP), (signal.SIGTERM, signal.SIGHUP), (signal.SIGHUP, signal.SIGTERM)]
+)
+def test_sighup_does_not_cut_the_drain_short(signals: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    exit_now = Mock()
+    monkeypatch.setattr("durable_streams_cluster.cli.shutdown.exit_now", exit_now)
+    assert run("serve", node=FakeNode(signals=signals)) == 0
+    exit_now.assert_not_called()
+
+
+def test_sighup_stays_ignored_under_nohup(capsys: pytest.CaptureFixture[str]) -> None:
+    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        assert run("serve", node=FakeNode(signals=(signal.SIGHUP, signal.SIGTERM))) == 0
+    finally:
+        signal.signal(signal.SIGHUP, previous)
+    assert "signal=SIGTERM" in capsys.readouterr().err
 
 
 def test_ready_line_lists_every_listener() -> None:

@@ -24,6 +24,7 @@ from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
 from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_data_dir, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile
 from durable_streams_common.output import queued_stdio
+from durable_streams_common.signals import termination_signals
 
 _DESCRIPTION = """\
 Run a cluster in this terminal, with one process per node and shard. Each log line is prefixed with its node's name.
@@ -165,15 +166,15 @@ async def _run_until_failure(cluster: ClusterRunner) -> int:
 
 
 def _install_signal_handlers(cluster: ClusterRunner, console: ClusterConsole, stopping: asyncio.Event) -> None:
-    def on_signal() -> None:
-        if stopping.is_set():
-            cluster.supervisor.kill_all()
-        else:
+    def on_signal(signum: signal.Signals) -> None:
+        if not stopping.is_set():
             console.print_stopping(list(cluster.pids()))
             stopping.set()
+        elif signum != signal.SIGHUP:
+            cluster.supervisor.kill_all()
 
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(signum, on_signal)
+    for signum in (signal.SIGINT, *termination_signals()):
+        asyncio.get_running_loop().add_signal_handler(signum, on_signal, signum)
 
 
 def _restart_on_enter(cluster: ClusterRunner) -> None:

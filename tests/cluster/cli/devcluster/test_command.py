@@ -201,6 +201,17 @@ def test_ctrl_c_during_startup_exits_cleanly(tmp_path: Path) -> None:
     assert process.wait() == 0
 
 
+def test_repeated_sighup_does_not_kill_nodes(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path, nodes=1)
+    process = cluster.start()
+    os.kill(cluster.pids["n1"], signal.SIGSTOP)
+    os.kill(process.pid, signal.SIGHUP)
+    process.wait_line("stopping n1.*")
+    os.kill(process.pid, signal.SIGHUP)
+    os.kill(cluster.pids["n1"], signal.SIGCONT)
+    assert process.wait() == 0
+
+
 def test_second_ctrl_c_kills_hung_node(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     process = cluster.start()
