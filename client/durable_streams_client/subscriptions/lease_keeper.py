@@ -128,6 +128,8 @@ class SubscriptionLeaseKeeper:
         try:
             page = await self._read_retained(path)
         except (StreamNotFoundError, RetentionGoneError):  # The next claim has the new offset, if work remains.
+            fields = {"subscription": self.ref.subscription, "stream": path}
+            log.warning("unprocessed data was deleted; skipping it", extra={"fields": fields})
             page = None
         except (BadRequestError, DataLossError, UnavailableError) as error:
             if isinstance(error, UnavailableError) and not await self._is_shard_available(path):

@@ -212,7 +212,10 @@ export class StreamAttempts {
       return append.messageCount > 0 ? append : undefined;
     } catch (error) {
       if (!(error instanceof ClusterError)) throw error;
-      if ([404, 410].includes(error.status)) return undefined; // The next claim has the new offset, if work remains.
+      if ([404, 410].includes(error.status)) {
+        this.#claim.warn("unprocessed data was deleted; skipping it", { stream: this.path });
+        return undefined; // The next claim has the new offset, if work remains.
+      }
       if (![400, 424, 503].includes(error.status)) throw error;
       // The tail never depends on the bucket. If this fails too, the shard is down, and the stream needs no backoff.
       await this.#read("now");

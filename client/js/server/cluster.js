@@ -4,6 +4,7 @@ import { connect } from "../connection/connect.js";
 import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
+import { createThrottledWarn } from "./warnings.js";
 
 const REQUEST_TIMEOUT_MS = 30_000;
 const ATTEMPT_TIMEOUT_MS = 10_000;
@@ -71,6 +72,7 @@ export class Cluster {
   #root;
   /** @type {{value: Promise<string>, renewAtMs: number} | undefined} */
   #ownToken;
+  #warn = createThrottledWarn();
 
   /**
    * @param {ClusterOptions} options
@@ -127,6 +129,7 @@ export class Cluster {
     const url = new URL(target instanceof URL ? target : this.urlOf(target));
     for (const [name, value] of Object.entries(query)) url.searchParams.set(name, value);
     const deadlineMs = Date.now() + timeoutMs;
+    const warnAtMs = Date.now() + REQUEST_TIMEOUT_MS;
     let root = this.#root;
     for (let backoffMs = MIN_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
       try {
@@ -142,6 +145,8 @@ export class Cluster {
         const retryAfterMs = 1000 * Number(error.headers.get("retry-after")) || 0;
         const delayMs = Math.max(retryAfterMs, backoffMs * (0.5 + Math.random() / 2));
         if (!error.isTemporary || Date.now() + delayMs > deadlineMs) throw error;
+        // The caller of a request that outlasts the default timeout may never get an error.
+        if (Date.now() > warnAtMs) this.#warn(`a request to the cluster keeps failing (retrying): ${error.message}`);
         await sleep(delayMs, signal);
       }
     }

@@ -64,11 +64,29 @@ export async function runWorker(cluster, subscription, handler, options = {}) {
   const body = JSON.stringify({ worker: name, idempotency_key: crypto.randomUUID() });
   /** @type {string | undefined} */
   let wakeStream;
+  let isPolling = false;
 
   /** @returns {Promise<import("./claim.js").Grant>} */
   async function claim() {
     const response = await cluster.request("POST", new URL(`${url}/claim`), { body, timeoutMs: REQUEST_TIMEOUT_MS });
     return response.json();
+  }
+
+  /**
+   * Read the tail of the wake stream. Return undefined if it is unavailable, because the other shards may have work.
+   * @param {string} path
+   */
+  async function readTail(path) {
+    try {
+      const tail = await cluster.request("GET", path, { query: { offset: "now" }, signal, timeoutMs: 0 });
+      isPolling = false;
+      return tail;
+    } catch (error) {
+      if (!(error instanceof ClusterError && error.isTemporary)) throw error;
+      if (!isPolling) warn("wake stream is unavailable; polling for work", error);
+      isPolling = true;
+      return undefined;
+    }
   }
 
   /** @param {unknown} error */
@@ -96,7 +114,7 @@ export async function runWorker(cluster, subscription, handler, options = {}) {
         worker.subscription = info.id;
       }
       // Read the tail first, so that no event between the claim and the wait is missed.
-      const tail = await readTail(cluster, wakeStream, signal);
+      const tail = await readTail(wakeStream);
       const grant = await claim().catch(ignoreLackOfWork);
       if (grant) {
         const run = new Claim(worker, grant).run({ repeatClaim: claim, signal });
@@ -126,21 +144,6 @@ async function readPullSubscription(cluster, url, signal) {
   if (info.wake_stream) return info;
   const message = `cannot claim work from "${info.id}": it is a webhook subscription; use WebhookReceiver`;
   throw new ClusterError(message, { status: 400, code: "INVALID_REQUEST" });
-}
-
-/**
- * Read the tail of the wake stream. Return undefined if it is unavailable, because the other shards may have work.
- * @param {import("./cluster.js").Cluster} cluster
- * @param {string} wakeStream
- * @param {AbortSignal} [signal]
- */
-async function readTail(cluster, wakeStream, signal) {
-  try {
-    return await cluster.request("GET", wakeStream, { query: { offset: "now" }, signal, timeoutMs: 0 });
-  } catch (error) {
-    if (error instanceof ClusterError && error.isTemporary) return undefined;
-    throw error;
-  }
 }
 
 /**

@@ -60,3 +60,17 @@ for (const { name, chunk, maxMiB } of VECTORS.limits) {
     assert.throws(() => meter.add(chunk, 2 ** 20), RangeError);
   });
 }
+
+test("warns about a chunk that refers to a missing part, but not about a failed response", async (context) => {
+  const warn = context.mock.method(console, "warn", () => {});
+  async function build(chunks) {
+    const builder = new MessageBuilder({ id: "answer", role: "assistant", metadata: {}, parts: [] });
+    await builder.feed(chunks, true);
+    await builder.build();
+  }
+  await build(endChunks({ type: "error", errorText: "failed" }));
+  assert.equal(warn.mock.callCount(), 0);
+  await build([{ type: "text-delta", id: "missing", delta: "lost" }]);
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0].arguments[0], /^skipping the rest of the message "answer"/);
+});

@@ -55,3 +55,11 @@ for (const vector of answers.compactions) {
     );
   });
 }
+
+test("skips a malformed event with a warning", (context) => {
+  const warn = context.mock.method(console, "warn", () => {});
+  const transcript = new Transcript();
+  transcript.extend([{ type: "MESSAGES_SNAPSHOT", messages: [null] }]);
+  assert.deepEqual(transcript.messages, []);
+  assert.deepEqual(warn.mock.calls[0].arguments, ["skipping a malformed MESSAGES_SNAPSHOT event of a chat"]);
+});

@@ -40,6 +40,16 @@ async def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -
     assert vars(record)["fields"] == {"subscription": "sub", "stream": "s", "from": "1", "to": "5"}
 
 
+async def test_logs_stream_deleted_after_claim(caplog: pytest.LogCaptureFixture) -> None:
+    async with virtual_time_client() as client:
+        streams = (PendingStream("deleted", False, "-1", "9"),)
+        grant = SubscriptionLeaseGrant(SubscriptionLeaseRef("sub", "wake", 1, "token"), streams, 30.0)
+        lease = SubscriptionLeaseKeeper(client.session, grant, {})
+        assert await lease.read("deleted") is None
+        lease.stop_heartbeats()
+    assert "unprocessed data was deleted; skipping it" in caplog.messages
+
+
 async def test_renews_ttl_of_stream_until_it_is_processed_or_lease_ends() -> None:
     async with virtual_time_client() as client:
         streams = []

@@ -182,8 +182,28 @@ test("trimmed data and a deleted stream are skipped", async () => {
     }
     return response;
   }
-  const options = { cluster: new server.Cluster({ url, signingKey, fetch: deleteAfterClaim }) };
+  const warnings = [];
+  const onWarning = (message) => warnings.push(message);
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: deleteAfterClaim }), onWarning };
   assert.deepEqual(await work("gone", handle, options), ["one 1", "two 1"]);
+  assert.ok(warnings.includes("unprocessed data was deleted; skipping it"));
+});
+
+test("a worker warns once while its wake stream is unavailable, and continues to work", async () => {
+  await subscribe("polls");
+  await append("polls/a", "one");
+  let failures = 0;
+  async function failWakeStream(target, init) {
+    if (!target.pathname.endsWith("/wakes/polls")) return fetch(target, init);
+    failures++;
+    if (failures === 2) await append("polls/a", "stop");
+    return new Response(null, { status: 503 });
+  }
+  const warnings = [];
+  const onWarning = (message) => warnings.push(message);
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: failWakeStream }), onWarning };
+  assert.deepEqual(await work("polls", undefined, options), ["one 1"]);
+  assert.deepEqual(warnings, ["wake stream is unavailable; polling for work"]);
 });
 
 test("a worker fails if its subscription does not exist", async () => {

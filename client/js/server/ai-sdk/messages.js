@@ -1,6 +1,7 @@
 // Conversion between the messages of the AI SDK and the chunks that build them, without I/O.
 import { asSchema, readUIMessageStream, uiMessageChunkSchema } from "ai";
 import { copyJson, isSame } from "../chats/json.js";
+import { createThrottledWarn } from "../warnings.js";
 import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, StepTracker } from "./interruptions.js";
 import { isTransient, progressKeyOf } from "./progress.js";
 
@@ -25,6 +26,8 @@ const DELTA_FIELDS = new Map([
   ["reasoning-delta", "delta"],
   ["tool-input-delta", "inputTextDelta"],
 ]);
+
+const warn = createThrottledWarn();
 
 /** @param {Part} part */
 export const toolNameOf = (part) => (part.type === "dynamic-tool" ? part.toolName : part.type.slice("tool-".length));
@@ -125,7 +128,12 @@ export class MessageBuilder {
     });
     /** @type {any} */
     let latest = structuredClone({ ...this.initial, parts });
-    for await (const snapshot of readUIMessageStream({ message: latest, stream })) latest = snapshot;
+    const onError = (/** @type {any} */ error) => {
+      // The SDK also reports the error chunk of a failed response here.
+      if (error.message === (this.terminal?.errorText ?? "")) return;
+      warn(`skipping the rest of the message ${JSON.stringify(this.initial.id)}: ${error.message}`);
+    };
+    for await (const snapshot of readUIMessageStream({ message: latest, stream, onError })) latest = snapshot;
     for (const part of latest.parts) {
       if (outputs.has(part.output)) part.output = outputs.get(part.output);
     }

@@ -3,6 +3,7 @@ import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
 import { TERMINAL_TYPES } from "../../tanstack/events.js";
 import { isSame } from "../chats/json.js";
 import { selectRemoved } from "../chats/versions.js";
+import { createThrottledWarn } from "../warnings.js";
 import { customName, MESSAGES_REPLACED, OpenRuns, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
 import { countEventValues } from "./input.js";
 import { isHostedCall } from "./prompt.js";
@@ -22,6 +23,8 @@ import { isHostedCall } from "./prompt.js";
  */
 
 /** @typedef {{messages: Message[], status: "finished" | "stopped" | "failed"}} Ending */
+
+const warn = createThrottledWarn();
 
 /**
  * The end of a linked list of messages. The conversations of all responses share their unchanged messages in this form,
@@ -373,6 +376,7 @@ function processEvent(processor, event) {
     processor.processChunk(restoreInboundChunk(/** @type {any} */ ({ ...event })));
   } catch {
     // A malformed event must not make the chat unreadable.
+    warn(`skipping a malformed ${event.type} event of a chat`);
   }
 }
 
