@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import logging
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import SystemRandom
@@ -33,6 +35,29 @@ PREFETCH_DELAY_S = 0.001
 """A pause in which the request for the next page is sent. Decoding the current page then blocks the event loop."""
 MAX_OBSERVED_TXIDS = 10_000
 """The number of most recently observed transaction IDs that are remembered."""
+_WARNING_INTERVAL_S = 60.0
+_MAX_WARNINGS_PER_INTERVAL = 10
+
+log = logging.getLogger(__name__)
+
+
+class _MalformedLogger:
+    """The default ``on_malformed``. It limits each cause separately, so that one collection cannot hide another."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._logged_reasons: set[str] = set()
+        self._interval_end_s = -math.inf
+
+    def __call__(self, malformed: Malformed) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._interval_end_s:
+            self._logged_reasons.clear()
+            self._interval_end_s = now_s + _WARNING_INTERVAL_S
+        reason = malformed.redacted_reason
+        if reason not in self._logged_reasons and len(self._logged_reasons) < _MAX_WARNINGS_PER_INTERVAL:
+            self._logged_reasons.add(reason)
+            log.warning("StreamDB is skipping events of %r, so rows may be missing or stale: %s", self._path, reason)
 
 
 class StreamDB:
@@ -53,7 +78,7 @@ class StreamDB:
         schema: type[StateSchema],
         *,
         checkpoint: bytes | None = None,
-        on_malformed: MalformedHandler = lambda _: None,
+        on_malformed: MalformedHandler | None = None,
     ) -> None:
         """Configure the database. It reads nothing yet.
 
@@ -63,7 +88,9 @@ class StreamDB:
             checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
                 offset.
             on_malformed: A function that is called for each message that is not a valid event, or whose value does not
-                match its collection's model. Such messages are skipped.
+                match its collection's model. Such messages are skipped, so the row keeps its previous value or stays
+                absent. By default, a warning without the row's values is logged, at most once per minute for each
+                cause.
 
         Raises:
             ValueError: The checkpoint is invalid or does not match the schema.
@@ -78,7 +105,7 @@ class StreamDB:
             collection.type: Rows(self._run_callback) for collection in schema.collections.values()
         }
         self._collections = {collection.type: collection for collection in schema.collections.values()}
-        self._on_malformed = on_malformed
+        self._on_malformed = _MalformedLogger(stream.path) if on_malformed is None else on_malformed
         self._observed_txids: OrderedDict[str, None] = OrderedDict()
         self._waiters: dict[str, set[asyncio.Future[None]]] = {}
         self._optimistic_events: dict[str, Sequence[Event]] = {}
@@ -134,6 +161,8 @@ class StreamDB:
         if self._loaded is not None and not self._loaded.done():
             self._loaded.set_exception(self.failure or ClientClosedError("the StreamDB was closed while loading"))
             self._loaded.exception()  # Mark it as retrieved, in case there is no waiter.
+        elif self.failure is not None:
+            log.warning("StreamDB has stopped reading %r, so its rows are stale: %r", self.stream.path, self.failure)
         for txid, waiters in self._waiters.items():
             for waiter in waiters:
                 if not waiter.done():
@@ -141,17 +170,22 @@ class StreamDB:
 
     async def _run_reader(self, loaded: "asyncio.Future[None]") -> None:
         backoff = Backoff(SystemRandom().random)
+        is_retrying = False
         while True:
             try:
                 await self._load()
             except DurableStreamError as error:
                 if not loaded.done() or not error.retryable:
                     raise
+                if not is_retrying:
+                    log.warning("StreamDB cannot reload %r; retrying: %s", self.stream.path, error)
+                    is_retrying = True
                 await asyncio.sleep(backoff.next_delay_s(getattr(error, "retry_after_s", 0.0)))
                 continue
             if not loaded.done():
                 loaded.set_result(None)
             backoff.reset()
+            is_retrying = False
             async with self.stream.consume(self.offset) as pages:
                 try:
                     async for page in pages:

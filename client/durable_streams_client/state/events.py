@@ -46,6 +46,8 @@ class Malformed(msgspec.Struct, frozen=True):
     reason: str
     message: Any
     headers: Mapping[str, Any] = {}
+    redacted_reason: str = "the message is not a valid event"
+    """A reason that is safe to log. Unlike ``reason``, it has neither the row's key nor its values."""
 
 
 Event = Change | Control | Malformed

@@ -20,6 +20,7 @@ from durable_streams_client.state.events import (
     get_txid,
     parse_events,
 )
+from durable_streams_client.state.model_adapters import describe_error_without_values
 from durable_streams_client.state.rows import MISSING
 from durable_streams_client.state.schema import Collection
 
@@ -90,8 +91,7 @@ class ChangeBatch:
                 try:
                     self._apply_change(event.operation, event.type, event.key, event.value)
                 except InvalidRowError as error:
-                    reason = f"{event.operation} of {event.type} {event.key}: {error}"
-                    self._on_malformed(Malformed(reason, event.value, event.headers))
+                    self._on_malformed(_describe_invalid_row(event, error))
             elif type(event) is Control:
                 self._apply_control(event)
             elif type(event) is Malformed:
@@ -114,6 +114,17 @@ class ChangeBatch:
             self.is_reset = True
         else:
             self._in_snapshot = event.control == "snapshot-start"
+
+
+def _describe_invalid_row(change: Change, error: InvalidRowError) -> Malformed:
+    # Only the model's own exception, which is the cause, can quote a value.
+    problem = str(error) if error.__cause__ is None else describe_error_without_values(error.__cause__)
+    return Malformed(
+        reason=f"{change.operation} of {change.type} {change.key}: {error}",
+        message=change.value,
+        headers=change.headers,
+        redacted_reason=f"a row of {change.type} does not match its model: {problem}",
+    )
 
 
 class MaterializedState:

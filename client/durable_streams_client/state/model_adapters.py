@@ -2,14 +2,22 @@
 
 import dataclasses
 import json
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, cast, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
+_MSGSPEC_MISMATCH = re.compile(r"Expected `[\w |]+`, got `\w+`|Object missing required field `\w+`")
+_MSGSPEC_FIELD = re.compile(r" - at `\$\.(\w+)[^`]*`$")
 
-def make_parser(model: Any) -> Callable[[Any], Any]:
-    """Return a function that converts a decoded JSON object to a row. That function may raise any exception."""
+
+def make_parser(model: Any, *, strict: bool) -> Callable[[Any], Any]:
+    """Return a function that converts a decoded JSON object to a row. That function may raise any exception.
+
+    Unless ``strict`` is set, a numeric field accepts a string, which is how Postgres Sync writes ``bigint`` and
+    ``numeric``. A pydantic model follows its own configuration.
+    """
     if model is None:
         return lambda value: value
     if hasattr(model, "model_validate"):  # A pydantic model.
@@ -17,7 +25,7 @@ def make_parser(model: Any) -> Callable[[Any], Any]:
             return lambda value: model.model_validate_json(json.dumps(value))
         return cast("Callable[[Any], Any]", model.model_validate)
     if isinstance(model, type) or get_origin(model) is not None:
-        return lambda value: msgspec.convert(value, model, str_keys=True)
+        return lambda value: msgspec.convert(value, model, strict=strict, str_keys=True)
     return cast("Callable[[Any], Any]", model)
 
 
@@ -33,7 +41,7 @@ def make_decoder(model: Any) -> tuple[Callable[[bytes | msgspec.Raw], Any] | Non
         all_required = all(field.required for field in msgspec.structs.fields(model))
     else:
         return None, False
-    return msgspec.json.Decoder(model).decode, all_required
+    return msgspec.json.Decoder(model, strict=False).decode, all_required
 
 
 def json_field_names(model: Any) -> Mapping[str, str]:
@@ -75,3 +83,18 @@ def describe_error(error: Exception) -> str:
         details = cast("list[dict[str, Any]]", errors())
         return ", ".join(f"{'.'.join(map(str, detail.get('loc', ())))}: {detail.get('msg', '')}" for detail in details)
     return str(error) or repr(error)
+
+
+def describe_error_without_values(error: BaseException) -> str:
+    """Name the first invalid field and the kind of error. The error's own message can quote a value of the row."""
+    errors = getattr(error, "errors", None)
+    if callable(errors):
+        for detail in errors():
+            if location := detail.get("loc"):
+                return f"field {location[0]}: {detail.get('type')}"
+    if isinstance(error, msgspec.ValidationError):
+        mismatch = _MSGSPEC_MISMATCH.match(str(error))
+        problem = mismatch[0] if mismatch else "invalid value"
+        field = _MSGSPEC_FIELD.search(str(error))
+        return f"field {field[1]}: {problem}" if field else problem
+    return type(error).__name__

@@ -42,7 +42,9 @@ class Collection(Generic[T]):
         self._json_key = model_adapters.json_field_names(model).get(key, key)
         """The JSON name of the primary key field."""
         self._json_fields = model_adapters.allowed_json_fields(model)
-        self._parse = model_adapters.make_parser(model)
+        self._parse: Callable[[Any], T] = model_adapters.make_parser(model, strict=False)
+        self._parse_strictly = model_adapters.make_parser(model, strict=True)
+        """The check of outgoing rows. They are written as they are, and other readers may not convert them."""
         self._decode, self._all_required = model_adapters.make_decoder(model)
 
     def __repr__(self) -> str:
@@ -161,13 +163,7 @@ class Collection(Generic[T]):
         Raises:
             InvalidRowError: The value does not match the model.
         """
-        try:
-            row: T = self._parse(value)
-        except Exception as error:  # A user-supplied model function may raise any exception.
-            raise InvalidRowError(model_adapters.describe_error(error)) from error
-        if row is None:
-            raise InvalidRowError("the model function returned None")
-        return row
+        return _run_parser(self._parse, value)
 
     def dump_row(self, row: T) -> Any:
         """Convert a row to its JSON form.
@@ -188,7 +184,7 @@ class Collection(Generic[T]):
     def _dump_validated(self, row: T, operation: str) -> Any:
         json_value = model_adapters.to_json_value(row)
         try:
-            self.parse_row(json_value)
+            _run_parser(self._parse_strictly, json_value)
         except InvalidRowError as error:
             raise InvalidRowError(f"{operation} of {self.type}: {error}") from None
         return json_value
@@ -223,6 +219,16 @@ class StateSchema:
         if duplicates := {type_ for type_ in types if types.count(type_) > 1}:
             raise TypeError(f"{cls.__name__} has more than one collection of type {', '.join(sorted(duplicates))}")
         cls.collections = collections
+
+
+def _run_parser(parse: Callable[[Any], T], value: Any) -> T:
+    try:
+        row = parse(value)
+    except Exception as error:  # A user-supplied model function may raise any exception.
+        raise InvalidRowError(model_adapters.describe_error(error)) from error
+    if row is None:
+        raise InvalidRowError("the model function returned None")
+    return row
 
 
 def _is_collection(value: object) -> bool:

@@ -95,7 +95,7 @@ class StreamDB(_blocking.StreamDB):
         schema: type[StateSchema],
         *,
         checkpoint: bytes | None = None,
-        on_malformed: MalformedHandler = lambda _: None,
+        on_malformed: MalformedHandler | None = None,
     ) -> None:
         """Configure the database. It reads nothing yet.
 
@@ -105,7 +105,9 @@ class StreamDB(_blocking.StreamDB):
             checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
                 offset.
             on_malformed: A function that is called for each message that is not a valid event, or whose value does not
-                match its collection's model. Such messages are skipped.
+                match its collection's model. Such messages are skipped, so the row keeps its previous value or stays
+                absent. By default, a warning without the row's values is logged, at most once per minute for each
+                cause.
 
         Raises:
             ValueError: The checkpoint is invalid or does not match the schema.

@@ -21,6 +21,7 @@ from durable_streams_client.state import (
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset, Page
 from tests.cluster.grpc_api.harness import grpc_node
+from tests.support.virtual_time_node import start_node
 
 
 @dataclass(frozen=True)
@@ -75,6 +76,37 @@ async def test_skips_and_reports_malformed_events() -> None:
             await db.write({"type": "unknown", "key": "1", "headers": {"operation": "delete"}})
             await db.write(Room.users.insert(ANN))
             assert list(db[Room.users]) == ["ann"]
+
+
+@pytest.mark.loop("virtual", timeout_s=600)
+async def test_warns_once_per_minute_for_each_cause_of_skipped_events(caplog: pytest.LogCaptureFixture) -> None:
+    stream = Client((await start_node()).app).stream("room", content_type="application/json")
+    await stream.create()
+    null_team = {**Room.users.update(ANN), "value": {"team": None}}
+    async with StreamDB(stream, Room) as db:
+        for _ in range(2):
+            caplog.clear()
+            await db.write(null_team, null_team, {"headers": {}})
+            await db.write(null_team)
+            assert [message.partition("stale: ")[2] for message in caplog.messages] == [
+                "a row of user does not match its model: field team: Expected `str`, got `null`",
+                "the message is not a valid event",
+            ]
+            await asyncio.sleep(61)
+
+
+async def test_warns_once_while_reload_fails(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    errors = [UnavailableError("no leader"), UnavailableError("no leader"), StreamNotFoundError("not found")]
+
+    async def fail(_offset: Offset) -> Page:
+        raise errors.pop(0)
+
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
+        monkeypatch.setattr(stream, "read", fail)
+        await stream.delete()
+        with pytest.raises(TxidNotObservedError, match="is not reading"):
+            await db.wait_for_txid("x", timeout_s=10)
+    assert caplog.text.count("StreamDB cannot reload 'room'; retrying") == 1
 
 
 async def test_optimistic_write_is_visible_and_rolls_back() -> None:
@@ -134,12 +166,13 @@ async def test_resumes_from_checkpoint() -> None:
             StreamDB(stream, Room, checkpoint=invalid)
 
 
-async def test_stops_reading_deleted_stream() -> None:
+async def test_stops_reading_deleted_stream(caplog: pytest.LogCaptureFixture) -> None:
     async with room_stream() as stream, StreamDB(stream, Room) as db:
         await stream.delete()
         with pytest.raises(TxidNotObservedError, match="is not reading"):
             await db.wait_for_txid("x", timeout_s=10)
         assert isinstance(db.failure, StreamNotFoundError)
+        assert "StreamDB has stopped reading 'room'" in caplog.text
 
 
 async def test_stopped_database_rejects_writes_until_preload() -> None:

@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import pytest
@@ -101,6 +101,27 @@ def test_skips_and_reports_invalid_rows() -> None:
         "Expected `int`, got `str` - at `$.a`",
         "not an object",
     ]
+
+
+@dataclass
+class Choice:
+    b: Literal["yes", "no"]
+
+
+@pytest.mark.parametrize(
+    ("model", "problem"),
+    [
+        (User, "field b: Expected `int`, got `str`"),
+        (Choice, "field b: invalid value"),
+        (AliasedModel, "field b: int_type"),
+        (lambda value: int(value["b"]), "ValueError"),
+    ],
+)
+def test_redacted_reason_has_no_key_or_value(model: Any, problem: str) -> None:
+    malformed: list[Malformed] = []
+    batch = ChangeBatch({"user": Collection("user", model, key="id")}, {"user": {}}, malformed.append)
+    batch.apply_events([change("insert", "ann@example.com", {"userId": 1, "b": "secret"})])
+    assert [each.redacted_reason for each in malformed] == [f"a row of user does not match its model: {problem}"]
 
 
 def test_snapshot_skips_unchanged_rows() -> None:

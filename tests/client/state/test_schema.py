@@ -8,6 +8,7 @@ import pytest
 from pydantic import BaseModel
 
 from durable_streams_client.state import Collection, InvalidRowError, StateSchema
+from durable_streams_client.state.rows import MISSING
 
 
 @dataclass
@@ -54,6 +55,20 @@ def test_builds_events_for_class_models(model: Any) -> None:
     assert changed["old_value"] == {"id": "a", "n": 2}
     assert users.delete("a") == {"type": "user", "key": "a", "headers": {"operation": "delete"}}
     assert users.delete(model(id="b"))["old_value"] == {"id": "b", "n": 0}
+
+
+@pytest.mark.parametrize("model", [DataclassRow, StructRow, PydanticRow, TypedDictRow])
+def test_reads_bigint_from_string(model: Any) -> None:
+    users = Collection("user", model, key="id")
+    value = {"id": "1", "n": "9223372036854775807"}
+    for encoded in (value, msgspec.Raw(msgspec.json.encode(value))):
+        assert users.merge(MISSING, "1", encoded) == model(id="1", n=2**63 - 1)
+
+
+def test_does_not_write_string_to_numeric_field() -> None:
+    users: Collection[Any] = Collection("user", TypedDictRow, key="id")
+    with pytest.raises(InvalidRowError, match="Expected `int`"):
+        users.insert({"id": "1", "n": "2"})
 
 
 def test_builds_events_for_dict_rows() -> None:
