@@ -60,6 +60,12 @@ SELECT m.oid::bigint, format('%%I.%%I', ms.nspname, m.relname) AS name, m.relfil
         ))) AS publications_without_generated_columns
 FROM members JOIN pg_class m USING (oid) JOIN pg_namespace ms ON ms.oid = m.relnamespace ORDER BY m.oid <> c.oid, m.oid
 """
+_UNSYNCED_CHILDREN = """
+SELECT FROM pg_inherits JOIN pg_class child ON child.oid = inhrelid JOIN pg_namespace cs ON cs.oid = child.relnamespace
+WHERE inhparent = c.oid AND (cs.nspname, child.relname) NOT IN (
+    SELECT * FROM unnest(%(schemas)s::text[]::name[], %(tables)s::text[]::name[])
+)
+"""
 _QUERY = f"""
 SELECT to_json(t) FROM unnest(%(schemas)s::text[], %(tables)s::text[]) WITH ORDINALITY wanted(schema, name, n)
 LEFT JOIN LATERAL (
@@ -74,6 +80,7 @@ LEFT JOIN LATERAL (
             JOIN pg_opclass o ON o.oid = ANY(indclass) WHERE indexrelid = conindid) AS operator_schemas,
         ARRAY(SELECT to_json(a) FROM ({_ATTRIBUTES}) a) AS attributes,
         ARRAY(SELECT to_json(m) FROM ({_MEMBERS}) m) AS members,
+        relkind = 'r' AND EXISTS ({_UNSYNCED_CHILDREN}) AS has_unsynced_children,
         is_published_with_schema, relispartition AND (includes_schemas OR EXISTS (
             SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = ANY(ancestors.oids)
         )) AS has_published_ancestor,
@@ -172,6 +179,7 @@ class Table(msgspec.Struct, frozen=True):
         key_oid: The primary key constraint. While another one was in place, two rows may have had the same key.
         operator_schemas: The schemas that contain the comparison operators of the primary key.
         members: The table itself, followed by its partitions.
+        has_unsynced_children: Whether a table that is not in the configuration inherits from this one.
         is_published_with_schema: Whether the publication includes the whole schema or database, and so all rows.
         has_published_ancestor: Whether the table is a partition whose changes may be published under another table.
         is_listed: Whether the publication lists the table itself.
@@ -195,6 +203,7 @@ class Table(msgspec.Struct, frozen=True):
     operator_schemas: tuple[str, ...]
     attributes: tuple[Attribute, ...]
     members: tuple[Member, ...]
+    has_unsynced_children: bool
     is_published_with_schema: bool
     has_published_ancestor: bool
     is_listed: bool

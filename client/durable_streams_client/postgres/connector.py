@@ -10,6 +10,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, PostgresSyncError, QuotaExceededError, RetentionGoneError
 from durable_streams_client.postgres import preflight
 from durable_streams_client.postgres.config import SyncConfig
+from durable_streams_client.postgres.encoding import JSON
 from durable_streams_client.postgres.session import Session
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
@@ -57,8 +58,8 @@ class PostgresConnector:
 
         Raises:
             PreflightError: The server, the role or a new table is not ready. The message names the fix.
-            PostgresSyncError: The active connector has another configuration, the control stream is not accessible,
-                or PostgreSQL has rejected a statement.
+            PostgresSyncError: The active connector has another configuration or writes to another cluster, the
+                control stream is not accessible, or PostgreSQL has rejected a statement.
             DurableStreamError: The cluster has rejected a request permanently, for example for a closed main stream.
         """
         delay_s = _MIN_RETRY_DELAY_S
@@ -91,7 +92,7 @@ class PostgresConnector:
         """Become the active connector, and sync until something fails."""
         await preflight.check_server(self._config)
         async with Source.open(self._config, self.status) as source:
-            await source.acquire_lock()
+            await source.acquire_lock(self._client.stream(self._config.control_path, content_type=JSON))
             await race(Session(self._client, self._config, source, self.status).run(), source.keep_lock())
 
 

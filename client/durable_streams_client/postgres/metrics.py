@@ -108,12 +108,16 @@ class SyncCollector(Collector):
 
     async def poll_slot(self) -> None:
         """Refresh the slot's metrics until cancelled. A separate connection keeps them current if the sync stalls."""
+        is_failing = False
         while True:
             try:
                 self._slot = await read_slot_status(self._config.dsn, self._config.slot_name)
+                is_failing = False
             except PostgresSyncError as error:
                 self._slot = None
-                log.debug("failed to poll the slot", extra={"fields": {"error": str(error)}})
+                if not is_failing:
+                    log.warning("cannot read the slot's metrics; retrying", extra={"fields": {"error": str(error)}})
+                is_failing = True
             await asyncio.sleep(_SLOT_POLL_INTERVAL_S)
 
 

@@ -5,6 +5,7 @@ row filter would make PostgreSQL reject the application's updates and deletes.
 """
 
 import difflib
+import logging
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -39,6 +40,8 @@ _TABLE_NAMES = """
 SELECT format('%I.%I', schemaname, tablename) AS name, tablename::text AS table FROM pg_tables
 WHERE schemaname NOT IN ('pg_catalog', 'information_schema') ORDER BY schemaname <> 'public', 1 LIMIT 10000
 """
+
+log = logging.getLogger(__name__)
 
 
 async def check_server(config: SyncConfig) -> None:
@@ -118,6 +121,15 @@ async def check_tables(
             if config.where and not own:
                 own += await _check_filter(connection, table)
     return problems
+
+
+def warn_about_children(table: Table, previous: Table | None = None) -> None:
+    """Warn if a table has inheritance children that are not synced, unless its previous definition had some too."""
+    if table.has_unsynced_children and not (previous and previous.has_unsynced_children):
+        log.warning(
+            "rows in inheritance children of %s are neither synced nor verified; add each child to the synced tables",
+            table.name,
+        )
 
 
 def find_virtual_columns(table: Table) -> list[str]:

@@ -57,6 +57,7 @@ class Session:
         state = await source.read_state(tables.publication_oid)
         writer = StreamWriter(client, config, control, status, state.wal_lsn, tables.invalidate_stream)
         await self._find_checkpoint(state, writer)
+        await source.announce_checkpoint(control.epoch)
         assembler = TransactionAssembler(client, config, control, tables, DecoderCache(source), writer, status)
         replicator = Replicator(config, source, control, assembler, writer, status, state.wal_lsn)
         snapshotter = Snapshotter(client, config, control, tables, replicator, assembler, writer, status)
@@ -72,8 +73,13 @@ class Session:
         reason = find_gap(checkpoint, state)
         if checkpoint is None or reason is not None:
             for route in {table.stream: Route(table.stream) for table in self._config.tables if table.stream}.values():
-                with contextlib.suppress(PermissionDeniedError):
+                try:
                     await writer.discover(route.prefix, route.matches)
+                except PermissionDeniedError as error:
+                    log.warning(
+                        "cannot search for streams of an earlier sync; if there are any, they may keep stale rows",
+                        extra={"fields": {"prefix": route.prefix, "error": str(error)}},
+                    )
             checkpoint = Checkpoint(state.source, state.server_start, await self._source.replace_slot(), control.epoch)
         elif checkpoint.server_start != state.server_start:
             # A server that starts from a disk snapshot looks the same as one that was only restarted.

@@ -4,17 +4,18 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from psycopg import sql
 
 from durable_streams_client.errors import PostgresSyncError
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.connection import Connection, connect, connect_for_replication, worker_name
-from durable_streams_client.postgres.control import SourceState
+from durable_streams_client.postgres.control import ControlStream, SourceState
 from durable_streams_client.postgres.position import parse_lsn
 from durable_streams_client.postgres.slots import lock_key
 from durable_streams_client.postgres.status import SyncStatus
+from durable_streams_client.streams.stream import Stream
 
 WAL_END_QUERY = """
 SELECT lsn::text, CASE WHEN mod(lsn - '0/0', current_setting('wal_block_size')::int) = 0
@@ -31,16 +32,27 @@ SELECT lsn::text, pg_current_xact_id() FROM pg_current_wal_insert_lsn() lsn WHER
 """
 _FLUSH_POLL_INTERVAL_S = 0.02
 _SLOT_PATIENCE_S = 2.0
-_HOLDER_HAS_LOCK = """
+_HAS_CHECKPOINT = "has checkpoint"
+_HOLDER = """
 WITH locks AS (
     SELECT pid, classid::bigint << 32 | objid::bigint AS key FROM pg_locks
     WHERE locktype = 'advisory' AND granted AND objsubid = 1
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 )
-SELECT bool_or(key = %s) FROM locks WHERE pid IN (SELECT pid FROM locks WHERE key = %s)
+SELECT pid, array_agg(key),
+    coalesce((SELECT confirmed_flush_lsn - '0/0' FROM pg_replication_slots WHERE slot_name = %s), 0)::bigint
+FROM locks GROUP BY pid HAVING bool_or(key = %s)
 """
 
 log = logging.getLogger(__name__)
+
+
+class _Holder(NamedTuple):
+    """The control connection of the active connector, its advisory locks, and the position of its slot."""
+
+    pid: int
+    lock_keys: list[int]
+    slot_lsn: int
 
 
 class Source:
@@ -68,22 +80,23 @@ class Source:
         async with connect(config, settings, application_name=config.slot_name) as connection:
             yield cls(connection, config, status)
 
-    async def acquire_lock(self) -> None:
+    async def acquire_lock(self, control_stream: Stream) -> None:
         """Wait as a standby until no other connector is active.
 
         Raises:
-            PostgresSyncError: The active connector has another configuration, whose rows a takeover would delete.
+            PostgresSyncError: The active connector has another configuration, whose rows a takeover would delete, or
+                it writes to another cluster, which a takeover would leave stale.
         """
-        # Each connector announces its configuration with a shared lock.
-        key = lock_key(self._name)
-        config_key = lock_key(f"{self._name} {self._config.fingerprint}")
-        await self._fetch("SELECT pg_advisory_lock_shared(%s)", config_key)
-        while not (await self._fetch("SELECT pg_try_advisory_lock(%s)", key))[0]:
-            if (await self._fetch(_HOLDER_HAS_LOCK, config_key, key))[0] is False:
-                raise PostgresSyncError(
-                    f"the active connector of slot {self._name} has other tables, columns, filters or streams; to "
-                    "change them, stop all connectors of this slot, and then start them with the new configuration"
-                )
+        await self._announce(self._config.fingerprint)
+        checked_pid = None
+        while not (await self._fetch("SELECT pg_try_advisory_lock(%s)", lock_key(self._name)))[0]:
+            holder = await self._read_holder()
+            if holder is not None and holder.pid != checked_pid:
+                self._check_configuration(holder)
+                if self._has_announced(holder, _HAS_CHECKPOINT):
+                    await self._check_destination(holder, control_stream)
+                    # A second check could see a restore of the cluster before the active connector notices it.
+                    checked_pid = holder.pid
             if self._status.phase != "standby":
                 log.info("another connector is active; waiting as a standby", extra={"fields": {"slot": self._name}})
                 self._status.phase = "standby"
@@ -91,6 +104,11 @@ class Source:
                 self._status.behind_since_s = None
             await asyncio.sleep(self.poll_interval_s)
         self._status.phase = "connecting"
+
+    async def announce_checkpoint(self, epoch: int) -> None:
+        """Tell the standbys that the control stream has this session's epoch and checkpoint."""
+        await self._announce(f"epoch {epoch}")
+        await self._announce(_HAS_CHECKPOINT)
 
     async def keep_lock(self) -> None:
         """Keep the connection from being idle, forever."""
@@ -153,6 +171,39 @@ class Source:
             timer.cancel()
         self._status.report("slot", None)
         return parse_lsn(lsn)
+
+    def _check_configuration(self, holder: _Holder) -> None:
+        if not self._has_announced(holder, self._config.fingerprint):
+            raise PostgresSyncError(
+                f"the active connector of slot {self._name} has other tables, columns, filters or streams; to "
+                "change them, stop all connectors of this slot, and then start them with the new configuration"
+            )
+
+    async def _check_destination(self, holder: _Holder, control_stream: Stream) -> None:
+        """Raise PostgresSyncError unless this connector's cluster has what the active connector has stored."""
+        control = ControlStream(control_stream)
+        await control.load()
+        # A copy of the cluster can have the same epoch, but the slot advances beyond the copy's checkpoint.
+        is_current = control.checkpoint is not None and control.checkpoint.lsn >= holder.slot_lsn
+        if is_current and self._has_announced(holder, f"epoch {control.epoch}"):
+            return
+        latest_holder = await self._read_holder()  # A takeover during the read also changes the epoch.
+        if latest_holder is not None and latest_holder.pid == holder.pid:
+            raise PostgresSyncError(
+                f"the active connector of slot {self._name} writes to another cluster; to sync to both clusters, "
+                "give each its own `slot` setting (--slot), or to move the sync, stop the other connectors first"
+            )
+
+    async def _announce(self, fact: str) -> None:
+        """Make a fact visible to the other connectors, as a shared lock that ends with this connection."""
+        await self._fetch("SELECT pg_advisory_lock_shared(%s)", lock_key(f"{self._name} {fact}"))
+
+    def _has_announced(self, holder: _Holder, fact: str) -> bool:
+        return lock_key(f"{self._name} {fact}") in holder.lock_keys
+
+    async def _read_holder(self) -> _Holder | None:
+        row = await self._fetch(_HOLDER, self._name, lock_key(self._name))
+        return _Holder(*row) if row else None
 
     async def _fetch(self, query: str, *parameters: object) -> tuple[Any, ...]:
         """Return the first row of a query, or an empty tuple."""

@@ -173,6 +173,7 @@ class TableTracker:
         for config in self._config.tables:
             self._report(f"table {config.name}", problems[config.event_type])
             if table := usable.get(config.event_type):
+                preflight.warn_about_children(table, self.by_oid.get(table.oid))
                 await self._compare(table)
             else:
                 self.invalidate(config.event_type, "the table is suspended")

@@ -105,6 +105,7 @@ async def _open_control(client: Client, config: SyncConfig) -> AsyncIterator[Con
 
 
 async def _compare(client: Client, config: SyncConfig, control: ControlStream, table: Table) -> list[RowDifference]:
+    preflight.warn_about_children(table)
     event_type = table.config.event_type
     state = control.tables.get(event_type)
     routes = [Route(template) for template in {table.template, *(state.routes if state else ())}]

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -46,6 +47,7 @@ MAX_BUFFERED_BYTES = 16 * 1024 * 1024
 _MAX_APPENDS_IN_FLIGHT = 512
 _APPEND_TIMEOUT_S = 10.0
 _RETRY_DELAY_S = 0.5
+_RETRY_WARNING_INTERVAL_S = 60.0
 _PROBE_INTERVAL_S = 10.0
 
 log = logging.getLogger(__name__)
@@ -113,6 +115,7 @@ class StreamWriter:
         self._ready: asyncio.Queue[_Outbox] = asyncio.Queue()
         self._buffered_bytes = 0
         self._has_progress = asyncio.Event()
+        self._next_retry_warning_s = -math.inf
 
     async def run(self) -> None:
         """Send the queued changes until the session ends."""
@@ -211,6 +214,7 @@ class StreamWriter:
             outbox.offset = ""
         elif error.retryable or error.maybe_applied:
             self._status.last_error = f"cannot append to {path!r}: {error}"
+            self._warn_about_retry(path, error)
             await asyncio.sleep(_RETRY_DELAY_S)
         elif isinstance(error, AuthenticationError) or path == self._config.path:
             raise error
@@ -220,6 +224,13 @@ class StreamWriter:
             outbox.offset = ""
             outbox.in_doubt = None
             self._remove(outbox, len(outbox.queue))
+
+    def _warn_about_retry(self, path: str, error: DurableStreamError) -> None:
+        """Log a failed append. All streams share one rate limit, because an outage affects thousands of them."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_retry_warning_s:
+            self._next_retry_warning_s = now_s + _RETRY_WARNING_INTERVAL_S
+            log.warning("cannot append; retrying", extra={"fields": {"stream": path, "error": str(error)}})
 
     async def _open(self, outbox: _Outbox) -> None:
         """Create the stream if necessary, and read its tail offset and its position."""

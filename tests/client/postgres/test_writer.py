@@ -180,6 +180,16 @@ async def test_drain_waits_only_for_changes_that_were_queued_before() -> None:
         assert await read_keys(cluster) == ["1.1", "2.1"]
 
 
+async def test_logs_retries_at_a_limited_rate(caplog: pytest.LogCaptureFixture) -> None:
+    async with open_written_session() as (cluster, session):
+        for lsn in (2, 3):
+            caplog.clear()
+            cluster.faults[TENANT] += [lose_request] * 5
+            await session.write(insert(lsn))
+            assert caplog.messages.count("cannot append; retrying") == 1
+            await asyncio.sleep(60)
+
+
 async def test_slow_stream_applies_backpressure_but_does_not_delay_others() -> None:
     async with open_written_session() as (cluster, session):
         cluster.faults[TENANT].append(delay_until(released := asyncio.Event()))

@@ -45,6 +45,7 @@ def test_syncs_without_permission_to_request_compaction(secured: Pipeline) -> No
     secured.configure(table, compact=True)
     connector = secured.launch(environment=grant("org/"))
     secured.assert_synced("todos", stream="org/a")
+    assert "cannot search for streams of an earlier sync" in connector.stderr
     connector.kill()
     secured.configure({**table, "columns": ["id"]}, compact=True)
     connector = secured.launch(environment=grant("org/"))
