@@ -22,6 +22,8 @@ export function createAction({ onMutate, mutationFn }) {
       if (transaction.mutations.length > 0) await mutationFn(variables, { transaction });
     } catch (cause) {
       const error = cause instanceof Error ? cause : new Error(String(cause));
+      // TanStack DB suppresses the rejection of a transaction that the application does not await.
+      console.warn("an action has failed; rolling back its changes", error);
       // A primary rollback would also undo the other pending writes of these rows, which may have been committed.
       transaction.rollback({ error, isSecondaryRollback: true });
     }

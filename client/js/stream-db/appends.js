@@ -20,6 +20,7 @@ export function createAppendOptions(connection) {
   /** @type {WeakMap<RequestInit, number>} The client passes the same object for each attempt of an append. */
   const epochs = new WeakMap();
   let nextEpoch = 0;
+  let isRetrying = false;
 
   /** @type {typeof fetch} */
   async function send(input, init = {}) {
@@ -40,5 +41,25 @@ export function createAppendOptions(connection) {
     return response;
   }
 
-  return { fetch: send, backoffOptions: { initialDelay: MIN_BACKOFF_MS, maxDelay: MAX_BACKOFF_MS, multiplier: 2 } };
+  /** @type {typeof fetch} Logs the first of a series of failures, which the client retries silently and forever. */
+  async function sendAndWarn(input, init) {
+    /** @param {unknown} cause */
+    function warn(cause) {
+      if (!isRetrying) console.warn("an action's request has failed; retrying", String(input), cause);
+      isRetrying = true;
+    }
+
+    try {
+      const response = await send(input, init);
+      if (response.status === 429 || response.status >= 500) warn(`status ${response.status}`);
+      else isRetrying = false;
+      return response;
+    } catch (error) {
+      if (!init?.signal?.aborted) warn(error);
+      throw error;
+    }
+  }
+
+  const backoffOptions = { initialDelay: MIN_BACKOFF_MS, maxDelay: MAX_BACKOFF_MS, multiplier: 2 };
+  return { fetch: sendAndWarn, backoffOptions };
 }

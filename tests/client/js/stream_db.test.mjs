@@ -377,3 +377,20 @@ describe("connectStreamDB", { concurrency: true }, () => {
     await page.expect({ a: 5 });
   });
 });
+
+// This test replaces `console.warn`, so it must not run concurrently with the others.
+test("warns once about the retries of an append, and about its rollback", async (t) => {
+  const page = await openPage(t);
+  const warn = t.mock.method(console, "warn", () => {});
+  const statuses = [507, 507, 400];
+  page.fetch = async (input, init) => {
+    const isAppend = new Headers(init.headers).has("producer-id");
+    return isAppend ? new Response("", { status: statuses.shift() }) : fetch(input, init);
+  };
+  const send = (stream) => stream.append(JSON.stringify(upsert("a", { n: 2 })));
+  await assert.rejects(page.db.actions.set({ id: "a", n: 2, send }).isPersisted.promise);
+  const warnings = warn.mock.calls.map((call) => call.arguments.join(" "));
+  assert.equal(warnings.length, 2);
+  assert.match(warnings[0], /retrying.*status 507/);
+  assert.match(warnings[1], /rolling back/);
+});
