@@ -32,6 +32,8 @@ SELECT lsn::text, pg_current_xact_id() FROM pg_current_wal_insert_lsn() lsn WHER
 """
 _FLUSH_POLL_INTERVAL_S = 0.02
 _SLOT_PATIENCE_S = 2.0
+_POLLS_TO_NOTICE_RESTORE = 3
+"""The active connector checks its control stream at each poll. Five idle polls can reach the takeover timeout."""
 _HAS_CHECKPOINT = "has checkpoint"
 _HOLDER = """
 WITH locks AS (
@@ -95,7 +97,6 @@ class Source:
                 self._check_configuration(holder)
                 if self._has_announced(holder, _HAS_CHECKPOINT):
                     await self._check_destination(holder, control_stream)
-                    # A second check could see a restore of the cluster before the active connector notices it.
                     checked_pid = holder.pid
             if self._status.phase != "standby":
                 log.info("another connector is active; waiting as a standby", extra={"fields": {"slot": self._name}})
@@ -187,7 +188,9 @@ class Source:
         is_current = control.checkpoint is not None and control.checkpoint.lsn >= holder.slot_lsn
         if is_current and self._has_announced(holder, f"epoch {control.epoch}"):
             return
-        latest_holder = await self._read_holder()  # A takeover during the read also changes the epoch.
+        # A takeover or a restore of this cluster causes a difference too, but it also ends the holder's session.
+        await asyncio.sleep(_POLLS_TO_NOTICE_RESTORE * self.poll_interval_s)
+        latest_holder = await self._read_holder()
         if latest_holder is not None and latest_holder.pid == holder.pid:
             raise PostgresSyncError(
                 f"the active connector of slot {self._name} writes to another cluster; to sync to both clusters, "

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from durable_streams_client import Client
 from durable_streams_client.errors import PostgresSyncError
-from durable_streams_client.postgres import PostgresConnector, SyncConfig, TableConfig, verify
+from durable_streams_client.postgres import PostgresConnector, SyncConfig, TableConfig, source, verify
 from durable_streams_client.postgres.control import ControlStream
 from durable_streams_client.postgres.encoding import JSON
 from durable_streams_client.postgres.status import Phase
@@ -21,13 +21,13 @@ pytestmark = pytest.mark.integration
 
 
 @contextlib.asynccontextmanager
-async def running_connector(client: Client, config: SyncConfig, phase: Phase) -> AsyncIterator[None]:
-    """Start a connector, and wait until it reaches a phase. Raise its error if it fails before that."""
+async def running_connector(client: Client, config: SyncConfig, *phases: Phase) -> AsyncIterator[None]:
+    """Start a connector, and wait until it reaches one of the phases. Raise its error if it fails before that."""
     connector = PostgresConnector(client, config)
     task = asyncio.create_task(connector.run())
     try:
         async with asyncio.timeout(READY_TIMEOUT_S):
-            while connector.status.phase != phase:
+            while connector.status.phase not in phases:
                 await asyncio.wait([task], timeout=0.01)
                 if task.done():
                     task.result()
@@ -43,7 +43,10 @@ async def assert_refused(client: Client, config: SyncConfig) -> None:
             pass
 
 
-async def test_refuses_another_cluster_only_while_a_connector_is_active(database: Database) -> None:
+async def test_refuses_another_cluster_only_while_a_connector_is_active(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "_POLLS_TO_NOTICE_RESTORE", 0)
     database.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
     config = SyncConfig(dsn=database.dsn, stream="db", tables=[TableConfig("t")])
     async with (
@@ -74,6 +77,15 @@ async def test_refuses_another_cluster_only_while_a_connector_is_active(database
         async with running_connector(other_client, config, "streaming"):
             assert await verify(other_client, config) == []
             await assert_refused(client, config)
+
+
+async def test_accepts_standby_that_notices_data_loss_before_the_active_connector(database: Database) -> None:
+    database.execute("CREATE TABLE t (id int PRIMARY KEY)")
+    config = SyncConfig(dsn=database.dsn, stream="db", tables=[TableConfig("t")])
+    async with grpc_node() as node, Client(node.target) as client, running_connector(client, config, "streaming"):
+        await client.stream(config.control_path).delete()
+        async with running_connector(client, config, "standby", "streaming"):
+            pass
 
 
 async def test_warns_about_unsynced_inheritance_children(database: Database, caplog: pytest.LogCaptureFixture) -> None:
