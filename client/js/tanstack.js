@@ -19,8 +19,9 @@ const PAGING_TEXT = 'chatConnection loads the history itself; remove the option 
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested. It retries until
  *   the backend is reachable. While a question waits for another member's answer, it cancels only that wait.
- * @property {(chat: {error?: Error}) => Error | undefined} currentError Takes the result of `useChat`, and returns its
- *   `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's next request.
+ * @property {(chat: {error?: Error, isLoading?: boolean}) => Error | undefined} currentError Takes the result of
+ *   `useChat`, and returns its `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's
+ *   next request. Without such an error, an idle page gets the reason why its question is still unsent.
  */
 
 /**
@@ -37,10 +38,11 @@ export function chatConnection({ api, shareId, ...options }) {
   let isPaged = false;
   return {
     subscribe: (signal = new AbortController().signal) => session.subscribe(signal),
-    // A stop does not abort the request, because it needs the response ID in the reply.
-    async send(messages, data, signal, run) {
+    // A stop does not abort the request, because it needs the response ID in the reply. Neither does the end of the
+    // subscription, which would lose a waiting question.
+    async send(messages, data, _signal, run) {
       if (isPaged) throw new TypeError(PAGING_TEXT);
-      await session.send(messages, data, run, signal);
+      await session.send(messages, data, run);
     },
     async hydrate(_threadId, paging) {
       isPaged = paging?.limit !== undefined;
@@ -49,6 +51,6 @@ export function chatConnection({ api, shareId, ...options }) {
     },
     cancelRun: () => session.stop(),
     stop: () => session.stop(),
-    currentError: ({ error }) => (error && session.isOutdated(error) ? undefined : error),
+    currentError: (chat) => session.currentError(chat),
   };
 }

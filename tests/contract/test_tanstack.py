@@ -241,6 +241,15 @@ def test_answer_belongs_to_member_who_decides_approval(page: Page) -> None:
     assert not load(page)["isOwnResponse"]
 
 
+def test_waiting_question_is_refused_after_later_response(page: Page) -> None:
+    awaited = page.complete("c", [page.question("First")], script=run())
+    latest = page.complete("c", [*load(page)["messages"], page.question("Second")], script=run())
+    member = as_other_member(page)
+    messages = [*load(member)["messages"], member.question("Third")]
+    assert member.send("c", messages, awaitedResponseId=awaited["responseId"]).status_code == 423
+    member.complete("c", messages, awaitedResponseId=latest["responseId"], script=run())
+
+
 def test_history_has_state_of_answer(page: Page) -> None:
     step = [*tool_call("pay"), tool_result("Paid")]
     cases: list[tuple[list[Json], str]] = [

@@ -13,6 +13,7 @@ import { listShown, MESSAGE_START_TYPES } from "./events.js";
  * @property {number} shownAtMs
  * @property {string} responseId The latest response in it.
  * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
+ * @property {boolean} [withholdsQueue] Whether a new question from this view was queued after one that stays unsent.
  */
 
 export class DisplayLog {
@@ -24,6 +25,10 @@ export class DisplayLog {
 
   get hasHistory() {
     return this.#snapshotAtMs > 0;
+  }
+
+  get latestView() {
+    return this.#views[this.#views.length - 1];
   }
 
   /** @param {string} messageId */

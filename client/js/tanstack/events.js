@@ -12,6 +12,7 @@
  * @property {string} [parentMessageId]
  * @property {string} [toolCallId]
  * @property {string} [role]
+ * @property {string} [delta]
  * @property {unknown} [metadata]
  * @property {Message[]} [messages]
  * @property {string} [message] The text of an error.

@@ -8,8 +8,13 @@ import { CANCELLED, customName, MESSAGES_REPLACED, RESPONSE_ENDED } from "./even
 /** @import { Run } from "./session.js" */
 
 const BUSY_TEXT = "Another member's answer is in progress.";
-const UNFINISHED_TEXT =
-  "Another member's answer has not finished. Your message was not sent. Send it again to interrupt that answer.";
+
+/** A question has stopped waiting for another member's answer. */
+export class NotSentError extends Error {
+  constructor() {
+    super("Your message was not sent, because another member's answer had not finished. Send it again.");
+  }
+}
 
 /**
  * Return whether the backend has refused a request because of another member's answer. `beforeSend` can use the same
@@ -67,18 +72,18 @@ function isClientTool({ metadata }) {
 }
 
 /**
- * Wait until a question would interrupt no answer.
+ * Wait until a question would interrupt no answer, and return the ID of the latest response.
  * @param {Backend} backend
  * @param {AbortSignal} signal
- * @throws {Error} A response has ended without completing its answer.
+ * @throws {NotSentError} A response has ended without completing its answer.
  */
 export async function waitForAnswer(backend, signal) {
   for (;;) {
     const history = await backend.retry(() => backend.loadHistory(signal), signal);
     throwIfAborted(signal);
     // A chat without a response was deleted during the wait.
-    if (history.answerState === "complete" && history.responseId) return;
-    if (history.answerState !== "running") throw new Error(UNFINISHED_TEXT);
+    if (history.answerState === "complete" && history.responseId) return history.responseId;
+    if (history.answerState !== "running") throw new NotSentError();
     await waitForEnd(backend, history, signal);
   }
 }
@@ -93,7 +98,7 @@ async function waitForEnd(backend, { path, offset, responseId }, signal) {
   for (;;) {
     const page = await backend.retry(() => backend.readEvents({ path, offset, isIdle: false }, signal), signal);
     throwIfAborted(signal);
-    if (page.isClosed) throw new Error(UNFINISHED_TEXT);
+    if (page.isClosed) throw new NotSentError();
     for (const event of page.events) {
       const name = customName(event);
       if (name === MESSAGES_REPLACED || (name === RESPONSE_ENDED && event.value === responseId)) return;

@@ -17,7 +17,8 @@ import {
   TERMINAL_TYPES,
 } from "./events.js";
 import { FirstLoad } from "./first-load.js";
-import { ForeignStep, isChatBusy, waitForAnswer } from "./members.js";
+import { ForeignStep, isChatBusy, NotSentError, waitForAnswer } from "./members.js";
+import { ShownQuestions } from "./shown-questions.js";
 import { StoredAnswers } from "./stored-answers.js";
 import { UnsentQuestions } from "./unsent.js";
 
@@ -35,7 +36,7 @@ import { UnsentQuestions } from "./unsent.js";
 /**
  * The outcome of a request:
  * - `accepted`: The page follows its response from `history`.
- * - `settled`: It needs no response, because that has ended or another page has sent the same tool results.
+ * - `settled`: It needs no response, because that has ended or the chat no longer waits for its tool results.
  * - `retryable`: A question has failed for a temporary reason. The page keeps its messages until the chat changes.
  * - `withheld`: It was not sent, because the first load has failed, another member's answer is unfinished, or the user
  *   has stopped it.
@@ -64,6 +65,7 @@ export class Session {
   #onWait;
   #unsent = new UnsentQuestions();
   #answers = new StoredAnswers();
+  #questions = new ShownQuestions();
   /** @type {FirstLoad | undefined} */
   #firstLoad;
   /** @type {Promise<Outcome> | undefined} The page's latest request, until the page shows its outcome. */
@@ -86,9 +88,11 @@ export class Session {
     this.#backend = backend;
   }
 
-  /** @param {Error} error */
-  isOutdated(error) {
-    return this.#client.isOutdated(error);
+  /** @param {{error?: Error, isLoading?: boolean}} chat */
+  currentError({ error, isLoading }) {
+    if (error && !this.#client.isOutdated(error)) return error;
+    // An approval clears the client's error, but does not send the unsent questions.
+    return isLoading ? undefined : this.#unsent.error;
   }
 
   /** @param {AbortSignal} signal */
@@ -112,28 +116,31 @@ export class Session {
    * @param {Message[]} messages
    * @param {object | undefined} data
    * @param {Run} run
-   * @param {AbortSignal} [signal] Cancels only a wait for another member's answer.
    */
-  async send(messages, data, run, signal = new AbortController().signal) {
+  async send(messages, data, run) {
     if (this.#foreignStep) run = { ...run, resume: this.#foreignStep.combine(run.resume) };
     if (isToolResult(messages, run)) this.#answeredId = this.#position.appliedId;
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     this.#reading.abort();
     this.#client.startRequest(run.runId);
+    this.#waiting.abort();
     this.#waiting = new AbortController();
     this.#waitingMessages = new Promise((resolve) => {
       this.#onWait = resolve;
     });
-    this.#request = this.#submit(messages, data, run, AbortSignal.any([signal, this.#waiting.signal]));
+    this.#request = this.#submit(messages, data, run, this.#waiting.signal);
     const outcome = await this.#request;
     if (!("error" in outcome)) return;
+    // An exception would make TanStack AI discard its queue, so `#read` reports this error.
+    if (outcome.error instanceof NotSentError) return;
     if (this.#client.requestId === run.runId) this.#client.error = { kind: "request" };
     throw outcome.error;
   }
 
   async stop() {
     const { requestId } = this.#client;
-    let { responseId } = this.#position;
+    // A stop that is meant for the page's request must not reach another member's answer.
+    let responseId = this.#request && this.#foreignStep ? "" : this.#position.responseId;
     this.#waiting.abort();
     this.#firstLoad?.rejectWaiters(new DOMException("the request was stopped", "AbortError"));
     const outcome = await this.#request;
@@ -169,9 +176,16 @@ export class Session {
     }
     if (this.#foreignStep?.hasDecisions) return this.#replayStep();
     const isUnsent = isQuestion && (newQuestion !== undefined || this.#unsent.has(last.id));
+    if (isQuestion && !isUnsent && followsToolCall(messages) && !this.#changesStored(messages, proof.removedIds)) {
+      const skipped = await this.#skipIfAnswered(last.id);
+      if (skipped) return skipped;
+    }
+    const isQueued = view.withholdsQueue && newQuestion && !this.#changesStored(messages, proof.removedIds);
+    view.withholdsQueue = false;
+    const error = isQueued ? new NotSentError() : loadError;
     /** @type {Outcome} */
-    const outcome = loadError
-      ? { state: "withheld", error: loadError }
+    const outcome = error
+      ? { state: "withheld", error }
       : await this.#post(
           this.#unsent.arrange(messages, isQuestion),
           data,
@@ -180,9 +194,36 @@ export class Session {
           isUnsent ? waitSignal : undefined,
         );
     if (!isQuestion) return outcome;
-    if ("error" in outcome && isTemporary(outcome.error)) this.#unsent.keep(run.runId, messages, newQuestion);
-    else this.#unsent.clear();
+    if ("error" in outcome && isTemporary(outcome.error)) {
+      this.#unsent.keep(run.runId, messages, newQuestion, outcome.error);
+    } else {
+      this.#unsent.clear();
+    }
     return outcome;
+  }
+
+  /**
+   * Return whether a request removes or edits a stored message.
+   * @param {Message[]} messages
+   * @param {string[]} removedIds
+   */
+  #changesStored(messages, removedIds) {
+    const editedIds = messages.filter((message) => this.#questions.isEdited(message)).map(({ id }) => id);
+    return [...removedIds, ...editedIds].some((id) => !this.#unsent.has(id));
+  }
+
+  /**
+   * Return the outcome of a request that repeats a stored question, unless that question still needs a response.
+   * @param {string} questionId
+   * @returns {Promise<Outcome | undefined>}
+   */
+  async #skipIfAnswered(questionId) {
+    try {
+      const { isPending, messages } = await this.#backend.loadHistory();
+      return isPending || messages.at(-1)?.id !== questionId ? { state: "settled" } : undefined;
+    } catch (error) {
+      return { state: "failed", error };
+    }
   }
 
   /**
@@ -191,9 +232,10 @@ export class Session {
    * @param {Run} run
    * @param {ReturnType<DisplayLog["addRequest"]>} proof
    * @param {AbortSignal} [waitSignal] Given if the request ends with a question that is not stored.
+   * @param {string} [awaitedResponseId] After a wait, the response that must still be the latest one.
    * @returns {Promise<Outcome>}
    */
-  async #post(messages, data, run, { view, removedIds }, waitSignal) {
+  async #post(messages, data, run, { view, removedIds }, waitSignal, awaitedResponseId) {
     const { runId, clientTools: tools, resume } = run;
     const last = messages.at(-1);
     const isQuestion = last?.role === "user";
@@ -207,14 +249,15 @@ export class Session {
     // Without this load, the request would upload the turns that other pages have added.
     if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
     try {
-      const history = await this.#backend.send({ ...change, data, runId, tools, resume }, run.headers);
+      const fields = { ...change, data, runId, tools, resume, awaitedResponseId };
+      const history = await this.#backend.send(fields, run.headers);
       return { state: "accepted", history };
     } catch (error) {
-      if (isChatBusy(error) && waitSignal && change.removedIds.every((id) => this.#unsent.has(id))) {
+      if (isChatBusy(error) && waitSignal && !this.#changesStored(change.messages, change.removedIds)) {
         if (!waitSignal.aborted) this.#onWait?.(messages);
         return waitForAnswer(this.#backend, waitSignal).then(
-          () => this.#post(messages, data, run, { view, removedIds }, waitSignal),
-          (reason) => ({ state: "withheld", error: reason }),
+          (responseId) => this.#post(messages, data, run, { view, removedIds }, waitSignal, responseId),
+          (reason) => ({ state: "withheld", error: waitSignal.aborted ? new NotSentError() : reason }),
         );
       }
       if (isTemporary(error)) {
@@ -280,6 +323,7 @@ export class Session {
         this.#client.observe(event);
         if (event.type === "RUN_ERROR") this.#client.error = { kind: "answer", responseId: this.#position.responseId };
         this.#answers.observe(event);
+        this.#questions.observe(event);
         display.prepare(event);
         yield event;
         // An answer in flight appears after the unsent questions. Their retry takes it off the page, but must keep it.
@@ -300,6 +344,13 @@ export class Session {
   async *#read(signal, loaded) {
     if (this.#request && !this.#display.hasHistory) yield* this.#showHistoryDuringWait(signal);
     const outcome = await this.#request;
+    throwIfAborted(signal);
+    const notSent = outcome?.state === "withheld" && outcome.error instanceof NotSentError ? outcome.error : undefined;
+    if (notSent) {
+      // The request ends as a success, so that TanStack AI passes on its next queued question, which stays unsent too.
+      this.#display.latestView.withholdsQueue = true;
+      yield* this.#client.reset();
+    }
     const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
     const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
     throwIfAborted(signal);
@@ -312,7 +363,9 @@ export class Session {
     this.#client.reviewError(history.responseId, history.requestIds);
 
     const messages = this.#unsent.appendTo(history);
-    yield* keepsPage ? this.#client.reset() : this.#showHistory({ ...history, messages }, accepted !== undefined);
+    const shown = { ...history, messages, error: notSent?.message ?? history.error };
+    yield* keepsPage ? this.#client.reset() : this.#showHistory(shown, accepted !== undefined);
+    if (notSent) this.#client.error = { kind: "request" };
 
     try {
       for await (const events of this.#readBatches(history, signal)) {
@@ -448,6 +501,16 @@ function findActiveId(events, activeId) {
     if (customName(event) === RESPONSE_ENDED && event.value === activeId) activeId = "";
   }
   return activeId;
+}
+
+/**
+ * Return whether the last answer has a tool call. If so, TanStack AI sends the messages whenever a client tool returns,
+ * even if another page's question has arrived meanwhile. That request looks like a regeneration that removes no answer.
+ * @param {Message[]} messages
+ */
+function followsToolCall(messages) {
+  const parts = messages.filter(({ role }) => role === "assistant").at(-1)?.parts ?? [];
+  return parts.some(({ type }) => type === "tool-call");
 }
 
 /**

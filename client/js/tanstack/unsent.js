@@ -8,11 +8,18 @@ export class UnsentQuestions {
   /** @type {Message[]} */
   #questions = [];
   #requestId = "";
+  /** @type {Error | undefined} */
+  #error;
   /** @type {Set<string>} The starts and ends of responses that have already displaced the questions. */
   #boundaries = new Set();
 
   get isEmpty() {
     return this.#questions.length === 0;
+  }
+
+  /** The reason why the questions are unsent. */
+  get error() {
+    return this.isEmpty ? undefined : this.#error;
   }
 
   /**
@@ -33,10 +40,12 @@ export class UnsentQuestions {
    * @param {string} requestId
    * @param {Message[]} messages
    * @param {Message | undefined} newQuestion
+   * @param {unknown} error
    */
-  keep(requestId, messages, newQuestion) {
+  keep(requestId, messages, newQuestion, error) {
     this.#questions = messages.filter((message) => message === newQuestion || this.has(message.id));
     this.#requestId = requestId;
+    this.#error = error instanceof Error && error.name !== "AbortError" ? error : undefined;
   }
 
   clear() {

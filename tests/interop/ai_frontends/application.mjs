@@ -23,6 +23,8 @@ export class Application {
   errors = [];
   /** The names of the client tools that pages have executed. */
   executed = [];
+  /** A promise for which client tools wait before they return. */
+  toolGate;
 
   constructor(t, options) {
     this.t = t;
@@ -92,12 +94,16 @@ export class Application {
       description: "",
       inputSchema: { type: "object", properties: { city: { type: "string" } }, required: ["city"] },
       needsApproval: name === "client_approval",
-      execute: async () => this.executed.push(name),
+      execute: async () => {
+        const count = this.executed.push(name);
+        await this.toolGate;
+        return count;
+      },
     }));
     const page = new ChatClient({ threadId: id, connection, tools, ...options });
     page.attach();
     this.t.after(() => page.unsubscribe());
-    const currentError = () => connection.currentError({ error: page.getError() });
+    const currentError = () => connection.currentError({ error: page.getError(), isLoading: page.getIsLoading() });
     return Object.assign(page, { stopResponse: connection.stop, currentError });
   }
 }

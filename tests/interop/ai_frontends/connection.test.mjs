@@ -3,11 +3,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
-import { Application, callStatesOf, textOf, url, waitForApproval, waitForText } from "./application.mjs";
+import { Application, callStatesOf, question, textOf, url, waitForApproval, waitForText } from "./application.mjs";
 import { eventually } from "./eventually.mjs";
 import { generate } from "./model.mjs";
 
 const FAILURE = "The answer was interrupted.";
+const NOT_SENT = "Your message was not sent, because another member's answer had not finished. Send it again.";
 
 /** A network that a test can disconnect. An outage also loses the replies that are in flight. */
 class Network {
@@ -373,20 +374,21 @@ test("a change of metadata removes no message, and another tab does not undo it"
   }
 });
 
-/** Open pages for Ann and Bob. The first response waits for `release`. */
-async function openTeam(t) {
+/** Open pages for Ann and Bob. One response waits for `release`, and Bob's requests wait for `beforePost`. */
+async function openTeam(t, heldResponseNumber = 1) {
   const team = { users: [], statuses: [] };
   const released = new Promise((resolve) => (team.release = resolve));
   t.after(team.release);
   team.app = new Application(t, {
     async generate(context) {
       team.users.push(context.user);
-      if (team.users.length === 1) await released;
+      if (team.users.length === heldResponseNumber) await released;
       return generate(context);
     },
   });
   team.ann = await team.app.open();
   team.bob = await team.app.open("chat", { user: "bob" }, async ({ method }, send) => {
+    if (method === "POST") await team.beforePost?.();
     const response = await send();
     if (method === "POST") team.statuses.push(response.status);
     return response;
@@ -401,7 +403,7 @@ async function openWaitingTeam(t, behavior) {
   await eventually(() => assert.ok(team.bob.getSessionGenerating()));
   const sent = team.bob.sendMessage("my text");
   await eventually(() => assert.deepEqual(team.statuses, [423]));
-  return { ...team, sent };
+  return Object.assign(team, { sent });
 }
 
 for (const behavior of ["client_tool", "server_tool+client_tool"]) {
@@ -465,7 +467,7 @@ for (const method of ["stop", "stopResponse"]) {
     await sent;
     release();
     await waitForText([bob], ["text", "An answer", "my text"]);
-    assert.deepEqual(statuses, [423]);
+    assert.deepEqual([statuses, bob.currentError()?.message], [[423], NOT_SENT]);
     await bob.reload();
     await waitForText([ann, bob], ["text", "An answer", "my text", "An answer"]);
   });
@@ -478,12 +480,118 @@ for (const [behavior, texts] of Object.entries({ server_approval: [], client_app
     await sent;
     await eventually(() => assert.equal(bob.getMessages().length, 3));
     await waitForText([bob], [behavior, ...texts, "my text"]);
-    assert.match(bob.currentError().message, /Your message was not sent/);
+    assert.deepEqual([bob.currentError()?.message, bob.getError()?.message], [NOT_SENT, NOT_SENT]);
     await bob.reload();
     await waitForText([ann, bob], [behavior, ...texts, "my text", "An answer"]);
     assert.deepEqual(await app.chats.removedMessages("chat", app), []);
   });
 }
+
+for (const isStopped of [false, true]) {
+  test(`queued questions stay unsent when ${isStopped ? "a stop" : "an approval"} ends the wait`, async (t) => {
+    const { ann, bob, release, statuses } = await openWaitingTeam(t, "server_approval");
+    const queued = ["second text", "third text"];
+    for (const text of queued) bob.sendMessage(text);
+    if (isStopped) await bob.stopResponse();
+    release();
+    await waitForApproval(bob);
+    await waitForText([bob], ["server_approval", "my text", ...queued]);
+    assert.deepEqual([statuses, bob.currentError()?.message], [[423], NOT_SENT]);
+    await bob.reload();
+    await waitForText([ann, bob], ["server_approval", "my text", ...queued, "An answer"]);
+    assert.equal(bob.currentError(), undefined);
+  });
+}
+
+test("an unsent question keeps its error after its user's approval, and goes with the next question", async (t) => {
+  const { ann, bob, release } = await openWaitingTeam(t, "server_approval");
+  release();
+  await waitForApproval(bob);
+  bob.resolveInterrupts(true);
+  await waitForText([bob], ["server_approval", "An answer", "my text"]);
+  assert.equal(bob.currentError()?.message, NOT_SENT);
+  await bob.sendMessage("text");
+  await waitForText([ann, bob], ["server_approval", "An answer", "my text", "text", "An answer"]);
+});
+
+test("a waiting question is sent after its page has unsubscribed", async (t) => {
+  const { ann, bob, release } = await openWaitingTeam(t, "text");
+  bob.unsubscribe();
+  release();
+  await waitForText([ann], ["text", "An answer", "my text", "An answer"]);
+});
+
+test("a waiting question does not cancel the approval of an answer that has overtaken it", async (t) => {
+  const team = await openWaitingTeam(t, "text");
+  team.beforePost = async () => {
+    team.ann.sendMessage("server_approval");
+    await waitForApproval(team.ann);
+    await eventually(async () => assert.ok(!(await team.app.list())[0].isGenerating));
+  };
+  team.release();
+  await team.sent;
+  assert.deepEqual([team.users, team.bob.currentError()?.message], [["ann", "ann"], NOT_SENT]);
+});
+
+test("a stop during a request that then fails does not stop another member's answer", async (t) => {
+  const team = await openTeam(t);
+  team.ann.sendMessage("text");
+  await eventually(() => assert.ok(team.bob.getSessionGenerating()));
+  let stopping;
+  team.beforePost = () => {
+    team.beforePost = undefined;
+    stopping = team.bob.stopResponse();
+    throw new TypeError("offline");
+  };
+  await team.bob.sendMessage("my text");
+  await stopping;
+  assert.deepEqual(team.statuses, []);
+});
+
+for (const behavior of ["client_tool", "client_tool+client_tool"]) {
+  for (const user of ["ann", "bob"]) {
+    test(`a late result of ${behavior} does not repeat the next question of ${user}, but reload does`, async (t) => {
+      const { app, ann, users, release } = await openTeam(t, 2);
+      let finishTools;
+      app.toolGate = new Promise((resolve) => (finishTools = resolve));
+      const sent = ann.sendMessage(behavior);
+      await eventually(async () => assert.ok(app.executed.length > 0 && !(await app.list())[0].isGenerating));
+      await app.request("POST", "/chat", { messages: [question("next", "text")] }, { user });
+      await eventually(() => assert.deepEqual(textOf(ann.getMessages()), [behavior, "text"]));
+      finishTools();
+      await sent;
+      release();
+      await waitForText([ann], [behavior, "text", "An answer"]);
+      assert.deepEqual([users, ann.getError()], [["ann", user], undefined]);
+      // A request proves the removal only of what its page has shown in an earlier millisecond.
+      const shownAtMs = Date.now();
+      await eventually(() => assert.ok(Date.now() > shownAtMs));
+      await ann.reload();
+      assert.deepEqual(users, ["ann", user, "ann"]);
+    });
+  }
+}
+
+test("after a tool call, reload sends a question without a response, and an edit before the first token", async (t) => {
+  const { app, ann, users } = await openTeam(t, 2);
+  await ann.sendMessage("client_approval");
+  await app.chats.updateMessages("chat", (messages) => [...messages, question("next", "text")], app);
+  await waitForText([ann], ["client_approval", "text"]);
+  ann.reload();
+  await eventually(() => assert.ok(users.length === 2 && ann.getSessionGenerating()));
+  ann.setMessagesManually(ann.getMessages().with(-1, question("next", "edited text")));
+  await ann.reload();
+  await waitForText([ann], ["client_approval", "edited text", "An answer"]);
+});
+
+test("a question with an edit of an earlier one fails during another member's answer", async (t) => {
+  const { ann, bob } = await openTeam(t);
+  ann.sendMessage("text");
+  await eventually(() => assert.ok(bob.getSessionGenerating()));
+  bob.setMessagesManually([question(bob.getMessages()[0].id, "edited text")]);
+  bob.sendMessage("my text");
+  await eventually(() => assert.match(bob.currentError().message, /answer is in progress/));
+});
 
 test("a regeneration fails during another member's answer", async (t) => {
   const { ann, bob, release } = await openTeam(t);

@@ -37,7 +37,7 @@ const FORGED_TEXT = "forged";
 const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs", "blank-hangs"];
 const AGENT_BEHAVIORS = ["server_tool", "server_approval", "server_approval"];
 const IMAGE = { type: "image", source: { type: "url", value: "https://example.com/cat.png" } };
-const TOOL = { __toolSide: "client", description: "", execute: async ({ city }) => ({ city, temperature: -7 }) };
+const TOOL = { __toolSide: "client", description: "" };
 const TOOLS = [
   { ...TOOL, name: "client_tool" },
   { ...TOOL, name: "client_approval", needsApproval: true },
@@ -188,6 +188,8 @@ class Chat {
   requests = new Map();
   /** The IDs of the questions that plain pages have edited or regenerated. */
   plainEditIds = new Set();
+  /** The tab that has first sent each question. */
+  senders = new Map();
   requestCount = 0;
   errors = [];
 
@@ -244,8 +246,13 @@ class Tab {
   waitsInOnResponse = false;
   /** The questions that the backend has refused because of another user's answer. */
   refused = new Set();
-  /** Whether the user has stopped a request since the tabs have last agreed, which leaves a waiting question unsent. */
-  hasStopped = false;
+  /** The questions that this tab's user has asked to answer again. */
+  #reloaded = new Set();
+  /** The IDs of the questions that the tab has reported as not sent. */
+  #unsentIds = new Set();
+  #isClosed = false;
+  /** The functions that let the running client tools return. */
+  #runningTools = [];
   #onReply = () => {};
   #displayed = new Set();
   /** What the tab had displayed when it collected the messages of each request, by the request's run ID. */
@@ -276,25 +283,40 @@ class Tab {
     this.stop ??= options.connection.stop;
     const onChunk = (event) => {
       this.isLoaded ||= event.type === "MESSAGES_SNAPSHOT";
-      if (event.type === "RUN_ERROR" && !ANSWER_ERROR.test(event.message)) chat.errors.push(event.message);
+      const isExpected = ANSWER_ERROR.test(event.message) || UNSENT_ERROR.test(event.message);
+      if (event.type === "RUN_ERROR" && !isExpected) chat.errors.push(event.message);
     };
     const onMessagesChange = (messages) => {
       for (const key of displayKeys(messages)) this.#displayed.add(key);
+      if (questionsOf(messages.slice(-1))[0]) this.finishTools();
     };
     const onResponse = () => {
       this.#displayedByRunId.set(this.client.getCurrentRunId(), new Set(this.#displayed));
       if (this.waitsInOnResponse && !this.isLoaded) return eventually(() => assert.ok(this.isLoaded));
     };
     const callbacks = { onChunk, onMessagesChange, onResponse };
-    this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, ...callbacks, ...options });
+    const tools = TOOLS.map((tool) => ({ ...tool, execute: this.#execute }));
+    this.client = new ChatClient({ threadId: chat.path, tools, ...callbacks, ...options });
     this.client.attach();
+  }
+
+  /** Run a client tool. A late one returns when the next question appears, or when the tabs must agree. */
+  #execute = async ({ city }) => {
+    if (this.chat.hasLateTools) await new Promise((resolve) => this.#runningTools.push(resolve));
+    return { city, temperature: -7 };
+  };
+
+  finishTools() {
+    for (const finish of this.#runningTools.splice(0)) finish();
   }
 
   #connect(options) {
     const connection = chatConnection(options);
-    const send = (messages, data, signal, run) => {
+    const send = async (messages, data, signal, run) => {
       this.#messagesByRunId.set(run.runId, JSON.parse(JSON.stringify(messages)));
-      return connection.send(messages, data, signal, run);
+      await connection.send(messages, data, signal, run);
+      const { id, role } = messages.at(-1);
+      if (role === "user" && this.#hasUnsent) this.#unsentIds.add(id);
     };
     return { ...connection, send };
   }
@@ -336,6 +358,8 @@ class Tab {
       };
       return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
     }
+    // A browser tab that was closed cannot send its waiting question.
+    if (this.#isClosed && init.body && JSON.parse(init.body).awaitedResponseId) throw new TypeError("fetch failed");
     if (this.failsLoad && !init.method) {
       this.failsLoad = false;
       return new Response("unavailable", { status: 503 });
@@ -362,6 +386,11 @@ class Tab {
     if (!this.#hasLoadTimedOut) this.maxUploadBytes = Math.max(this.maxUploadBytes, init.body.length);
     this.#hasLoadTimedOut = false;
     const [question] = questionsOf(messages.slice(-1));
+    if (question && !resume) {
+      if (!chat.senders.has(question)) chat.senders.set(question, this);
+      const isDeliberate = chat.senders.get(question) === this || this.#reloaded.has(question);
+      if (!isDeliberate) chat.errors.push(`an idle user has sent "${question}" again`);
+    }
     this.fault = undefined;
     if (fault) count(fault);
     if (fault === "network") throw new TypeError("fetch failed");
@@ -394,9 +423,16 @@ class Tab {
       chat.requests.set(responseId, { previousResponseId, prompt, displayed, shownIds, isPlain, user, isAutomatic });
       const hasSeenAll = isCurrent || (!this.isPlain && previousResponseId === lastResponseId);
       count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page");
-      for (const text of questionsOf(hasSeenAll ? messages : prompt)) chat.accepted.add(text);
+      // A page can show another user's answer below its unsent questions. They go only with its next question.
+      const unsent = messages.filter(({ id }) => this.#unsentIds.has(id));
+      const expected = messages.filter((message) => !unsent.includes(message));
+      if (question && !resume) {
+        expected.splice(unsent.includes(messages.at(-1)) ? expected.length : -1, 0, ...unsent);
+        this.#unsentIds.clear();
+      }
+      for (const text of questionsOf(hasSeenAll ? expected : prompt)) chat.accepted.add(text);
       try {
-        assertPrompt(prompt, messages, hasSeenAll, isCurrent);
+        assertPrompt(prompt, expected, hasSeenAll, isCurrent);
       } catch (error) {
         chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`);
       }
@@ -411,6 +447,11 @@ class Tab {
     this.#lag = new Promise((resolve) => (this.catchUp = resolve));
   }
 
+  reload() {
+    this.#reloaded.add(questionsOf(this.client.getMessages()).at(-1));
+    return this.client.reload();
+  }
+
   nextReply() {
     return new Promise((resolve) => {
       this.#onReply = resolve;
@@ -418,6 +459,7 @@ class Tab {
   }
 
   close() {
+    this.#isClosed = true;
     this.catchUp();
     this.client.unsubscribe();
   }
@@ -426,10 +468,13 @@ class Tab {
   retryUnsent() {
     const { client, chat } = this;
     const question = questionsOf(client.getMessages()).at(-1);
-    if (client.getIsLoading() || !this.refused.has(question) || chat.hasPrompt(question)) return;
-    if (!this.hasStopped && !UNSENT_ERROR.test(client.getError()?.message)) return;
+    if (client.getIsLoading() || !this.#hasUnsent || chat.hasPrompt(question)) return;
     count("retry of an unsent question");
-    client.reload().catch((error) => chat.errors.push(error.message));
+    this.reload().catch((error) => chat.errors.push(error.message));
+  }
+
+  get #hasUnsent() {
+    return !this.isPlain && UNSENT_ERROR.test(this.connection.currentError({})?.message);
   }
 
   get errorText() {
@@ -453,21 +498,17 @@ class Tab {
   }
 }
 
-function stopIn(tab) {
-  tab.hasStopped = true;
-  return tab.stop();
-}
-
 /** Wait until all tabs are idle and show the stored messages. Stop a response that would never end. */
 async function assertAgree(chat, tabs) {
   for (const tab of tabs) tab.catchUp();
   await eventually(async () => {
+    for (const tab of tabs) tab.finishTools();
     assert.ok(tabs[0].isLoaded, "the history has not loaded");
     const { busyReasons, messages } = tabs[0].state;
     // A waiting question can be in either tab, and its tab's stop would cancel only the wait.
     const isWaiting = tabs.some((tab) => tab.refused.has(questionsOf(tab.state.messages).at(-1)));
     if (isWaiting) await chat.stopHangingAnswer();
-    else if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await stopIn(tabs[0]);
+    else if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
     assert.equal(chat.requestCount, 0);
     for (const tab of tabs) tab.retryUnsent();
     // Tabs that only watch look idle between a snapshot and the start of its run.
@@ -497,7 +538,6 @@ async function assertAgree(chat, tabs) {
   });
   assert.ok(chat.errors.length === 0, chat.errors.join("\n"));
   chat.isSettled = true;
-  for (const tab of tabs) tab.hasStopped = false;
   chat.branches.push(tabs[0].client.getMessages());
 }
 
@@ -548,10 +588,9 @@ async function act(tab, action, text, pick) {
   if (action === "lag") return tab.lag();
   // An earlier stop would withhold the tab's question. connection.test.mjs covers that.
   if (action === "stop" && !tab.isLoaded) return;
-  tab.hasStopped ||= action === "stop";
   if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop();
   // TanStack AI refuses a new message while the response to the tab's approval is in flight, so the user regenerates.
-  if (client.getInterruptState().resuming) return client.reload();
+  if (client.getInterruptState().resuming) return tab.reload();
   // It also refuses one until the user has answered an approval that it can resolve.
   if (approval && (action === "approve" || (["send", "queue"].includes(action) && approval.canResolve))) {
     const approved = pick([true, false]);
@@ -571,7 +610,7 @@ async function act(tab, action, text, pick) {
     chat.plainEditIds.add(messages[index].id);
   }
   client.setMessagesManually(changed);
-  return action === "edit" || action === "regenerate" ? client.reload() : send("interrupt");
+  return action === "edit" || action === "regenerate" ? tab.reload() : send("interrupt");
 }
 
 /** Perform an action whose request fails, and then retry it as a user would. */
@@ -584,7 +623,7 @@ async function failAndRetry(tab, action, text, pick) {
   const shown = questionsOf(tab.client.getMessages());
   await sleep(pick([0, 100]));
   if (fault !== "lost reply") assert.deepEqual(questionsOf(tab.client.getMessages()), shown);
-  tab.client.reload().catch((error) => tab.chat.errors.push(error.message));
+  tab.reload().catch((error) => tab.chat.errors.push(error.message));
 }
 
 /** Send a question from a page that has not loaded its history. The backend must accept it. */
@@ -626,6 +665,7 @@ async function runSequence(seed, trace) {
   const chat = new Chat(`${isAgent ? "agent" : model} ä%41?#${seed}`, `team${seed}`, users);
   // The library's own `stop` disables client tools and approvals in its tab, and does not tell the connection.
   chat.usesLibraryStop = seed % 10 === 3;
+  chat.hasLateTools = seed % 4 === 1;
   const behaviors = [
     ...BEHAVIORS,
     ...HANGING_BEHAVIORS,

@@ -98,11 +98,14 @@ def plan_request(
     Raises:
         RequestError: The request conflicts with a change that its page has not seen, or it has the result of a
             tool that is not in ``client_tools``, or the chat is full.
-        ChatBusyError: Another member's response is in flight.
+        ChatBusyError: Another member's response is in flight, or the awaited response is no longer the latest.
         ForeignAnswerError: The request would continue another member's answer without a decision.
     """
     is_own = is_own_response(transcript.answer_user, user)
     if transcript.open_items.response_id and not is_own:
+        raise ChatBusyError
+    awaited_id = get_text(body, "awaitedResponseId")
+    if awaited_id and awaited_id != transcript.latest_response_id:
         raise ChatBusyError
     transcript.load_size.require_capacity()
     stored = transcript.build_messages()

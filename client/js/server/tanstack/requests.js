@@ -24,6 +24,7 @@ import { findAnswerStart, findParts, findUnansweredCalls, indexById, isActivity 
  * @property {Set<string> | undefined} removedIds The messages that the page has shown and its user has removed. Only
  *   `chatConnection` sends them.
  * @property {string | undefined} lastResponseId The latest response that the page has seen, if it names one.
+ * @property {string} awaitedResponseId The response for which the question has waited, or an empty string.
  * @property {Resolution[]} resume
  * @property {string} requestId
  * @property {string} after The `lastResponseId` of the history that the page already has.
@@ -64,6 +65,7 @@ export function parseRequest(body) {
     removedIds: removedIds && new Set(removedIds),
     // The official transport can send application data only.
     lastResponseId: [lastResponseId, data?.lastResponseId].find(isText) ?? defaultResponseId,
+    awaitedResponseId: isText(body.awaitedResponseId) ? body.awaitedResponseId : "",
     resume,
     requestId: runId,
     after: isText(after) ? after : "",
@@ -83,6 +85,7 @@ export function parseRequest(body) {
 export function planRequest(transcript, request, clientTools, user) {
   const isOwn = isOwnResponse(transcript.answerUser, user);
   if (transcript.activeId && !isOwn) throw new ChatBusyError();
+  if (request.awaitedResponseId && request.awaitedResponseId !== transcript.latestId) throw new ChatBusyError();
   const sent = listSentMessages(transcript, request);
   const events = encodeRequest(transcript, { ...request, sent }, clientTools);
   if (!isOwn && hasOnlyResults(transcript, { ...request, sent })) throw new ForeignAnswerError();
