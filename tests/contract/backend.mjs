@@ -42,6 +42,8 @@ async function* generate(context) {
       throw new Error(step.throw);
     } else if ("cancel" in step) {
       AbortSignal.abort().throwIfAborted();
+    } else if ("item" in step) {
+      yield step.item;
     } else if ("close" in step) {
       beginShutdown(context.request);
     } else {

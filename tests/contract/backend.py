@@ -63,6 +63,8 @@ async def generate(context: GenerateContext) -> AsyncIterator[Any]:
             raise RuntimeError(step["throw"])
         elif "cancel" in step:
             raise asyncio.CancelledError
+        elif "item" in step:
+            yield step["item"]
         elif "close" in step:
             await begin_shutdown(context.request)
         else:

@@ -7,6 +7,7 @@ One process per language serves both frontends. Each request scripts the backend
 - The body's ``script`` has the model's chunks. The step ``{"wait": GATE}`` waits for ``Backend.open_gate``, and
   ``{"throw": TEXT}`` raises an exception. A response without a request runs the script of ``Page.set_script``.
 - The step ``{"cancel": true}`` raises a cancellation, and ``{"close": true}`` begins the handler's shutdown.
+- The step ``{"item": VALUE}`` yields any value, such as a string.
 - With the body's ``refuse``, ``beforeSend`` returns a response with that status, or returns false.
 - With the body's ``hold``, ``beforeSend`` waits for the gate of that name.
 - ``onFinish`` raises an exception for the chat ``failing-hook``.

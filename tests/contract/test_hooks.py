@@ -67,6 +67,22 @@ def test_exception_of_model_reaches_only_backend(page: Page) -> None:
     assert history.json()["errorText" if page.frontend == "ai-sdk" else "error"] == "The answer was interrupted."
 
 
+@pytest.mark.parametrize(
+    "item",
+    [
+        "Hello",
+        {"candidates": [{"content": {"parts": [{"text": "Hello"}]}}]},
+        {"type": "AIMessageChunk", "content": "Hello"},
+    ],
+    ids=["text", "gemini", "langchain"],
+)
+def test_source_in_unknown_format_fails_answer(page: Page, item: object) -> None:
+    finish = page.complete("c", [page.question("Hi")], script=[{"item": item}])
+    assert finish["status"] == "failed"
+    [error] = page.wait_for_errors()
+    assert error.startswith("generate must return ")
+
+
 def test_exception_of_on_finish_is_reported(page: Page) -> None:
     page.complete("failing-hook", [page.question("Hi")], script=page.answer("Hello"))
     assert page.wait_for_errors() == ["the hook failed"]

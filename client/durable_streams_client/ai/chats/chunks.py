@@ -47,8 +47,15 @@ _NESTED_MODEL_FIELDS = {"messages", "outcome"}
 @asynccontextmanager
 async def open_source(source: ResponseSource) -> AsyncIterator[AsyncIterable[Any]]:
     """Await a source if necessary, and close it after the block, so that the model stops generating."""
-    items = source if isinstance(source, AsyncIterable) else await source
+    items: object = source
+    if isinstance(items, Awaitable) and not isinstance(items, AsyncIterable):
+        items = await items
     try:
+        if not isinstance(items, AsyncIterable):
+            raise TypeError(
+                f"the source of a response must be an async iterable, not {type(items).__name__}; "
+                "use an asynchronous client, such as AsyncOpenAI or AsyncAnthropic, and call create(stream=True)"
+            )
         yield items
     finally:
         close = getattr(items, "aclose", None) or getattr(items, "close", None)
@@ -66,22 +73,35 @@ async def iter_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
             The application's data, such as a tool's output, keeps its nulls.
 
     Raises:
-        TypeError: The source yielded an item of another type.
+        TypeError: The source yielded an item of another type, or only text that has no chunks.
     """
     parser = SseParser()
+    has_items = False
+    has_chunks = False
     async with open_source(source) as items:
         async for item in items:
-            if isinstance(item, Mapping):
-                yield _normalize_nulls(item)
-            elif isinstance(item, str | bytes):
-                for chunk in parser.feed(item):
-                    yield _normalize_nulls(chunk)
-            elif hasattr(item, "model_dump"):
-                yield _normalize_nulls(_dump_model(item))
-            else:
-                raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
+            has_items = True
+            for chunk in _parse_item(item, parser):
+                has_chunks = True
+                yield _normalize_nulls(chunk)
     for chunk in parser.feed(SseParser.END_OF_EVENT):
+        has_chunks = True
         yield _normalize_nulls(chunk)
+    if has_items and not has_chunks:
+        raise TypeError(
+            "generate must return UI message chunks (AI SDK) or AG-UI events (TanStack AI), as mappings, pydantic "
+            "models or SSE text; got only text without such events"
+        )
+
+
+def _parse_item(item: object, parser: "SseParser") -> Iterable[Chunk]:
+    if isinstance(item, Mapping):
+        return [item]
+    if isinstance(item, str | bytes):
+        return parser.feed(item)
+    if hasattr(item, "model_dump"):
+        return [_dump_model(item)]
+    raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
 
 
 def _dump_model(model: Any) -> Chunk:

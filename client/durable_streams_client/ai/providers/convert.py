@@ -37,7 +37,9 @@ def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
         The chunks of one message, from ``start`` to ``finish``.
 
     Raises:
-        ModelError: During iteration, if the provider reports an error or its stream is truncated.
+        ModelError: During iteration, if the provider reports an error, its stream is truncated, or none of its items
+            has a supported format.
+        TypeError: During iteration, if the source is not asynchronous.
     """
     return _convert(source, UIMessageEncoder())
 
@@ -54,7 +56,9 @@ def ag_ui_events(source: ResponseSource, thread_id: str, run_id: str | None = No
         The events of one run, from ``RUN_STARTED`` to ``RUN_FINISHED``.
 
     Raises:
-        ModelError: During iteration, if the provider reports an error or its stream is truncated.
+        ModelError: During iteration, if the provider reports an error, its stream is truncated, or none of its items
+            has a supported format.
+        TypeError: During iteration, if the source is not asynchronous.
     """
     return _convert(source, AgUiEncoder(thread_id, run_id or uuid4().hex))
 
@@ -77,7 +81,7 @@ async def _read_events(source: ResponseSource) -> AsyncGenerator[Event]:
                 parser.feed(item)
                 for event in builder.take_events():
                     yield event
-            parser.feed(SseParser.END_OF_EVENT)
+            parser.finish()
             builder.finish()
         except Exception:
             builder.abort()
@@ -96,9 +100,12 @@ class _SourceParser:
         self._chat_completions = ChatCompletionsParser(builder)
         self._responses = ResponsesParser(builder)
         self._anthropic_messages = AnthropicMessagesParser(builder)
+        self._first_item_class = ""
+        self._has_known_format = False
 
     def feed(self, item: object) -> None:
         """Parse an event or a piece of SSE text, and raise only the errors that the provider reports."""
+        self._first_item_class = self._first_item_class or type(item).__name__
         for event in self._sse.feed(item) if isinstance(item, str | bytes) else (item,):
             try:
                 self._parse(_to_json_value(event))
@@ -107,12 +114,24 @@ class _SourceParser:
             except Exception:
                 log.exception("skipped unreadable provider event", extra={"fields": {"class": type(event).__name__}})
 
+    def finish(self) -> None:
+        """Parse the rest of the SSE text. Raise ModelError if the source had items, but none in a supported format."""
+        if not self._first_item_class:
+            return
+        self.feed(SseParser.END_OF_EVENT)
+        if not self._has_known_format:
+            raise ModelError(
+                f"no item of the source has a supported format (the first was of type {self._first_item_class}); "
+                "expected OpenAI Chat Completions, OpenAI Responses or Anthropic Messages events, as objects, "
+                "mappings or SSE text"
+            )
+
     def _parse(self, event: Fields) -> None:
         # The stream helpers add events that repeat the raw ones, such as `text` and `content.delta`. No branch matches.
         event_type = get_text(event, "type")
         if event_type == "error" or event.get("object") == "error":  # In the second form, `type` is the error's class.
             raise ModelError(describe_error(event.get("error") or event))
-        if "choices" in event or not event_type:
+        if "choices" in event:
             self._chat_completions.parse(event)
         elif event_type == "chunk":  # The helper `chat.completions.stream` wraps each raw chunk.
             self._chat_completions.parse(get_object(event, "chunk"))
@@ -120,6 +139,11 @@ class _SourceParser:
             self._responses.parse(event)
         elif event_type.startswith(("message_", "content_block_")):
             self._anthropic_messages.parse(event)
+        else:
+            if not event_type:  # It may have only the usage or an error, which does not identify the format.
+                self._chat_completions.parse(event)
+            return
+        self._has_known_format = True
 
 
 def _to_json_value(value: Any) -> Any:

@@ -4,6 +4,7 @@
 of its producer, so that any process can fence the writer. A chat has at most one response in flight.
 """
 
+import re
 from collections.abc import Sequence
 
 from durable_streams_client.ai.chats.chunks import Chunk
@@ -28,6 +29,8 @@ AGENT_THREAD_ID = "agentThreadId"
 MAX_EVENT_DEPTH = MAX_DEPTH - 10
 """The maximum nesting of an event or a tool's JSON text. It leaves room for the message and the request around it."""
 TERMINAL_TYPES = ("RUN_FINISHED", "RUN_ERROR")
+_EVENT_TYPE = re.compile("[A-Z][A-Z0-9_]*")
+"""The form of an AG-UI event's type. A list would reject the types that later versions add."""
 _PARTS = {
     "TEXT_MESSAGE": "messageId",
     "TOOL_CALL": "toolCallId",
@@ -78,7 +81,9 @@ def is_compaction(event: Chunk) -> bool:
 
 
 def validate_event(event: Chunk) -> None:
-    """Raise ``ValueError`` if an application's event would disturb the readers of the chat."""
+    """Raise ``ValueError`` if an application's event is not AG-UI, or would disturb the readers of the chat."""
+    if not _EVENT_TYPE.fullmatch(get_text(event, "type")):
+        raise ValueError(f"generate must return AG-UI events, as ag_ui_events does; got type {event.get('type')!r:.80}")
     name = get_text(event, "name")
     if event.get("type") == "CUSTOM" and name.startswith(RESERVED_PREFIX):
         raise ValueError(f'the event name "{name}" is reserved for the chat handler; choose another name')

@@ -40,6 +40,8 @@ export const STOPPED = {
 const MAX_EVENT_DEPTH = MAX_DEPTH - 10;
 /** `chat()` sends a snapshot of its prompt with each interrupt. It would replace the stored conversation. */
 const DROPPED_TYPES = ["MESSAGES_SNAPSHOT", "RAW", "RUN_STARTED"];
+/** The form of an AG-UI event's type. A list would reject the types that later versions add. */
+const EVENT_TYPE = /^[A-Z][A-Z0-9_]*$/;
 const TEXT_DELTA_TYPES = ["TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK"];
 const MESSAGE_TYPES = /^(TEXT_MESSAGE_|REASONING_|TOOL_CALL_START|TOOL_CALL_CHUNK)/;
 
@@ -301,7 +303,7 @@ class WhitespaceBuffer {
  * @returns {Event}
  */
 function sanitize(source) {
-  if (typeof source?.type !== "string") {
+  if (typeof source?.type !== "string" || !EVENT_TYPE.test(source.type)) {
     throw new TypeError("generate must return AG-UI events, such as the result of chat() without toServerSentEvents");
   }
   // A provider's message can contain secrets, so only `onError` receives it.

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import io
 import json
 from collections.abc import AsyncIterator, Iterator
 from types import SimpleNamespace
@@ -100,6 +101,22 @@ def test_run_starts_second_message_only_for_reasoning_between_text(name: str, co
 def test_unknown_events_change_nothing(stream: ProviderStream) -> None:
     unknown = [{"type": name, "delta": "x", "error": "x"} for name in ("new", "response.new.delta", "message_new")]
     assert to_parts([each for event in stream.events for each in (*unknown, {}, event)]) == stream.parts
+
+
+@pytest.mark.parametrize("item", ["Hello", {"candidates": []}, SimpleNamespace(type="AIMessageChunk", content="Hello")])
+async def test_fails_source_without_supported_items(item: object) -> None:
+    for chunks in (ui_message_chunks(iterate([item])), ag_ui_events(iterate([item]), "thread")):
+        _, error = await collect(chunks)
+        assert "expected OpenAI Chat Completions, OpenAI Responses or Anthropic Messages" in (error or "")
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+@pytest.mark.parametrize("convert", [ui_message_chunks, iter_chunks])
+async def test_rejects_and_closes_blocking_stream(convert: Any, *, is_awaited: bool) -> None:
+    stream = io.StringIO("data: {}")
+    with pytest.raises(TypeError, match="not StringIO; use an asynchronous client, such as AsyncOpenAI"):
+        await collect(convert(asyncio.sleep(0, stream) if is_awaited else stream))
+    assert stream.closed
 
 
 def test_accepts_sse_text() -> None:
