@@ -184,7 +184,7 @@ class AiSdkChats(ChatBackend):
             chat_id: The chat ID. The chat is created if it does not exist.
             text: The text of the question.
             tenant: The owner of the chat.
-            user: The user on whose behalf the question is asked.
+            user: The user who owns the question and its answer.
             message_id: The ID of the question. A repeated call with the same ID and text changes nothing. Defaults to
                 a random ID.
 
