@@ -9,6 +9,7 @@ from typing import Self
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
 from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import Offset, Page, ReadBounds
 
@@ -40,6 +41,7 @@ class PageFetcher:
         self._stopped = False
         """Set by ``aclose`` to end an iteration that runs in another task."""
         self._backoff = Backoff(SystemRandom().random)
+        self._retry_warning = RetryWarning(session.retry_log, stream.path)
 
     def resume(self) -> None:
         """Allow fetching again after ``aclose``. The next fetch reconnects."""
@@ -66,11 +68,13 @@ class PageFetcher:
                 failing_since_s = failing_since_s if failing_since_s is not None else loop.time()
                 if self._retry_timeout_s is not None and loop.time() + wait_s - failing_since_s > self._retry_timeout_s:
                     raise UnavailableError(f"{error}; waited for {self._retry_timeout_s:g} s") from None
+                self._retry_warning.record_failure(error)
                 await asyncio.sleep(wait_s)
                 continue
             self._backoff.reset()
             failing_since_s = None
             if page is not None:
+                self._retry_warning.reset()
                 self._advance(page)
                 return page
         await self._disconnect()

@@ -6,6 +6,7 @@
 - ``deployment``: the pinning of a client to the first deployment that answers it.
 - ``flush_timer``: the timer that lets a client's lingering producers flush together.
 - ``retry_loop``: the loop that retries a unary request.
+- ``retry_warning``: the warning about a reader that keeps retrying.
 - ``send_window``: the limit on partial batches in flight, which a client's producers share per shard.
 - ``session``: the transport and default timeout that a client shares with its handles.
 - ``tls``: TLS settings.

@@ -11,6 +11,7 @@ from durable_streams_client._internal.processes import INHERITED_OBJECT, Process
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.base import Transport
 from durable_streams_client.transport.flush_timer import FlushTimer
+from durable_streams_client.transport.retry_warning import RetryLog
 from durable_streams_client.transport.send_window import SendWindow
 
 
@@ -32,6 +33,7 @@ class Session:
         self._closed = False
         self._send_windows: defaultdict[int, SendWindow] = defaultdict(SendWindow)
         self._flush_timers: WeakValueDictionary[float, FlushTimer] = WeakValueDictionary()
+        self.retry_log = RetryLog()
 
     def for_this_process(self) -> "Session":
         """Return this session, or the one that replaces it in a forked child."""

@@ -159,6 +159,8 @@ class _Call:
         self.target = target
         self._rpc = rpc
         self._reads: dict[int, _LiveRead] = {}
+        self._unanswered_ids: set[int] = set()
+        """The reads that await their first page, which the node sends at once."""
         self._read_ids = count(1)
         self._requests: deque[pb.FollowRequest] = deque()
         self._has_requests = asyncio.Event()
@@ -172,6 +174,7 @@ class _Call:
     def start(self, start: pb.FollowStart) -> _LiveRead:
         read_id = next(self._read_ids)
         read = self._reads[read_id] = _LiveRead(self, read_id, start.window_bytes)
+        self._unanswered_ids.add(read_id)
         self.send(pb.FollowRequest(read_id=read_id, start=start))
         return read
 
@@ -181,6 +184,7 @@ class _Call:
 
     def remove(self, read_id: int) -> bool:
         """Remove a read, and return whether it was open."""
+        self._unanswered_ids.discard(read_id)
         was_open = self._reads.pop(read_id, None) is not None
         if was_open and not self._reads:
             self._stop()
@@ -222,7 +226,7 @@ class _Call:
         # Mark a send failure as retrieved. The next read reports it.
         sender.add_done_callback(discard_exception)
         try:
-            async for batch in self._rpc:
+            while (batch := await self._rpc.read(expects_page=bool(self._unanswered_ids))) is not None:
                 await self._dispatch(batch)
                 del batch  # Do not hold the pages in memory while waiting for the next ones.
         finally:
@@ -260,6 +264,7 @@ class _Call:
             self.remove(read_id)
             read.items.put_nowait(error)
             return
+        self._unanswered_ids.discard(read_id)
         page = codec.decode_page(response.page)
         read.items.put_nowait(page)
         read.received_bytes += response.cost_bytes

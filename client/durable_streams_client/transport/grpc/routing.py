@@ -5,6 +5,7 @@ any path, so a poor choice costs only a hop. ``discovery`` keeps both up to date
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from itertools import chain
@@ -24,6 +25,8 @@ FAILURE_COOLDOWN_S = 3.0
 """The time for which a failed node is skipped, if there is another one."""
 STALE_GRACE_S = 0.5
 """The time for which calls to a stale node continue. After an election, a healthy node is stale for a moment too."""
+SLOW_PAGE_S = 5.0
+"""A page that takes this long shows that the link to its address is congested."""
 
 StubFactory = Callable[[str], "StreamsAsyncStub"]
 """A function that returns the stub for a target."""
@@ -36,13 +39,29 @@ class Endpoint:
 
     Attributes:
         has_answered: Whether a server has ever answered at this address.
-        incoming_bytes: The total size of the large messages that were announced and have not arrived yet.
+        incoming_bytes: The total size of the pages in transit. An unannounced page counts with its maximum size.
+        allowance_factor: The multiplier for the time that a page may take. See ``SilenceTimer``.
     """
 
     def __init__(self, target: str) -> None:
         self._target = target
         self.has_answered = False
         self.incoming_bytes = 0
+        self.allowance_factor = 1
+        self._congested_until_s = -math.inf
+
+    def record_page_wait(self, waited_s: float, now_s: float) -> None:
+        """Record the time that a page has taken so far. The page is in transit, or has just arrived.
+
+        After a slow page, the link counts as congested for the same time again. Even a cancelled page occupies the
+        link until the network's buffers have drained.
+        """
+        if waited_s >= SLOW_PAGE_S:
+            self._congested_until_s = max(self._congested_until_s, now_s + waited_s)
+
+    def is_congested(self, now_s: float) -> bool:
+        """Return whether a response may be queued behind slow pages."""
+        return now_s < self._congested_until_s
 
     def decode_status(self, error: grpc.aio.AioRpcError, *, is_write: bool = False) -> DurableStreamError:
         """Return the exception for the status of a call to this address."""
@@ -79,6 +98,10 @@ class Routes:
         if target not in self._endpoints:
             self._endpoints[target] = Endpoint(target)
         return self._endpoints[target]
+
+    def has_congested_link(self, now_s: float) -> bool:
+        """Return whether the link to any address is congested."""
+        return any(endpoint.is_congested(now_s) for endpoint in self._endpoints.values())
 
     def add(self, target: str) -> None:
         """Add a target with the lowest priority, unless it is already known."""

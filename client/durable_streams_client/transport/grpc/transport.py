@@ -25,12 +25,14 @@ from durable_streams_client.transport.grpc.liveness import (
     HeartbeatCall,
     SilenceTimer,
     deadline_exceeded,
+    wait_behind_pages,
 )
 from durable_streams_client.transport.grpc.process import find_grpc_obstacle, prepare_grpc
 from durable_streams_client.transport.grpc.routing import Endpoint, MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import HeartbeatWriter, Writer, WriterPool
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
+from durable_streams_client.transport.retry_warning import warn_of_interrupted_prefix
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     START,
@@ -66,6 +68,10 @@ if TYPE_CHECKING:
 
 ATTEMPT_TIMEOUT_S = 20.0
 """The timeout of one unary call. It exceeds the 15 seconds or so that a node may wait for a leader."""
+MAX_QUEUED_S = 160.0
+"""The longest wait for the response to a ``Read`` call on a congested link."""
+MAX_TIMEOUT_RESTARTS = 3
+"""The number of times that a read's timeout restarts on a congested link. A page then has its largest allowance."""
 CONNECT_TIMEOUT_MS = 2000
 """The timeout of one TCP connection attempt."""
 MAX_MESSAGE_BYTES = 65 * 1024 * 1024
@@ -220,7 +226,7 @@ class GrpcTransport:
     async def read(
         self, path: str, offset: Offset, max_bytes: int, timeout_s: float, bounds: ReadBounds = UNBOUNDED
     ) -> Page:
-        """Call ``Read``."""
+        """Call ``Read``. A slow page can use up the whole timeout, so the timeout restarts on a congested link."""
         request = pb.ReadRequest(
             path=path,
             offset=offset,
@@ -231,9 +237,21 @@ class GrpcTransport:
             before=bounds.before,
             tail_bytes=bounds.tail_bytes,
         )
-        return codec.decode_page(
-            await self._invoke(lambda target: self._stub(target).Read, request, timeout_s, path=path)
-        )
+        is_extensible = timeout_s >= ATTEMPT_TIMEOUT_S  # A caller who sets a short timeout prefers to fail.
+        restarts_left = MAX_TIMEOUT_RESTARTS if is_extensible else 0
+
+        def bind_read(target: str) -> Callable[..., Awaitable[pb.Page]]:
+            return partial(_read_page, self._channel(target), self._endpoint(target), is_extensible=is_extensible)
+
+        while True:
+            try:
+                page = await self._invoke(bind_read, request, timeout_s, path=path)
+            except errors.UnavailableError:
+                if not restarts_left or not self._table.default.has_congested_link(loop_time()):
+                    raise
+                restarts_left -= 1
+            else:
+                return codec.decode_page(page)
 
     def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
@@ -247,12 +265,12 @@ class GrpcTransport:
         """Call ``WatchPrefix``."""
         streams = [pb.KnownStream(path=path, stream_id=stream.stream_id) for path, stream in known.items()]
         request = pb.WatchPrefixRequest(prefix=prefix, known=streams)
-        await self._run_watch(request, lambda call: _emit_prefix_events(call, offset, emit))
+        await self._run_watch(request, lambda call: _emit_prefix_events(call, prefix, offset, emit))
 
     async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
         """Call ``WatchPrefix`` with ``changes_only``."""
         request = pb.WatchPrefixRequest(prefix=prefix, changes_only=True)
-        await self._run_watch(request, lambda call: _report_changes(call, on_change))
+        await self._run_watch(request, lambda call: _report_changes(call, prefix, on_change))
 
     async def _run_watch(
         self,
@@ -377,8 +395,7 @@ class GrpcTransport:
     def _stub(self, target: str, number: int = 0) -> "StreamsAsyncStub":
         channel = self._channel(target, number)
         if channel not in self._stubs:  # Creating a stub takes about as long as a call.
-            stub = self._stubs[channel] = StreamsStub(channel)
-            stub.Read = partial(_read_page, channel, self._endpoint(target))  # type: ignore[assignment]
+            self._stubs[channel] = StreamsStub(channel)
         return self._stubs[channel]
 
     def _channel(self, target: str, number: int = 0) -> grpc.aio.Channel:
@@ -471,7 +488,9 @@ def create_metadata_provider(token: Token | None) -> MetadataProvider:
     return lambda: (("authorization", f"Bearer {encoding.resolve_token(token)}"),)
 
 
-async def _emit_prefix_events(call: AsyncIterable[pb.WatchPrefixResponse], offset: Offset, emit: EmitEvent) -> None:
+async def _emit_prefix_events(
+    call: AsyncIterable[pb.WatchPrefixResponse], prefix: str, offset: Offset, emit: EmitEvent
+) -> None:
     """Emit the events of a ``WatchPrefix`` call. Return if another node should take over."""
     is_listed = False
     async for response in call:
@@ -486,9 +505,11 @@ async def _emit_prefix_events(call: AsyncIterable[pb.WatchPrefixResponse], offse
             case "interrupted" if is_listed:
                 # If the next node cannot list the shard either, its call continues and reports the other shards.
                 return
+            case "interrupted":
+                warn_of_interrupted_prefix(prefix, codec.decode_error(response.interrupted))
 
 
-async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], on_change: OnChange) -> None:
+async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], prefix: str, on_change: OnChange) -> None:
     """Report the events of a ``WatchPrefix`` call with ``changes_only``. Return if another node should take over."""
     is_listed = False
     async for response in call:
@@ -502,6 +523,8 @@ async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], on_change
                 on_change(None)
             case "interrupted" if is_listed:
                 return
+            case "interrupted":
+                warn_of_interrupted_prefix(prefix, codec.decode_error(response.interrupted))
 
 
 async def _read_page(
@@ -511,22 +534,24 @@ async def _read_page(
     *,
     timeout: float,  # noqa: ASYNC109  # The signature of a stub method.
     metadata: tuple[tuple[str, str], ...],
+    is_extensible: bool,
 ) -> pb.Page:
     """Call ``Read``, and apply the timeout only until the response begins.
 
     A page can hold the largest append, which may need minutes on a slow network. The wait for it therefore depends on
     its size. A unary call reports nothing until it is complete, so this uses a streaming call, which is the same on
-    the wire.
+    the wire. The headers and the status may be queued behind the pages of other calls.
     """
     method = channel.unary_stream(_READ, pb.ReadRequest.SerializeToString, pb.Page.FromString)
     call = method(request, metadata=metadata)
     silence = SilenceTimer(endpoint)
+    started_s = loop_time()
+    max_timeout_s = MAX_QUEUED_S if is_extensible else timeout
     try:
-        async with asyncio.timeout(timeout):
-            headers = dict(await call.initial_metadata() or ())
-        page = await silence.wait(call.read(), int(headers.get(RESPONSE_BYTES_KEY, 0)))
-        async with asyncio.timeout(timeout):
-            await call.read()  # Raises the call's status if it failed.
+        headers = dict(await wait_behind_pages(endpoint, call.initial_metadata(), timeout, max_timeout_s) or ())
+        page = await silence.wait_for_page(call.read(), int(headers.get(RESPONSE_BYTES_KEY, 0)))
+        endpoint.record_page_wait(loop_time() - started_s, loop_time())
+        await wait_behind_pages(endpoint, call.read(), timeout, max_timeout_s)  # Raises the call's status if it failed.
     except TimeoutError:
         raise deadline_exceeded("Deadline Exceeded") from None
     finally:

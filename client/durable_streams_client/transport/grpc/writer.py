@@ -70,6 +70,10 @@ BODY_LIMIT_HINT = (
     "client_max_body_size 0)"
 )
 """A proxy sees all requests of a ``Write`` RPC as one body, and gives no reason when it resets the call."""
+MIN_BODY_LIMIT_BYTES = 1_000_000
+"""A call that has sent less gets no ``BODY_LIMIT_HINT``. This is slightly below nginx's default limit of 1 MiB."""
+MESSAGE_PREFIX_BYTES = 5
+"""The size of gRPC's framing of one message."""
 
 
 class _Operation:
@@ -85,6 +89,7 @@ class _Operation:
         "is_backing_off",
         "is_deduplicated",
         "is_first_batch",
+        "may_have_hit_body_limit",
         "maybe_applied",
         "message",
         "path",
@@ -93,7 +98,6 @@ class _Operation:
         "size",
         "timeout_s",
         "timer",
-        "was_reset",
         "was_retried_after_not_found",
     )
 
@@ -127,7 +131,7 @@ class _Operation:
         )
         """Whether a second attempt has no further effect."""
         self.is_first_batch = isinstance(request, AppendRequest) and request.is_first_batch
-        self.was_reset = False
+        self.may_have_hit_body_limit = False
         self.was_retried_after_not_found = False
         """Whether this first batch was already retried with a higher ``max_stream_id``."""
         self.has_waited_for_first_batch = False
@@ -262,6 +266,8 @@ class Writer:
         """The time of the last response on the current RPC, or the start time of the RPC if there was none."""
         self._unresponsive_since_s = 0.0
         """The send time of the first request that has timed out since the node's last response, or 0."""
+        self._sent_bytes = 0
+        """The size of the batches on the current RPC, including the one that is being sent."""
         self._last_error = ""
         """The most recent problem, for error messages."""
         self._max_append_bytes: int | None = None
@@ -349,7 +355,7 @@ class Writer:
     def _abort(self, operation: _Operation, reason: str, error_type: type[DurableStreamError]) -> None:
         # The reason may quote the rejection of an earlier attempt, which says nothing about the outcome of this one.
         reason = reason.removesuffix("; nothing was stored")
-        if operation.was_reset:
+        if operation.may_have_hit_body_limit:
             reason += f"; {BODY_LIMIT_HINT}"
         if operation.in_flight or operation.maybe_applied:
             self._complete(
@@ -529,6 +535,7 @@ class Writer:
             self._disconnect.clear()
             self._last_response_s = started_s = now()
             self._unresponsive_since_s = 0.0
+            self._sent_bytes = 0
             connect_timeout_s = self._connect_timeout_s()
             ended_cleanly = False
             try:
@@ -539,9 +546,9 @@ class Writer:
                 failure = self._routes.endpoint(target).decode_status(error)
                 if not failure.retryable:
                     self._last_error = str(failure)
-                elif codec.was_reset(error):
+                elif codec.was_reset(error) and self._sent_bytes >= MIN_BODY_LIMIT_BYTES:
                     for operation in self._pending.values():
-                        operation.was_reset = True
+                        operation.may_have_hit_body_limit = True
                 is_denied = isinstance(failure, errors.AuthenticationError | errors.PermissionDeniedError)
                 if is_denied or is_other_deployment(failure):
                     self._fail_all(failure)
@@ -639,8 +646,12 @@ class Writer:
                     self._is_draining = self._is_planned_switch = True
                     self._disconnect_if_drained()
                 elif batch := self._next_batch(now()):
-                    await call.write(pb.WriteRequestBatch(requests=batch))
+                    await self._send_batch(call, pb.WriteRequestBatch(requests=batch))
         await asyncio.sleep(CONNECT_TIMEOUT_S)
+
+    async def _send_batch(self, call: HeartbeatCall[pb.WriteResponseBatch], batch: pb.WriteRequestBatch) -> None:
+        self._sent_bytes += MESSAGE_PREFIX_BYTES + batch.ByteSize()
+        await call.write(batch)
 
     def _should_switch(self, target: str, now_s: float) -> bool:
         """Return whether further requests belong to the writers of their shards, or should go to a new leader."""

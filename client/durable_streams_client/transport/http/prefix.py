@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -20,8 +19,7 @@ from durable_streams_client.transport.http.events import (
     decode_error_event,
 )
 from durable_streams_client.transport.http.sse import Event
-
-log = logging.getLogger(__name__)
+from durable_streams_client.transport.retry_warning import warn_of_interrupted_prefix
 
 RESUME_DELAY_S = 0.5
 """The delay before resuming for an unknown stream that the server has skipped. Others may follow meanwhile."""
@@ -49,8 +47,9 @@ class PrefixRead:
     emits only the differences from ``known``.
     """
 
-    def __init__(self, known: Mapping[str, types.KnownStream], emit: EmitEvent, send: Send) -> None:
+    def __init__(self, prefix: str, known: Mapping[str, types.KnownStream], emit: EmitEvent, send: Send) -> None:
         """Create the attempt. ``emit`` must record each event in ``known``."""
+        self._prefix = prefix
         self._known = known
         self._emit = emit
         self._send = send
@@ -63,17 +62,17 @@ class PrefixRead:
         self._has_unread_stream = asyncio.Event()
         self._has_warned = False
 
-    async def run(self, prefix: str, offset: types.Offset) -> None:
+    async def run(self, offset: types.Offset) -> None:
         """Emit events until the caller must resume. Raises DurableStreamError if a request or the prefix fails."""
-        batches = _split(self._create_entries(prefix, offset))
+        batches = _split(self._create_entries(offset))
         await race(*map(self._request, batches), self._wait_for_unread_stream())
 
-    def _create_entries(self, prefix: str, offset: types.Offset) -> list[_Entry]:
+    def _create_entries(self, offset: types.Offset) -> list[_Entry]:
         reported_at_ms = max((stream.reported_at_ms for stream in self._known.values()), default=0)
         entries = [
             {
                 "id": _PREFIX_ID,
-                "url": quote(prefix) + EXACT_DATA_QUERY,
+                "url": quote(self._prefix) + EXACT_DATA_QUERY,
                 "offset": offset,
                 "lastReportedAt": reported_at_ms,
             }
@@ -152,9 +151,9 @@ class PrefixRead:
         read = self._find_read(event.id)
         error = decode_error_event(event, read.path if read else "")
         if fields["retrying"]:
-            if fields["status"] == 429 and not self._has_warned:
+            if not self._has_warned:
                 self._has_warned = True
-                log.warning("a server limit delays reads under a prefix", extra={"fields": {"error": str(error)}})
+                warn_of_interrupted_prefix(self._prefix, error)
             return
         if event.id == _PREFIX_ID:
             raise error
@@ -174,7 +173,9 @@ async def read_changes(prefix: str, on_change: OnChange, send: Send) -> None:
                     on_change(unquote(event.id.partition(" ")[2]))
                 case "listed":
                     on_change(None)
-                case "error" if not json.loads(event.data)["retrying"]:
+                case "error" if json.loads(event.data)["retrying"]:
+                    warn_of_interrupted_prefix(prefix, decode_error_event(event, ""))
+                case "error":
                     raise decode_error_event(event, "")
 
 

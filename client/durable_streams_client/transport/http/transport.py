@@ -373,7 +373,7 @@ class HttpTransport:
     ) -> None:
         """Send multiplexed reads."""
         self._check_open()
-        await self._run_watch(lambda send: PrefixRead(known, emit, send).run(prefix, offset))
+        await self._run_watch(lambda send: PrefixRead(prefix, known, emit, send).run(offset))
 
     async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
         """Send a multiplexed read."""

@@ -31,17 +31,19 @@ from tests.client.transport.grpc.test_routing import make_topology
 
 pytestmark = pytest.mark.loop("virtual")
 
-ACCEPTED = Metadata((HEARTBEATS_KEY, "1"), ("ds-max-reads", "10"), ("ds-max-append-bytes", "100"))
+ACCEPTED = Metadata((HEARTBEATS_KEY, "1"), ("ds-max-reads", "10"), ("ds-max-append-bytes", "2000000"))
 BATCH = pb.FollowResponseBatch(responses=[pb.FollowResponse(read_id=1, page=pb.Page(next_offset="1"))])
 BODY_ENDED = "Stream removed (Data frame with END_STREAM flag received)"
 LARGE_BYTES = 100 * MIN_TRANSFER_BYTES_PER_S
 """The size of a message that takes 100 seconds on the slowest network."""
+NGINX_BODY_LIMIT = 1024 * 1024
 
 
 class ScriptedCall:
     """A call that returns the queued responses. With None as ``headers``, it is never accepted."""
 
-    def __init__(self, headers: Metadata | None = ACCEPTED) -> None:
+    def __init__(self, headers: Metadata | None = ACCEPTED, headers_delay_s: float = 0) -> None:
+        self._headers_delay_s = headers_delay_s
         self._headers = headers
         self.responses: asyncio.Queue[Any] = asyncio.Queue()
         self.requests: list[Any] = []
@@ -55,6 +57,7 @@ class ScriptedCall:
     async def initial_metadata(self) -> Metadata | None:
         if self._headers is None:
             await asyncio.Event().wait()
+        await asyncio.sleep(self._headers_delay_s)
         return self._headers
 
     async def read(self) -> Any:
@@ -68,6 +71,24 @@ class ScriptedCall:
 
     def cancel(self) -> None:
         pass
+
+
+class SlowServer:
+    """A server that answers each call from a script of its own, and never accepts further calls."""
+
+    def __init__(self) -> None:
+        self._scripts: list[tuple[ScriptedCall, float, tuple[object, ...]]] = []
+
+    def add(self, call: ScriptedCall, delay_s: float, *responses: object) -> None:
+        self._scripts.append((call, delay_s, responses))
+
+    def start(self, *_: object, **__: object) -> ScriptedCall:
+        if not self._scripts:
+            return ScriptedCall(None)
+        call, delay_s, responses = self._scripts.pop(0)
+        for index, response in enumerate(responses):
+            call.respond_after(delay_s + index / 1000, response)
+        return call
 
 
 def status(code: StatusCode, details: str = "from the proxy") -> AioRpcError:
@@ -86,7 +107,7 @@ async def following(
 
 
 @asynccontextmanager
-async def transport_to(server: ScriptedCall) -> AsyncIterator[GrpcTransport]:
+async def transport_to(server: ScriptedCall | SlowServer) -> AsyncIterator[GrpcTransport]:
     """Return a transport whose streaming calls all use ``server``. It does not run discovery."""
     transport = GrpcTransport(["a:1"])
 
@@ -117,7 +138,7 @@ READS: dict[str, Read] = {
 
 
 async def test_client_and_server_agree_on_the_wire_rule() -> None:
-    for name in ("HEARTBEATS_KEY", "RESPONSE_BYTES_KEY", "HEARTBEAT_INTERVAL_S"):
+    for name in ("HEARTBEATS_KEY", "RESPONSE_BYTES_KEY", "HEARTBEAT_INTERVAL_S", "MAX_UNANNOUNCED_BYTES"):
         assert getattr(liveness, name) == getattr(heartbeats, name)
     assert MIN_TRANSFER_BYTES_PER_S == limits.MIN_TRANSFER_BYTES_PER_S
     assert HEARTBEAT_INTERVAL_S + limits.transfer_time_s(heartbeats.MAX_UNANNOUNCED_BYTES) < SILENCE_LIMIT_S
@@ -210,13 +231,25 @@ async def test_reset_of_write_call_names_body_limit() -> None:
     server.respond_after(1, status(StatusCode.INTERNAL, "Internal error from Core"))
     async with transport_to(server) as transport:
         with pytest.raises(errors.OutcomeUnknownError, match="client_max_body_size"):
-            await transport.begin_append(AppendRequest("s", b"x", "text/plain"), 120)
+            await transport.begin_append(AppendRequest("s", bytes(NGINX_BODY_LIMIT), "text/plain"), 120)
+
+
+async def test_body_limit_is_named_only_if_current_call_has_sent_enough() -> None:
+    server = ScriptedCall()
+    request = AppendRequest("s", bytes(NGINX_BODY_LIMIT // 2), "text/plain")
+    async with transport_to(server) as transport:
+        for count, has_hint in [(1, False), (2, True), (1, False)]:
+            server.respond_after(1, status(StatusCode.INTERNAL))
+            for append in [transport.begin_append(request, 120) for _ in range(count)]:
+                with pytest.raises(errors.OutcomeUnknownError) as raised:
+                    await append
+                assert ("client_max_body_size" in str(raised.value)) == has_hint
 
 
 async def test_error_names_body_limit_although_retry_gets_no_response() -> None:
     server = ScriptedCall()
     server.respond_after(1, status(StatusCode.INTERNAL, "Internal error from Core"))
-    request = AppendRequest("s", b"x", "text/plain", producer=ProducerBatch("p", 0, 0))
+    request = AppendRequest("s", bytes(NGINX_BODY_LIMIT), "text/plain", producer=ProducerBatch("p", 0, 0))
     async with transport_to(server) as transport:
         with pytest.raises(errors.OutcomeUnknownError, match=r"no response within.*client_max_body_size"):
             await transport.begin_append(request, 120)
@@ -296,6 +329,16 @@ async def test_concurrent_large_pages_share_slow_network() -> None:
         async with asyncio.timeout(100 + SILENCE_LIMIT_S + 1):
             with pytest.raises(errors.UnavailableError, match="sent nothing"):
                 await transport.read("s", NOW, 0, 0.001)
+
+
+@pytest.mark.parametrize("name", ["WatchPrefix", "WatchPrefix for changes"])
+async def test_warns_of_shard_that_cannot_be_watched(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    server = ScriptedCall()
+    server.respond_after(1, pb.WatchPrefixResponse(interrupted=pb.Error(code=pb.Error.UNAVAILABLE, message="down")))
+    server.respond_after(2, EOF)
+    async with transport_to(server) as transport:
+        await READS[name](transport)
+    assert "retrying 'p/': down" in caplog.text
 
 
 async def test_discovery_leaves_silent_node() -> None:

@@ -13,6 +13,7 @@ from durable_streams_client import START, PrefixEvent
 from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.transport.http.prefix import PrefixRead
 from durable_streams_client.transport.http.sse import Event
+from durable_streams_client.transport.retry_warning import RetryLog
 from durable_streams_cluster.streams.commands import Append, Delete
 from tests.client.streams.test_prefix import take
 from tests.cluster.http_api.multiplex.test_prefixes import put
@@ -33,7 +34,7 @@ class ShortResponses:
         self.body_sizes: list[int] = []
 
     async def watch_prefix(self, prefix: str, offset: str, known: Any, emit: Any) -> None:
-        await PrefixRead(known, emit, self._send).run(prefix, offset)
+        await PrefixRead(prefix, known, emit, self._send).run(offset)
 
     async def _send(self, body: bytes) -> AsyncGenerator[Event, None]:
         self.body_sizes.append(len(body))
@@ -53,7 +54,7 @@ class ShortResponses:
 
 @asynccontextmanager
 async def following(transport: ShortResponses) -> AsyncIterator[AsyncIterator[PrefixEvent]]:
-    session: Any = SimpleNamespace(transport=transport)
+    session: Any = SimpleNamespace(transport=transport, retry_log=RetryLog())
     async with aclosing(PrefixFollower(session, "runs/", START).events()) as events:
         yield events
 
