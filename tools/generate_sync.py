@@ -171,13 +171,21 @@ def is_asynchronous(annotation: Any) -> bool:
     return any(map(is_asynchronous, annotation if isinstance(annotation, list) else get_args(annotation)))
 
 
+def returns_async_iterator(method: Function) -> bool:
+    """Return whether callers pass the result of a method to ``async for``."""
+    is_awaited = isinstance(method, ast.AsyncFunctionDef) and not any(
+        isinstance(node, ast.Yield) for node in ast.walk(method)
+    )
+    return not is_awaited and render_type(method.returns).startswith(("AsyncIterator[", "AsyncGenerator["))
+
+
 def check_types(cls: type, method: Function) -> None:
     """Raise UnsupportedError if a method takes or returns an asyncio object that the generated code cannot convert."""
     function = getattr(cls, method.name)
     fix = f"implement _{method.name} in _blocking.{cls.__name__}"
     for name, annotation in get_type_hints(getattr(function, "fget", function)).items():
         is_converted = name == "return" and (get_origin(annotation) or annotation) in WRAPPED
-        types = get_args(annotation) if name == "return" and inspect.isasyncgenfunction(function) else [annotation]
+        types = get_args(annotation) if name == "return" and returns_async_iterator(method) else [annotation]
         if not is_converted and any(map(is_asynchronous, types)):
             raise UnsupportedError(cls, method.name, f"{name!r} has an asyncio type; {fix}")
 
@@ -210,7 +218,7 @@ def render_body(cls: type, method: Function) -> tuple[str, str]:
     check_types(cls, method)
     function = getattr(cls, method.name)
     call = f"self.inner.{method.name}({arguments})"
-    if inspect.isasyncgenfunction(function):
+    if returns_async_iterator(method):
         return returns.replace("Async", "", 1), f"yield from self.loop.iterate({call})"
     if isinstance(function, property):
         call = f"self.inner.{method.name}"

@@ -1,16 +1,17 @@
 """The asyncio client, which owns the connections to a cluster and creates handles."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Self
 
 from durable_streams_client._internal import encoding
+from durable_streams_client.streams.iterators import ShieldedIterator, shield_items
 from durable_streams_client.streams.listing import LIST_PAGE_SIZE, NewestFollower, iterate_listing
 from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.streams.unflushed import warn_about_unflushed_records
 from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.subscriptions.worker import Worker
@@ -159,7 +160,7 @@ class Client:
             idle_s=idle_s,
         )
 
-    async def list(
+    def list(
         self,
         prefix: str = "",
         *,
@@ -190,7 +191,7 @@ class Client:
             raise ValueError("forks_of must be the path of a stream, or None to list all streams")
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative, but is {limit}; pass None to list all streams")
-        streams = iterate_listing(
+        pages = iterate_listing(
             self.session,
             prefix,
             after=after,
@@ -199,8 +200,7 @@ class Client:
             limit=limit,
             timeout_s=timeout_s,
         )
-        async for stream in streams:
-            yield stream
+        return ShieldedIterator(pages)
 
     async def measure_prefix(
         self, prefix: str = "", *, on_progress: Callable[[int], None] | None = None, timeout_s: float | None = None
@@ -271,7 +271,7 @@ class Client:
             if not after:
                 return replace(total, groups=tuple(groups[name] for name in sorted(groups)))
 
-    async def follow_prefix(self, prefix: str, offset: Offset = START) -> AsyncGenerator[PrefixEvent, None]:
+    def follow_prefix(self, prefix: str, offset: Offset = START) -> AsyncGenerator[PrefixEvent, None]:
         """Follow every stream under a prefix, including those that are created later.
 
         Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
@@ -294,11 +294,9 @@ class Client:
         """
         if offset not in (START, NOW):
             raise ValueError(f"a prefix can be followed only from offset {START} or {NOW}, not from {offset!r}")
-        async with aclosing(PrefixFollower(self.session, prefix, offset).events()) as events:
-            async for event in events:
-                yield event
+        return PrefixFollower(self.session, prefix, offset).events()
 
-    async def follow_newest(self, prefix: str, *, limit: int = 50) -> AsyncGenerator[Sequence[ListedStream], None]:
+    def follow_newest(self, prefix: str, *, limit: int = 50) -> AsyncGenerator[Sequence[ListedStream], None]:
         """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.
 
         The cost does not depend on the number of older streams. A page is never older than the previous one, and a
@@ -319,9 +317,7 @@ class Client:
         """
         if not 1 <= limit <= LIST_PAGE_SIZE:
             raise ValueError(f"limit must be from 1 to {LIST_PAGE_SIZE}, not {limit}")
-        async with aclosing(NewestFollower(self.session, prefix, limit).pages()) as pages:
-            async for page in pages:
-                yield page
+        return shield_items(NewestFollower(self.session, prefix, limit).pages())
 
     async def revoke_tokens(self, subject: str, *, timeout_s: float | None = None) -> None:
         """Revoke every token that was minted or issued for a subject before this call, by any issuer.
@@ -345,8 +341,12 @@ class Client:
         await self.session.transport.revoke_tokens(subject, now_s, self.session.timeout(timeout_s))
 
     async def aclose(self) -> None:
-        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
+        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``.
+
+        This does not flush producers. It logs a warning with the number of their unacknowledged records.
+        """
         await self.session.aclose()
+        warn_about_unflushed_records(self.session)
 
     async def __aenter__(self) -> Self:
         return self

@@ -331,7 +331,10 @@ class Client(_blocking.Client):
         self.loop.run(self.inner.revoke_tokens(subject, timeout_s=timeout_s))
 
     def close(self) -> None:
-        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
+        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``.
+
+        This does not flush producers. It logs a warning with the number of their unacknowledged records.
+        """
         self._close()
 
 

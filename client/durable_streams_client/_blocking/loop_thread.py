@@ -5,7 +5,7 @@ import asyncio
 import atexit
 import contextlib
 import os
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Executor, Future
 from contextvars import Context
 from functools import partial
@@ -162,7 +162,12 @@ class LoopThread:
         iterator = aiter(iterable)
 
         async def fetch() -> T:
-            return await anext(iterator)
+            try:
+                return await anext(iterator)
+            except asyncio.CancelledError:
+                if isinstance(iterator, AsyncGenerator):  # A shielded one would continue after the interrupt.
+                    await iterator.aclose()
+                raise
 
         with contextlib.suppress(StopAsyncIteration):
             while True:

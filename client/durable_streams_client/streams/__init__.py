@@ -2,8 +2,10 @@
 
 - ``stream``: ``Stream``, the handle.
 - ``producer``: ``Producer``, for batched, idempotent appends.
+- ``unflushed``: the warning about a producer that is never flushed.
 - ``consumer``: ``Consumer``, a tailing reader that resumes after failures, and its offset stores.
 - ``fetcher``, ``cursor``: the consumer's two parts, which fetch pages and track what its caller has received.
+- ``iterators``: ``ShieldedIterator``, which lets an async generator continue after its caller's timeout.
 - ``paging``: page-by-page reads up to the tail.
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
 - ``listing``: paging through a listing, and the live page of ``Client.follow_newest``.

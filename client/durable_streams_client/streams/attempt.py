@@ -37,6 +37,7 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
 )
 from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.streams.iterators import shield_items
 from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, consume, escape_output, is_marker
 from durable_streams_client.streams.job_log import PAGE_BYTES, build_log_messages
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
@@ -183,7 +184,7 @@ class Attempt:
         self._check_running()
         return task.result()
 
-    async def iterate(self, source: AsyncIterable[T]) -> AsyncIterator[T]:
+    def iterate(self, source: AsyncIterable[T]) -> AsyncIterator[T]:
         """Iterate over ``source`` on the client's event loop, and cancel it as soon as the attempt stops.
 
         Args:
@@ -195,6 +196,9 @@ class Attempt:
         Raises:
             DurableStreamError: The attempt has stopped, as for ``append``.
         """
+        return shield_items(self._iterate(source))
+
+    async def _iterate(self, source: AsyncIterable[T]) -> AsyncGenerator[T, None]:
         items: asyncio.Queue[Any] = asyncio.Queue()
         task = self._spawn(_forward(source, items))
         task.add_done_callback(lambda _task: items.put_nowait(_END))

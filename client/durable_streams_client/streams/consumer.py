@@ -4,10 +4,10 @@ import asyncio
 import json
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, Protocol, Self, TypeVar
 
 from durable_streams_client.streams.cursor import DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
@@ -15,6 +15,8 @@ from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
 from durable_streams_common.fsync import replace_file
+
+T = TypeVar("T")
 
 
 class OffsetStore(Protocol):
@@ -129,8 +131,8 @@ class Consumer:
             # To resume after a restart, store page.next_offset.
 
     Each page contains at least one append, and only complete appends. Iteration ends after the last page of a closed
-    stream. After a ``break``, iterating again continues with the next item. ``async with`` or ``aclose`` cancels the
-    underlying request.
+    stream. After a ``break`` or a timeout, iterating again continues with the next item. ``async with`` or ``aclose``
+    cancels the underlying request.
 
     The consumer retries transient failures on other nodes. Iteration raises ``StreamNotFoundError`` if the stream is
     missing, ``RetentionGoneError`` if the offset is no longer retained, and ``UnavailableError`` after
@@ -198,16 +200,15 @@ class Consumer:
 
     # ------------------------------------------------------------------------------------------------- other iterators
 
-    async def iter_bytes(self) -> AsyncIterator[bytes]:
+    def iter_bytes(self) -> AsyncIterator[bytes]:
         """Iterate over the raw data.
 
         Yields:
             The data of each page. For a JSON stream, this is an array of the page's messages.
         """
-        async for page in self:
-            yield page.data
+        return _ItemIterator(self, lambda: (page.data for page in self._cursor.take_page()))
 
-    async def iter_text(self, encoding: str = "utf-8") -> AsyncIterator[str]:
+    def iter_text(self, encoding: str = "utf-8") -> AsyncIterator[str]:
         """Iterate over the data as text. Characters that span two appends are decoded correctly.
 
         Args:
@@ -219,12 +220,9 @@ class Consumer:
         Raises:
             UnicodeDecodeError: The data is invalid in this encoding, or the stream is closed within a character.
         """
-        self._fetcher.resume()
-        while await self._fill_cursor():
-            for text in self._cursor.take_text(encoding):
-                yield text
+        return _ItemIterator(self, lambda: self._cursor.take_text(encoding))
 
-    async def iter_json(self) -> AsyncIterator[Any]:
+    def iter_json(self) -> AsyncIterator[Any]:
         """Iterate over the messages of a JSON stream.
 
         ``offset`` passes a page when its last message is yielded. After a ``commit`` in the middle of a page, a restart
@@ -236,10 +234,7 @@ class Consumer:
         Raises:
             ValueError: The stream is not a JSON stream.
         """
-        self._fetcher.resume()
-        while await self._fill_cursor():
-            for message in self._cursor.take_messages():
-                yield message
+        return _ItemIterator(self, self._cursor.take_messages)
 
     # ----------------------------------------------------------------------------------------- committing and closing
 
@@ -274,3 +269,27 @@ class Consumer:
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
+
+
+class _ItemIterator(AsyncIterator[T]):
+    """The items of a consumer's pages. Unlike an async generator, it continues after a cancellation.
+
+    A ``ShieldedIterator`` would move the cursor in the background, so that a commit could cover undelivered items.
+    """
+
+    def __init__(self, consumer: Consumer, take_items: Callable[[], Iterator[T]]) -> None:
+        self._consumer = aiter(consumer)
+        self._take_items = take_items
+        self._items: Iterator[T] = iter(())
+
+    async def __anext__(self) -> T:
+        while True:
+            for item in self._items:
+                return item
+            if not await self._consumer._fill_cursor():
+                raise StopAsyncIteration
+            self._items = self._take_items()
+
+    async def aclose(self) -> None:
+        """Cancel the underlying request."""
+        await self._consumer.aclose()

@@ -6,6 +6,7 @@ expired. It retries through an outage of any length, because the cluster does no
 """
 
 import asyncio
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -26,6 +27,8 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import LeaseHolder, RenewLeaseRequest, WriterLease
 
+log = logging.getLogger(__name__)
+
 HEARTBEATS_PER_DURATION = 3
 ATTEMPTS_PER_DURATION = 5
 """A heartbeat times out after this fraction of the duration, which leaves time to try three nodes."""
@@ -33,6 +36,8 @@ MIN_ATTEMPT_TIMEOUT_S = 0.5
 MAX_ATTEMPT_TIMEOUT_S = 5.0
 RETRY_DELAY_FRACTION = 0.2
 """The pause after a failed heartbeat, as a fraction of its timeout."""
+FAILURES_BEFORE_WARNING = 10
+"""The number of consecutive failed heartbeats that is logged. An election causes fewer."""
 TIMER_RESOLUTION_S = 0.001
 """A shorter sleep may return without advancing the event loop's clock."""
 
@@ -172,18 +177,23 @@ class LeaseKeeper:
 
     async def _send_heartbeats(self) -> None:
         request = RenewLeaseRequest(self._stream.path, self.holder)
+        failures = 0
         while True:
             if (
                 wait_s := self._renewed_at_s + self._duration_s / HEARTBEATS_PER_DURATION - loop_time()
             ) > TIMER_RESOLUTION_S:
+                failures = 0
                 await asyncio.sleep(wait_s)
                 continue
             timeout_s = min(max(self._duration_s / ATTEMPTS_PER_DURATION, MIN_ATTEMPT_TIMEOUT_S), MAX_ATTEMPT_TIMEOUT_S)
             try:
                 await self._renew(request, timeout_s)
             except DurableStreamError as error:
+                failures += 1
                 if not (error.retryable or error.maybe_applied):
                     self._on_rejected(error)
+                elif failures == FAILURES_BEFORE_WARNING:
+                    log.warning("cannot renew the writer lease of stream %r; retrying: %s", self._stream.path, error)
                 await asyncio.sleep(timeout_s * RETRY_DELAY_FRACTION)
 
     async def _encode(self, message: Any) -> tuple[bytes, str | None]:

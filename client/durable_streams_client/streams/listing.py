@@ -1,13 +1,14 @@
 """Listings of streams, and the live first page of a listing in descending order."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 from random import SystemRandom
 
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.streams.prefix import is_transient, repeat_until_fatal
+from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import ListedStream
 
@@ -26,16 +27,15 @@ async def iterate_listing(
     descending: bool,
     limit: int | None,
     timeout_s: float | None = None,
-) -> AsyncIterator[ListedStream]:
-    """Yield up to ``limit`` streams, or all if that is None. See ``Client.list``."""
+) -> AsyncGenerator[Sequence[ListedStream], None]:
+    """Yield pages with up to ``limit`` streams in total, or all if that is None. See ``Client.list``."""
     count = 0
     while count != limit:
         page_size = LIST_PAGE_SIZE if limit is None else min(limit - count, LIST_PAGE_SIZE)
         page = await session.transport.list_streams(
             prefix, after, page_size, session.timeout(timeout_s), forks_of=forks_of, descending=descending
         )
-        for stream in page.streams:
-            yield stream
+        yield page.streams
         if page.next is None:
             return
         count += len(page.streams)
@@ -59,12 +59,14 @@ class NewestFollower:
         """The highest path that has changed since the last listing started, or an empty string."""
         self._has_news = asyncio.Event()
         self._watch_backoff = Backoff(SystemRandom().random)
+        self._watch_warning = RetryWarning(session.retry_log, prefix)
         self._listing_backoff = Backoff(SystemRandom().random)
+        self._listing_warning = RetryWarning(session.retry_log, prefix)
 
     async def pages(self) -> AsyncGenerator[list[ListedStream], None]:
         """Yield each new state of the page. Closing the generator cancels all requests."""
         attempt = partial(self._session.transport.watch_changes, self._prefix, self._on_change)
-        watch = asyncio.create_task(repeat_until_fatal(attempt, self._watch_backoff))
+        watch = asyncio.create_task(repeat_until_fatal(attempt, self._watch_backoff, self._watch_warning))
         watch.add_done_callback(lambda _: self._has_news.set())
         page: list[ListedStream] | None = None
         try:
@@ -86,6 +88,7 @@ class NewestFollower:
     def _on_change(self, path: str | None) -> None:
         if path is None:
             self._watch_backoff.reset()
+            self._watch_warning.reset()
             self._has_missed_changes = True
         else:
             self._highest_changed_path = max(self._highest_changed_path, path)
@@ -102,14 +105,16 @@ class NewestFollower:
         """Return the current page. After a transient error, back off and return None."""
         self._has_missed_changes = False
         self._highest_changed_path = ""
-        streams = iterate_listing(self._session, self._prefix, descending=True, limit=self._limit)
+        batches = iterate_listing(self._session, self._prefix, descending=True, limit=self._limit)
         try:
-            page = [stream async for stream in streams]
+            page = [stream async for batch in batches for stream in batch]
         except errors.DurableStreamError as error:
             if not is_transient(error):
                 raise
+            self._listing_warning.record_failure(error)
             self._has_missed_changes = True
             await asyncio.sleep(self._listing_backoff.next_delay_s(getattr(error, "retry_after_s", 0.0)))
             return None
         self._listing_backoff.reset()
+        self._listing_warning.reset()
         return page

@@ -8,7 +8,9 @@ from random import SystemRandom
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.streams.fetcher import PageFetcher
+from durable_streams_client.streams.iterators import ShieldedIterator
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     NOW,
@@ -35,7 +37,9 @@ def is_transient(error: Exception) -> bool:
     return isinstance(error, errors.DurableStreamError) and (error.retryable or error.maybe_applied)
 
 
-async def repeat_until_fatal(attempt: Callable[[], Awaitable[None]], backoff: Backoff) -> Exception:
+async def repeat_until_fatal(
+    attempt: Callable[[], Awaitable[None]], backoff: Backoff, warning: RetryWarning
+) -> Exception:
     """Repeat an attempt whenever it returns or has a transient error. Return the first other error."""
     while True:
         retry_after_s = 0.0
@@ -44,6 +48,7 @@ async def repeat_until_fatal(attempt: Callable[[], Awaitable[None]], backoff: Ba
         except Exception as error:
             if not is_transient(error):
                 return error
+            warning.record_failure(error)
             retry_after_s = getattr(error, "retry_after_s", 0.0)
         await asyncio.sleep(backoff.next_delay_s(retry_after_s))
 
@@ -61,24 +66,34 @@ class PrefixFollower:
         self._reads: dict[str, asyncio.Task[None]] = {}
         self._queue: asyncio.Queue[PrefixEvent | Exception] = asyncio.Queue(MAX_QUEUED_EVENTS)
         self._backoff = Backoff(SystemRandom().random)
+        self._retry_warning = RetryWarning(session.retry_log, prefix)
 
-    async def events(self) -> AsyncGenerator[PrefixEvent, None]:
-        """Yield the events. Closing the generator cancels all requests."""
+    def events(self) -> AsyncGenerator[PrefixEvent, None]:
+        """Iterate over the events. Closing the iterator cancels all requests."""
+        return ShieldedIterator(self._iterate_batches())
+
+    async def _iterate_batches(self) -> AsyncGenerator[list[PrefixEvent], None]:
+        batch: list[PrefixEvent] = []
         watch = asyncio.create_task(self._watch_loop())
         try:
             while True:
                 match event := await self._queue.get():
                     case Exception():
+                        yield batch
                         raise event
                     case StreamFailed(_, errors.AuthenticationError() | errors.ClientClosedError() as error):
+                        yield batch
                         raise error
                     case StreamData(path, page):
                         if page.bodies:
-                            yield event
+                            batch.append(event)
                         if page.closed:
-                            yield StreamClosed(path)
+                            batch.append(StreamClosed(path))
                     case _:
-                        yield event
+                        batch.append(event)
+                if self._queue.empty():
+                    yield batch
+                    batch = []
         finally:
             tasks = [watch, *self._reads.values()]
             for task in tasks:
@@ -89,7 +104,7 @@ class PrefixFollower:
         async def watch() -> None:
             await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._enqueue)
 
-        await self._queue.put(await repeat_until_fatal(watch, self._backoff))
+        await self._queue.put(await repeat_until_fatal(watch, self._backoff, self._retry_warning))
 
     async def _enqueue(self, event: PrefixEvent) -> None:
         """Queue an event, and then record it. If the wait is cancelled, the next watch reports the event again."""
@@ -97,6 +112,7 @@ class PrefixFollower:
             read.cancel()  # No data may follow the deletion.
         if isinstance(event, PrefixListed):
             self._backoff.reset()
+            self._retry_warning.reset()
             if self._is_listed:
                 return
         await self._queue.put(event)

@@ -27,6 +27,7 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
+from durable_streams_client.streams.unflushed import UnflushedRecords
 from durable_streams_client.transport.send_window import SendWindow
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, LeaseHolder, ProducerBatch, WriterLease, is_json
@@ -187,6 +188,7 @@ class Producer:
         """The futures of the records in the accumulator."""
         self._unacknowledged: deque[_Batch] = deque()
         """Batches in sequence order. Unsent batches are last."""
+        self._unflushed = UnflushedRecords(session, stream.path)
         self._in_flight = 0
         self._has_gap = False
         """Whether the server is missing a batch. It rejects all later batches until that one is committed."""
@@ -246,6 +248,7 @@ class Producer:
         ack: Acknowledgement = asyncio.get_running_loop().create_future()
         self._acks.append(ack)
         self._buffered_bytes += cost
+        self._unflushed.add()
         if accumulator.add(data):
             self._seal_batch()
         elif len(self._acks) == 1:
@@ -307,6 +310,7 @@ class Producer:
         self._check_open()
         ack: Acknowledgement = asyncio.get_running_loop().create_future()
         self._buffered_bytes += cost
+        self._unflushed.add()
         self._unacknowledged.append(_Batch(self._seq, body, [ack], cost))
         self._seq += 1
         self._send_queued()
@@ -328,8 +332,7 @@ class Producer:
         while self._unacknowledged and self._unacknowledged[0].seq < end_seq:  # A failure empties the queue.
             self._changed.clear()
             await self._changed.wait()
-        if self._failure is not None:
-            raise self._failure
+        self._raise_if_failed()
 
     async def close_stream(self, *last_records: Any) -> AppendResult:
         """Flush, then permanently close the stream and this producer (PROTOCOL 5.3).
@@ -362,8 +365,7 @@ class Producer:
             DurableStreamError: Any other failure, as for ``flush``.
         """
         while self._lease is not None and not self._lease.is_held:
-            if self._failure is not None:
-                raise self._failure
+            self._raise_if_failed()
             self._changed.clear()
             await self._changed.wait()
 
@@ -414,10 +416,12 @@ class Producer:
             caller has closed or aborted the producer.
         """
         await self._stopped.wait()
+        self._unflushed.clear()
         return self._failure or ClientClosedError("this producer was closed")
 
     def abort(self) -> None:
         """Stop the producer and drop the records not yet sent. Its writer lease is left to expire."""
+        self._unflushed.clear()
         self._fail(ClientClosedError("this producer was aborted; batches in flight may still be committed"))
 
     async def aclose(self) -> None:
@@ -467,8 +471,7 @@ class Producer:
             # With a lease, the unsent records join the last batch, so that the final message cannot follow them.
             if self._lease is None or encoded:
                 self._seal_batch()
-            if self._failure is not None:
-                raise self._failure
+            self._raise_if_failed()
             self._closed = True
             self._closes_stream = close_stream
             self._last_ack = asyncio.get_running_loop().create_future()
@@ -480,7 +483,11 @@ class Producer:
             self._send_queued()
         elif encoded or (close_stream and not self._closes_stream):
             self._check_open()
-        return await asyncio.shield(self._last_ack)
+        try:
+            return await asyncio.shield(self._last_ack)
+        except DurableStreamError:
+            self._unflushed.clear()
+            raise
 
     # --------------------------------------------------------------------------------------------------------- sending
 
@@ -492,10 +499,14 @@ class Producer:
             self.end_linger()  # No further record can join the batch.
             await self._changed.wait()
 
+    def _raise_if_failed(self) -> None:
+        if self._failure is not None:
+            self._unflushed.clear()
+            raise self._failure
+
     def _check_open(self) -> None:
         self._session.check_process()
-        if self._failure is not None:
-            raise self._failure
+        self._raise_if_failed()
         if self._closed:
             raise ClientClosedError("this producer was closed")
 
@@ -624,6 +635,7 @@ class Producer:
         self._has_gap = False
         self._unacknowledged.remove(batch)
         self._buffered_bytes -= batch.buffered_bytes
+        self._unflushed.acknowledge(len(batch.acks))
         for ack in batch.acks:
             if not ack.done():
                 ack.set_result(result)

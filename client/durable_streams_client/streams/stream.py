@@ -1,8 +1,7 @@
 """A handle to one stream."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -12,6 +11,7 @@ from durable_streams_client._internal.encoding import encode, encode_final_messa
 from durable_streams_client.errors import ResultTooLargeError
 from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
+from durable_streams_client.streams.iterators import shield_items
 from durable_streams_client.streams.job import JobState, follow_job
 from durable_streams_client.streams.job_log import LogCursor, LogPage, LogUpdate, follow_log, read_log
 from durable_streams_client.streams.lease import StreamLease, renew_lease
@@ -411,7 +411,7 @@ class Stream:
                 )
         return _join_pages(pages)
 
-    async def read_backward(
+    def read_backward(
         self, count: int = 100, *, before: Offset | None = None, timeout_s: float | None = None
     ) -> AsyncIterator[Page]:
         """Read pages from the newest to the oldest, fetching each one as the caller iterates.
@@ -433,6 +433,11 @@ class Stream:
         """
         if not 1 <= count <= MAX_READ_COUNT:
             raise ValueError(f"count must be from 1 to {MAX_READ_COUNT}, not {count}")
+        return shield_items(self._read_backward(count, before, timeout_s))
+
+    async def _read_backward(
+        self, count: int, before: Offset | None, timeout_s: float | None
+    ) -> AsyncGenerator[Page, None]:
         if before is None:  # Without `before`, a page that exceeds the size limit would omit the newest messages.
             before = (await self.head(timeout_s=timeout_s)).offset
         while True:
@@ -550,7 +555,7 @@ class Stream:
         """
         return Attempt(self._session, self, lease_s, retry_on)
 
-    async def follow_job(self, *, resume: JobState | None = None) -> AsyncIterator[JobState]:
+    def follow_job(self, *, resume: JobState | None = None) -> AsyncIterator[JobState]:
         """Follow a job that is written with ``attempt``, until its stream is closed.
 
         Args:
@@ -564,11 +569,9 @@ class Stream:
             StreamNotFoundError: The stream does not exist or was deleted.
             ValueError: The stream is not a JSON stream.
         """
-        async with aclosing(follow_job(self._session, self, resume)) as states:
-            async for state in states:
-                yield state
+        return shield_items(follow_job(self._session, self, resume))
 
-    async def follow_log(self, *, lines: int | None = 200) -> AsyncIterator[LogUpdate]:
+    def follow_log(self, *, lines: int | None = 200) -> AsyncIterator[LogUpdate]:
         """Read the end of the log that a job's latest attempt has written, and follow it until the stream is closed.
 
         Args:
@@ -582,9 +585,7 @@ class Stream:
             StreamNotFoundError: The stream does not exist or was deleted.
             ValueError: The stream is not a JSON stream, or ``lines`` is negative.
         """
-        async with aclosing(follow_log(self._session, self, lines)) as updates:
-            async for update in updates:
-                yield update
+        return shield_items(follow_log(self._session, self, lines))
 
     async def read_log(self, before: LogCursor, *, lines: int = 200) -> LogPage:
         """Read earlier lines of the log that ``follow_log`` has started to show.

@@ -7,6 +7,7 @@ looks for the other's, so at least one of them sees the other in any interleavin
 import contextlib
 import hashlib
 import io
+import logging
 import os
 import re
 import secrets
@@ -19,6 +20,8 @@ from typing import NamedTuple
 
 from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_client.errors import RepositoryError
+
+log = logging.getLogger(__name__)
 
 RUNNING = "running"
 BACKUP = "backup"
@@ -90,8 +93,10 @@ def hold_marker(repository: Repository, operation: str, now: datetime) -> Iterat
 
     def renew() -> None:
         while not stopped.wait(RENEWAL_INTERVAL_S):
-            with contextlib.suppress(RepositoryError):
+            try:
                 write(datetime.now(UTC))
+            except RepositoryError as error:
+                log.warning("cannot renew the marker that protects this %s from other commands: %s", operation, error)
 
     renewer = threading.Thread(target=renew, name="marker-renewal", daemon=True)
     renewer.start()

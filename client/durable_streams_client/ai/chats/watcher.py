@@ -14,6 +14,7 @@ from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, OverloadedError, PermissionDeniedError
 from durable_streams_client.streams.prefix import repeat_until_fatal
+from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_proto.scopes import TENANTS_PREFIX
 
 log = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class ChatWatcher:
         self._stale_waiters: dict[Waiter, None] = {}
         """The queue of the waiters that may have missed an event."""
         self._backoff = Backoff(SystemRandom().random)
+        self._retry_warning = RetryWarning(client.session.retry_log, TENANTS_PREFIX)
         self._was_accepted = False
         self._watching: asyncio.Task[None] | None = None
         self._waking: asyncio.Task[None] | None = None
@@ -111,7 +113,7 @@ class ChatWatcher:
     async def _watch(self) -> None:
         while True:
             self._was_accepted = False
-            error = await repeat_until_fatal(self._attempt_watch, self._backoff)
+            error = await repeat_until_fatal(self._attempt_watch, self._backoff, self._retry_warning)
             if not self._was_accepted:  # Otherwise, the token may have expired, and the client may have a new one.
                 break
         for waiter in self._list_waiters():
@@ -135,6 +137,7 @@ class ChatWatcher:
         self._revisions.clear()
         self._was_accepted = True
         self._backoff.reset()
+        self._retry_warning.reset()
         self._stale_waiters |= dict.fromkeys(self._list_waiters())
         if self._waking is None or self._waking.done():
             self._waking = asyncio.create_task(self._wake_stale_waiters())
