@@ -391,6 +391,15 @@ class ModelError(Exception):
     """A model provider reported an error in its response stream."""
 
 
+class ChatBusyError(Exception):
+    """Another member's answer is in progress in a chat. Nothing was stored. Try again when that answer has ended."""
+
+    def __init__(
+        self, message: str = "Another member's answer is in progress. Wait for it to end, or stop it."
+    ) -> None:
+        super().__init__(message)
+
+
 class UnsupportedPartError(ValueError):
     """A chat message has a part, such as a video, that cannot be sent to the model.
 

@@ -96,9 +96,10 @@ def test_every_exception_is_exported() -> None:
         and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
     }
     assert "OutcomeUnknownError" in defined
-    # Callers never see these. The chat backends convert the first to a response, and Postgres Sync handles the others.
-    internal = {"RequestError", "IncompleteChangeError", "SessionInterruptedError", "UserLimitError"}
-    assert defined - set(sdk.__all__) == internal
+    # Callers never see these. The chat backends convert theirs to responses, and Postgres Sync handles its own.
+    chat_errors = {"RequestError", "ForeignAnswerError", "UserLimitError"}
+    postgres_errors = {"IncompleteChangeError", "SessionInterruptedError"}
+    assert defined - set(sdk.__all__) == chat_errors | postgres_errors
 
 
 @pytest.mark.integration

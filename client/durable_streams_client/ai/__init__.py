@@ -14,7 +14,6 @@ Requires the ``[ai]`` extra.
 from durable_streams_client.ai.ai_sdk.backend import AiSdkChats, AiSdkFinishContext
 from durable_streams_client.ai.ai_sdk.completion import Completion
 from durable_streams_client.ai.chats.hooks import GenerateContext, SendContext
-from durable_streams_client.ai.chats.members import ChatBusyError
 from durable_streams_client.ai.chats.store import ChatSummary
 from durable_streams_client.ai.chats.user_limits import ChatLimits
 from durable_streams_client.ai.providers import ag_ui_events, chat_completions_prompt, ui_message_chunks
@@ -27,7 +26,6 @@ from durable_streams_client.paths import tenant_prefix
 __all__ = [
     "AiSdkChats",
     "AiSdkFinishContext",
-    "ChatBusyError",
     "ChatLimits",
     "ChatSummary",
     "Completion",

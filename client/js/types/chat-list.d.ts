@@ -9,7 +9,8 @@ export type ChatSummary = {
      */
     isGenerating: boolean;
     /**
-     * The time of the last change, in Unix milliseconds.
+     * The time of the last change, in Unix milliseconds. During an answer, it is the time of
+     * its start.
      */
     updatedAtMs: number;
     /**
@@ -23,7 +24,8 @@ export type ChatSummary = {
  * @property {string} id
  * @property {string} title The first 100 characters of the chat's first user message.
  * @property {boolean} isGenerating Whether an answer is in flight. It also becomes false after a crash of the backend.
- * @property {number} updatedAtMs The time of the last change, in Unix milliseconds.
+ * @property {number} updatedAtMs The time of the last change, in Unix milliseconds. During an answer, it is the time of
+ *   its start.
  * @property {string} [shareId] The ID with which anyone can read the chat, if it is shared.
  */
 /**

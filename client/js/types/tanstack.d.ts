@@ -22,15 +22,17 @@ export type ChatConnection = {
     cancelRun: () => Promise<void>;
     /**
      * Stops the latest response that this page has seen or requested. It retries until
-     * the backend is reachable.
+     * the backend is reachable. While a question waits for another member's answer, it cancels only that wait.
      */
     stop: () => Promise<void>;
     /**
-     * Takes the result of `useChat`, and returns its
-     * `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's next request.
+     * Takes the result of
+     * `useChat`, and returns its `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's
+     * next request. Without such an error, an idle page gets the reason why its question is still unsent.
      */
     currentError: (chat: {
         error?: Error;
+        isLoading?: boolean;
     }) => Error | undefined;
 };
 /**
@@ -41,9 +43,10 @@ export type ChatConnection = {
  * @property {(threadId: string, options?: {limit?: number}) => Promise<any>} hydrate Called by TanStack AI.
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested. It retries until
- *   the backend is reachable.
- * @property {(chat: {error?: Error}) => Error | undefined} currentError Takes the result of `useChat`, and returns its
- *   `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's next request.
+ *   the backend is reachable. While a question waits for another member's answer, it cancels only that wait.
+ * @property {(chat: {error?: Error, isLoading?: boolean}) => Error | undefined} currentError Takes the result of
+ *   `useChat`, and returns its `error` unless the chat has recovered. TanStack AI itself keeps an error until the page's
+ *   next request. Without such an error, an idle page gets the reason why its question is still unsent.
  */
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.

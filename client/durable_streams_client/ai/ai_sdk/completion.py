@@ -9,11 +9,7 @@ from typing import Any, Literal, cast
 from durable_streams_client.ai.ai_sdk.transcript import Transcript
 
 MAX_ATTEMPTS = 3
-"""The number of responses that the backend may start for one answer.
-
-Each costs a model call. A worker's default of five deliveries covers the wait for a page's response, these attempts,
-and the call that reports their exhaustion.
-"""
+"""The number of responses that the backend may start for one answer. It is small, because each calls the model."""
 
 CompletionStatus = Literal["finished", "stopped", "missing", "removed", "superseded", "foreign", "exhausted"]
 AnswerState = CompletionStatus | Literal["startable", "streaming"]

@@ -28,9 +28,9 @@ from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.format_version import require_supported_format
 from durable_streams_client.ai.chats.json import MAX_CHAT_BYTES, is_same
 from durable_streams_client.ai.chats.json_text import parse_page
-from durable_streams_client.ai.chats.members import ChatBusyError
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.errors import (
+    ChatBusyError,
     DurableStreamError,
     OffsetMismatchError,
     StreamNotFoundError,

@@ -27,6 +27,7 @@ from durable_streams_client.ai.chats.user_limits import ChatLimits, MeteredRespo
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
+    ChatBusyError,
     DurableStreamError,
 )
 
@@ -154,7 +155,7 @@ class ChatBackend:
             is_urgent = request.method == "DELETE" or "/stop" in pattern
             async with self._limits.admit(tenant, user, is_urgent=is_urgent) as meter:
                 return await routes[pattern](RouteContext(request, params, tenant, user, meter))
-        except (RequestError, UserLimitError, DurableStreamError) as error:
+        except (RequestError, ChatBusyError, UserLimitError, DurableStreamError) as error:
             return to_error_response(error)
 
     def _open_chat(self, context: RouteContext) -> Chat:

@@ -7,6 +7,7 @@ from http import HTTPStatus
 from starlette.responses import PlainTextResponse, Response
 
 from durable_streams_client.errors import (
+    ChatBusyError,
     LeaseExpiredError,
     OutcomeUnknownError,
     OverloadedError,
@@ -53,6 +54,8 @@ def to_error_response(error: Exception) -> Response:
     match error:
         case RequestError():
             return _text_response(str(error), error.status)
+        case ChatBusyError():
+            return _text_response(str(error), HTTPStatus.LOCKED)
         case UserLimitError():
             return _text_response(str(error), HTTPStatus.TOO_MANY_REQUESTS, retry_after_s=1)
         case StreamNotFoundError() | RetentionGoneError():

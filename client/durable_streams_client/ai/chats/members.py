@@ -9,13 +9,6 @@ from http import HTTPStatus
 from durable_streams_client.ai.chats.errors import RequestError
 
 
-class ChatBusyError(RequestError):
-    """Another member's answer is in progress. Nothing was stored. Try again when that answer has ended."""
-
-    def __init__(self) -> None:
-        super().__init__("Another member's answer is in progress. Wait for it to end, or stop it.", HTTPStatus.LOCKED)
-
-
 class ForeignAnswerError(RequestError):
     """A request would continue another member's answer."""
 

@@ -44,6 +44,7 @@ from durable_streams_client.ai.tanstack.responses import AgUiSink, mark_generati
 from durable_streams_client.ai.tanstack.transcript import Transcript
 from durable_streams_client.errors import (
     BadRequestError,
+    ChatBusyError,
     ProducerFencedError,
     RetentionGoneError,
 )
@@ -272,7 +273,7 @@ class TanStackChats(ChatBackend):
             sink.set_context(transcript, follows_question=messages[-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
-        except (_RefusalError, RequestError):
+        except (_RefusalError, RequestError, ChatBusyError):
             await sink.producer.aclose()
             raise
         except BaseException:

@@ -11,7 +11,7 @@ from durable_streams_client.ai.chats.fields import get_object, get_objects, get_
 from durable_streams_client.ai.chats.input import require_capacity, validate_chat_value_count
 from durable_streams_client.ai.chats.json import validate_messages
 from durable_streams_client.ai.chats.json_text import encode_json
-from durable_streams_client.ai.chats.members import ChatBusyError, ForeignAnswerError, is_own_response
+from durable_streams_client.ai.chats.members import ForeignAnswerError, is_own_response
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
 from durable_streams_client.ai.tanstack.events import MESSAGES_REPLACED, is_replacement
 from durable_streams_client.ai.tanstack.input import (
@@ -32,6 +32,7 @@ from durable_streams_client.ai.tanstack.transcript import (
     iter_parts,
 )
 from durable_streams_client.ai.tanstack.unnamed_answers import describe_opening, restore_answer_id
+from durable_streams_client.errors import ChatBusyError
 
 _CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again"
 _UNPROVEN_TEXT = (

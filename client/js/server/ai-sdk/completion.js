@@ -5,10 +5,7 @@
 /** @import { Completion } from "../ai-sdk.js" */
 /** @import { Transcript } from "./transcript.js" */
 
-/**
- * The number of responses that the backend may start for one answer. Each costs a model call. A worker's default of
- * five deliveries covers the wait for a page's response, these attempts, and the call that reports their exhaustion.
- */
+/** The number of responses that the backend may start for one answer. It is small, because each calls the model. */
 const MAX_ATTEMPTS = 3;
 
 /**

@@ -1,3 +1,4 @@
+export { ChatBusyError } from "./chats/members.js";
 import type { UIMessage, UIMessageChunk } from "ai";
 export type ChatOptions = import("./chats/backend.js").ChatOptions;
 export type ChatLimits = import("./chats/user-limits.js").ChatLimits;
@@ -19,18 +20,23 @@ export type GenerateContext = {
      */
     tenant: string;
     /**
-     * The user who has sent the request.
+     * The user who has sent the request, or on whose behalf `completeAnswer` runs.
      */
     user: string;
     chatId: string;
+    /**
+     * The ID of the last stored user message, for `completeAnswer`.
+     */
+    questionId: string;
     /**
      * The request's JSON, with any fields that the page has added. Do not trust it.
      */
     body: Record<string, any>;
     /**
-     * The request, whose body has been read.
+     * The request, whose body has been read. With `completeAnswer`, there is none, and `body`
+     * is empty.
      */
-    request: Request;
+    request?: Request;
 };
 export type BeforeSendContext = {
     /**
@@ -116,74 +122,43 @@ export type MessageMethods = {
     updateMessages: (chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {
         tenant: string;
     }) => Promise<void>;
+    /**
+     * Stores a user's question without answering it, and returns its ID. Call it before you
+     * queue a job for `completeAnswer`. It stops the same user's answer in flight, and throws a `ChatBusyError` during
+     * another member's. A repeated call with the same `messageId` and text changes nothing.
+     */
+    addQuestion: (chatId: string, text: string, options: {
+        tenant: string;
+        user: string;
+        messageId?: string;
+    }) => Promise<string>;
+    /**
+     * Brings the answer to a stored question to its end: it starts an answer that has
+     * never existed, waits for one that is running, and continues one that has failed. It throws if the response fails,
+     * and is safe to repeat in any process. All calls together start at most three responses for each answer. `signal`
+     * ends the call, but does not stop the answer.
+     */
+    completeAnswer: (chatId: string, questionId: string, options: {
+        tenant: string;
+        user: string;
+        signal?: AbortSignal;
+    }) => Promise<Completion>;
+};
+export type Completion = {
+    /**
+     * `finished`
+     * if the answer is complete, or waits for an approval or a client tool. `stopped` if someone has stopped it. `missing`
+     * if the chat was deleted or has never had the question. `removed` if the question or its answer was removed.
+     * `superseded` if another turn follows. `foreign` if the answer belongs to another user. `exhausted` if it has failed
+     * and has no attempt left.
+     */
+    status: "finished" | "stopped" | "missing" | "removed" | "superseded" | "foreign" | "exhausted";
+    /**
+     * The stored answer, if the status is `finished` or `stopped`.
+     */
+    message?: UIMessage;
 };
 export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
-/** @import { UIMessage, UIMessageChunk } from "ai" */
-/** @import { Chunk, Message } from "./ai-sdk/messages.js" */
-/** @import { ChatContext, UserContext } from "./chats/backend.js" */
-/** @import { Chat } from "./chats/store.js" */
-/** @import { LeaseKeeper } from "./lease-keeper.js" */
-/** @typedef {import("./chats/backend.js").ChatOptions} ChatOptions */
-/** @typedef {import("./chats/user-limits.js").ChatLimits} ChatLimits */
-/** @typedef {import("./chats/backend.js").Login} Login */
-/** @typedef {import("./chats/backend.js").ChatMethods} ChatMethods */
-/** @typedef {import("../chat-list.js").ChatSummary} ChatSummary */
-/**
- * What `generate` receives.
- * @typedef {object} GenerateContext
- * @property {UIMessage[]} messages The stored conversation, for `convertToModelMessages`.
- * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
- *   disconnect of the page does not abort it.
- * @property {string} tenant The owner of the chat.
- * @property {string} user The user who has sent the request.
- * @property {string} chatId
- * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
- * @property {Request} request The request, whose body has been read.
- */
-/**
- * What `beforeSend` receives.
- * @typedef {object} BeforeSendContext
- * @property {UIMessage[]} newMessages The user messages that are new or changed. A regeneration has none.
- * @property {string} tenant The owner of the chat.
- * @property {string} user The user who has sent the request.
- * @property {string} chatId
- * @property {Record<string, unknown>} body The request's JSON. Do not trust it.
- * @property {Request} request The request, whose body has been read.
- */
-/**
- * What `onFinish` receives.
- * @typedef {object} FinishContext
- * @property {UIMessage} message The stored assistant message. After a continuation, it includes the earlier parts.
- * @property {string} responseId
- * @property {"finished" | "stopped" | "failed"} status
- * @property {string} tenant The owner of the chat.
- * @property {string} user The user who has sent the request.
- * @property {string} chatId
- */
-/** @typedef {AsyncIterable<UIMessageChunk> | ReadableStream<UIMessageChunk>} UIMessageChunks */
-/**
- * The options that only the handler for the AI SDK has.
- * @typedef {object} AiSdkOptions
- * @property {(context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>} generate Calls the model, and
- *   returns a stream such as `streamText(...).toUIMessageStream()`.
- * @property {(context: BeforeSendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks each valid
- *   request before anything is stored or stopped. To refuse the request, return the response for the page.
- * @property {(context: FinishContext) => unknown} [onFinish] Receives the stored message when an answer has ended. It
- *   is not called if this process crashes or the chat is deleted first. `onError` receives its exception.
- * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
- */
-/**
- * The methods with which the backend's own code reads and changes a chat.
- * @typedef {object} MessageMethods
- * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} messages Returns the conversation,
- *   including the stored part of an answer in flight.
- * @property {(chatId: string, options: {tenant: string}) => Promise<UIMessage[]>} removedMessages Returns the messages
- *   and versions that a page or the backend has removed or replaced.
- * @property {(chatId: string, update: (messages: UIMessage[]) => UIMessage[], options: {tenant: string}) =>
- *   Promise<void>} updateMessages Replaces the conversation atomically with the result of `update`, which is called
- *   again if the chat changes meanwhile. A change stops the answer in flight.
- */
-/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
 /**
  * Create the backend of the AI SDK's `useChat`, versions 6 and 7. Route all `GET`, `POST` and `DELETE` requests under
  * `/api/chat` to it.

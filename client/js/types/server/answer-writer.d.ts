@@ -1,3 +1,4 @@
+export declare const SHUTDOWN_MESSAGE = "a shutdown interrupted the response";
 export type Generate = (signal: AbortSignal) => AsyncIterable<any> | Promise<AsyncIterable<any>>;
 export type AnswerFormat = {
     /**
@@ -32,6 +33,10 @@ export type AnswerFormat = {
      */
     storeFailure: () => Promise<void>;
     /**
+     * Fails the answer, after the chunks that the writer has received are stored.
+     */
+    shutdownSignal?: AbortSignal;
+    /**
      * Receives the chunks of each
      * append. It returns the lease's new final messages, if any, which are set before and after that append.
      */
@@ -57,6 +62,7 @@ export type AnswerFormat = {
  * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
  *   source. It goes into one append.
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
+ * @property {AbortSignal} [shutdownSignal] Fails the answer, after the chunks that the writer has received are stored.
  * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
  *   append. It returns the lease's new final messages, if any, which are set before and after that append.
  */

@@ -5,6 +5,10 @@ export type Wake = {
     streams: import("./attempts.js").PendingStream[];
     callback_url: string;
     callback_token: string;
+    /**
+     * How long the lease lasts without a heartbeat. Other servers may omit it.
+     */
+    lease_ttl_ms?: number;
 };
 /**
  * @typedef {object} Wake The body of a webhook request.
@@ -14,6 +18,7 @@ export type Wake = {
  * @property {import("./attempts.js").PendingStream[]} streams
  * @property {string} callback_url
  * @property {string} callback_token
+ * @property {number} [lease_ttl_ms] How long the lease lasts without a heartbeat. Other servers may omit it.
  */
 /** A webhook request that is forged, stale or for another subscription. */
 export declare class WebhookVerificationError extends Error {
@@ -32,8 +37,8 @@ export declare class WebhookReceiver {
      * the remaining work is left to the next request.
      * @param {Request} request A request whose body has not been read.
      * @param {import("./claim.js").Handler} handler
-     * @param {import("./claim.js").WorkOptions & {leaseMs?: number}} [options] Pass the subscription's `leaseMs` if it
-     *   is shorter than the default.
+     * @param {import("./claim.js").WorkOptions & {leaseMs?: number}} [options] `leaseMs` is the subscription's lease
+     *   duration. It applies only if another server omits it from the request.
      * @returns {Promise<Response>} The response to send: 204, 401 if the verification fails, or 503 if the cluster should
      *   send the work again.
      */

@@ -1,5 +1,5 @@
-import type { Chunk, Part } from "./messages.js";
-/** @import { Chunk, Part } from "./messages.js" */
+import type { Chunk, Message, Part } from "./messages.js";
+/** @import { Chunk, Message, Part } from "./messages.js" */
 export declare const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
 /** @param {Part} part */
 export declare const isTool: (part: Part) => any;
@@ -35,3 +35,10 @@ export declare function repairUIMessages<T extends {
     role: string;
     parts: object[];
 }>(messages: T[]): T[];
+/**
+ * Add a user message to a prompt that ends with an interrupted answer, unless a tool's result ends that answer. Some
+ * providers reject a prompt that ends with the assistant's own output.
+ * @param {Message[]} prompt
+ * @returns {Message[]}
+ */
+export declare function promptToContinue(prompt: Message[]): Message[];

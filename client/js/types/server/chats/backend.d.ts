@@ -23,7 +23,7 @@ export type ChatOptions = {
      */
     clientTools?: string[];
     /**
-     * Enables sharing, and signs the share IDs. It is a random string of at least 32
+     * Enables sharing, and encrypts the share IDs. It is a random string of at least 32
      * characters, and the same in every process.
      */
     shareSecret?: string;
@@ -79,7 +79,7 @@ export type ChatMethods = {
     }) => Promise<void>;
     /**
      * Waits for the answers that this process writes,
-     * and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
+     * and fails those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
      * polls and messages get status 503.
      */
     close: (options?: {
@@ -117,7 +117,7 @@ export type RouteTable = {
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
- * @property {string} [shareSecret] Enables sharing, and signs the share IDs. It is a random string of at least 32
+ * @property {string} [shareSecret] Enables sharing, and encrypts the share IDs. It is a random string of at least 32
  *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
  *   does.
@@ -139,7 +139,7 @@ export type RouteTable = {
  *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
  *   default, which is the first user message. It throws if the chat does not exist.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
- *   and stops those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
+ *   and fails those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
  *   polls and messages get status 503.
  */
 /**
@@ -178,9 +178,17 @@ export declare class ChatBackend {
     /**
      * Keep the process alive for work that continues after a response, and report its error.
      * @param {Promise<unknown>} work
-     * @param {() => Promise<unknown>} [stop] Ends the work if a shutdown cannot wait for it any longer.
+     * @param {AbortController} [shutdown] Aborted if a shutdown cannot wait for the work any longer.
      */
-    runInBackground(work: Promise<unknown>, stop?: () => Promise<unknown>): void;
+    runInBackground(work: Promise<unknown>, shutdown?: AbortController): void;
+    /**
+     * Make a shutdown wait for work, and report its error. Unlike `waitUntil`, this also works outside a request.
+     * @param {Promise<unknown>} work
+     * @param {AbortController} [shutdown]
+     */
+    track(work: Promise<unknown>, shutdown?: AbortController): Promise<unknown>;
+    /** Return a function that tells whether a shutdown has begun, either with `close` or with SIGTERM. */
+    watchShutdown(): () => boolean;
     /** Throw a `RequestError` if a shutdown has begun. */
     requireOpen(): void;
     /**

@@ -177,18 +177,17 @@ export declare class ChatStore {
     /**
      * Return the chats of a tenant that have messages, starting with the one that changed last.
      * @param {string} tenant
-     * @param {RequestMeter} [meter]
      * @returns {Promise<(ChatSummary & {share?: Share})[]>}
      */
-    list(tenant: string, meter?: RequestMeter): Promise<(ChatSummary & {
+    list(tenant: string): Promise<(ChatSummary & {
         share?: Share;
     })[]>;
     /**
      * @param {string} prefix
-     * @param {RequestMeter} [meter]
+     * @param {Record<string, string>} [headers]
      * @returns {Promise<ListedStream[]>}
      */
-    listStreams(prefix: string, meter?: RequestMeter): Promise<ListedStream[]>;
+    listStreams(prefix: string, headers?: Record<string, string>): Promise<ListedStream[]>;
 }
 /**
  * Return the path of a stream under a chat.

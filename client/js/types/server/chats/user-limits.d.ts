@@ -69,6 +69,8 @@ export declare class RequestMeter {
     beginWrite(sizeBytes: number): Promise<void>;
     /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
     takeTurn(): Promise<void>;
+    /** Let the event loop renew the leases of other answers between two passes over very large JSON. */
+    pause(): Promise<void>;
     /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
     addMemory(json: Uint8Array): void;
     /** Stop counting a poll that is about to wait. One change can wake many polls, so it does not count afterwards. */
