@@ -70,7 +70,16 @@ test("warns about a chunk that refers to a missing part, but not about a failed 
   }
   await build(endChunks({ type: "error", errorText: "failed" }));
   assert.equal(warn.mock.callCount(), 0);
-  await build([{ type: "text-delta", id: "missing", delta: "lost" }]);
+  await build([{ type: "text-end", id: "missing" }]);
   assert.equal(warn.mock.callCount(), 1);
-  assert.match(warn.mock.calls[0].arguments[0], /^skipping the rest of the message "answer"/);
+  assert.match(warn.mock.calls[0].arguments[0], /^skipping a malformed text-end chunk of message "answer"/);
 });
+
+for (const { name, before, chunk } of VECTORS.skippedChunks) {
+  test(name, async () => {
+    const builder = new MessageBuilder({ id: "a", role: "assistant", metadata: {}, parts: [] });
+    const later = { type: "data-later", data: 1 };
+    assert.deepEqual(await builder.feed([...before, chunk, later], false), [...before, later]);
+    assert.deepEqual((await builder.build()).parts.at(-1), later);
+  });
+}

@@ -15,6 +15,7 @@ from durable_streams_client.ai.ai_sdk.interruptions import (
 )
 from durable_streams_client.ai.ai_sdk.progress import progress_key
 from durable_streams_client.ai.chats.chunks import Chunk
+from durable_streams_client.ai.chats.throttled_log import ThrottledLog
 
 TERMINAL_STATUSES = {"finish": "finished", "abort": "stopped", "error": "failed"}
 """The ``responseStatus`` of a message, for each type of chunk that ends a response."""
@@ -61,6 +62,8 @@ _REQUIRED_TEXT_FIELDS = {
 }
 """The fields that must be strings, for each type of chunk other than ``data-*``."""
 
+log = ThrottledLog(__name__)
+
 
 def validate_chunk(chunk: Chunk) -> None:
     """Raise ``ValueError`` for a chunk of an unknown type, or without a required field. A page would fail at it."""
@@ -103,7 +106,9 @@ def end_chunks(terminal: Chunk) -> list[Chunk]:
 class UIMessageBuilder:
     """A builder that applies a response's chunks to an assistant message, with the same result as the AI SDK.
 
-    It ignores a chunk that is unknown or malformed, so that one bad response cannot make a chat unreadable.
+    It ignores a chunk that is unknown or malformed, so that one bad response cannot make a chat unreadable. Unlike the
+    AI SDK, it continues after a chunk that refers to a missing part: a text or reasoning delta starts that part, and
+    any other chunk is skipped.
     """
 
     def __init__(self, message: Message) -> None:
@@ -116,6 +121,7 @@ class UIMessageBuilder:
         self._step = StepTracker()
         self._open_texts: dict[tuple[str, str], Part] = {}
         """The text and reasoning parts that have not ended, by type and ID."""
+        self._streamed_call_ids: set[str] = set()
 
     def feed(self, chunks: list[Chunk], *, is_last: bool) -> list[Chunk]:
         """Apply stored chunks, and return the chunks that bring a page to the same state.
@@ -125,22 +131,28 @@ class UIMessageBuilder:
         """
         applied: list[Chunk] = []
         for stored in chunks:
-            is_interruption = stored.get("messageMetadata") in (
-                {"responseStatus": "stopped"},
-                {"responseStatus": "failed"},
-            )
-            for chunk in (*self._end_open_parts(), stored) if is_interruption else (stored,):
+            for chunk in (*self._prerequisites(stored), stored):
+                try:
+                    self._apply(chunk)
+                except (LookupError, TypeError):
+                    log.warning("skipping a malformed %.80r chunk of message %r", chunk.get("type"), self.message["id"])
+                    continue
                 applied.append(chunk)
                 self._step.observe(chunk)
                 if progress_key(chunk) is not None:
                     self.has_progress = True
-                try:
-                    self._apply(chunk)
-                except (LookupError, TypeError):
-                    continue
         if is_last and self.terminal is None:
             applied += self.feed(end_chunks(ABORT_CHUNK), is_last=False)
         return applied
+
+    def _prerequisites(self, chunk: Chunk) -> Iterator[Chunk]:
+        """Yield the chunks to insert before a stored one."""
+        if chunk.get("messageMetadata") in ({"responseStatus": "stopped"}, {"responseStatus": "failed"}):
+            yield from self._end_open_parts()
+        elif chunk.get("type") in ("text-delta", "reasoning-delta") and isinstance(chunk.get("id"), str):
+            kind = chunk["type"].removesuffix("-delta")
+            if (kind, chunk["id"]) not in self._open_texts:
+                yield {"type": f"{kind}-start", "id": chunk["id"]}
 
     def _end_open_parts(self) -> Iterator[Chunk]:
         for kind, part_id in self._open_texts:
@@ -158,6 +170,8 @@ class UIMessageBuilder:
             self._apply_text(chunk)
         elif kind in _TOOL_STATES:
             self._apply_tool(chunk)
+        elif kind == "tool-input-delta" and chunk["toolCallId"] not in self._streamed_call_ids:
+            raise KeyError(chunk["toolCallId"])
         elif kind == "tool-approval-response":
             calls = {part["approval"]["id"]: part for part in filter(is_tool, self._parts) if "approval" in part}
             part = calls[chunk["approvalId"]]
@@ -172,6 +186,7 @@ class UIMessageBuilder:
         elif kind == "reset-step":
             del self._parts[self._step_start() :]
             self._open_texts.clear()
+            self._streamed_call_ids.clear()
         elif kind in TERMINAL_STATUSES:
             self.terminal = chunk
         if isinstance(metadata := chunk.get("messageMetadata"), dict):
@@ -207,6 +222,8 @@ class UIMessageBuilder:
             calls = [{"type": "dynamic-tool", "toolName": name} if chunk.get("dynamic") else {"type": f"tool-{name}"}]
             self._parts += calls
         part = calls[-1]
+        if state == "input-streaming":
+            self._streamed_call_ids.add(call_id)
         for field in _RESULT_FIELDS:
             part.pop(field, None)
         part.update(pick(chunk, "input", *_CALL_FIELDS, *_RESULT_FIELDS), state=state)

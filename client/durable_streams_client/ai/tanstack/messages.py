@@ -17,6 +17,7 @@ from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.json import exceeds_depth
 from durable_streams_client.ai.chats.json_text import parse_json
+from durable_streams_client.ai.chats.throttled_log import ThrottledLog
 from durable_streams_client.ai.tanstack.events import MAX_EVENT_DEPTH, is_replacement
 
 Message = dict[str, Any]
@@ -26,6 +27,8 @@ _LIBRARY_CUSTOM_EVENTS = ("structured-output.start", "structured-output.complete
 _MEDIA_PART_TYPES = ("image", "audio", "video", "document")
 _REDACTED_ID_PREFIX = "redacted_thinking-"
 _OPEN_CALL_STATES = ("awaiting-input", "input-streaming")
+
+log = ThrottledLog(__name__)
 
 
 def needs_library(event: Chunk) -> bool:
@@ -188,11 +191,14 @@ class MessageBuilder:
 
     def apply(self, event: Chunk) -> None:
         """Apply an event. Ignore one that is unknown or malformed, so that no stored event makes a chat unreadable."""
-        with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
+        try:
             if subagent_id := self._find_subagent_id(event):
                 self._apply_to_subagent(subagent_id, event)
             else:
                 self._apply_own(event)
+        except (AttributeError, LookupError, TypeError, ValueError):
+            kind = event.get("type") if isinstance(event, Mapping) else None
+            log.warning("skipping a malformed %.80r event of a chat", kind)
 
     def _find_subagent_id(self, event: Chunk) -> str:
         """Return the subagent that an event changes, or an empty string."""

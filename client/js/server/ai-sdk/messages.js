@@ -2,6 +2,7 @@
 import { asSchema, readUIMessageStream, uiMessageChunkSchema } from "ai";
 import { copyJson, isSame } from "../chats/json.js";
 import { createThrottledWarn } from "../warnings.js";
+import { CallTracker } from "./calls.js";
 import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, StepTracker } from "./interruptions.js";
 import { isTransient, progressKeyOf } from "./progress.js";
 
@@ -69,7 +70,12 @@ export function endChunks(terminal) {
   return [status, { type: "start-step" }, status, terminal];
 }
 
-/** The chunks of one response, and the assistant message that the AI SDK builds from them. */
+/**
+ * The chunks of one response, and the assistant message that the AI SDK builds from them.
+ *
+ * Unlike the AI SDK, it continues after a chunk that refers to a missing part: a text or reasoning delta starts that
+ * part, and any other chunk is skipped.
+ */
 export class MessageBuilder {
   /** @type {Chunk[]} Adjacent deltas are merged, because the SDK copies the whole message after each chunk. */
   #chunks = [];
@@ -78,6 +84,7 @@ export class MessageBuilder {
   /** @type {Map<string, Chunk>} The progress updates of the current step in `#chunks`, by key. */
   #progress = new Map();
   #step = new StepTracker();
+  #calls;
   hasProgress = false;
   /** @type {Chunk | undefined} The chunk that has ended the response. */
   terminal;
@@ -85,6 +92,7 @@ export class MessageBuilder {
   /** @param {Message} message The message that the response extends. */
   constructor(message) {
     this.initial = message;
+    this.#calls = new CallTracker(message.parts);
   }
 
   /**
@@ -100,7 +108,12 @@ export class MessageBuilder {
     const added = [];
     for (const stored of chunks) {
       const isInterruption = ["stopped", "failed"].includes(stored.messageMetadata?.responseStatus);
-      for (const chunk of isInterruption ? [...(await this.#endOpenParts()), stored] : [stored]) {
+      const prerequisites = isInterruption ? await this.#endOpenParts() : this.#startMissingText(stored);
+      for (const chunk of [...prerequisites, stored]) {
+        if (!this.#accept(chunk)) {
+          warn(`skipping a malformed ${chunk.type} chunk of message ${JSON.stringify(this.initial.id)}`);
+          continue;
+        }
         added.push(chunk);
         this.#add(chunk);
       }
@@ -109,9 +122,10 @@ export class MessageBuilder {
     return added;
   }
 
-  /** Return the message. Like a page, it ignores everything after a chunk that refers to a missing part. */
+  /** Return the message. */
   async build() {
-    const chunks = structuredClone([...this.#chunks, PUBLISH_CHUNK]);
+    // `finish-step` does not change the message, but it makes version 6 forget the open text parts.
+    const chunks = structuredClone([...this.#chunks.filter(({ type }) => type !== "finish-step"), PUBLISH_CHUNK]);
     const stream = new ReadableStream({
       pull(controller) {
         for (const chunk of chunks) controller.enqueue(chunk);
@@ -146,6 +160,24 @@ export class MessageBuilder {
       delete part.rawInput;
     }
     return message;
+  }
+
+  /**
+   * @param {Chunk} chunk
+   * @returns {Chunk[]}
+   */
+  #startMissingText({ type, id }) {
+    const [, kind] = /^(text|reasoning)-delta$/.exec(type) ?? [];
+    return kind && !this.#textEnds.has(`${kind} ${id}`) ? [{ type: `${kind}-start`, id }] : [];
+  }
+
+  /**
+   * Return false if a chunk refers to a missing part.
+   * @param {Chunk} chunk
+   */
+  #accept(chunk) {
+    const [, kind] = /^(text|reasoning)-end$/.exec(chunk.type) ?? [];
+    return kind ? this.#textEnds.has(`${kind} ${chunk.id}`) : this.#calls.accept(chunk);
   }
 
   /** @param {Chunk} chunk */

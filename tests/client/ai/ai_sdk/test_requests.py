@@ -13,6 +13,7 @@ from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
 from durable_streams_client.ai.ai_sdk.requests import apply_request, model_messages, parse_request
 from durable_streams_client.ai.ai_sdk.transcript import RecordHeader, Transcript
 from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.throttled_log import ThrottledLog
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "ai_sdk.json").read_text())
 
@@ -74,3 +75,14 @@ def test_limit(case: dict[str, Any]) -> None:
         meter.add(case["chunk"], 2**20)
     with pytest.raises(ValueError, match="the response"):
         meter.add(case["chunk"], 2**20)
+
+
+@pytest.mark.parametrize("case", VECTORS["skippedChunks"], ids=itemgetter("name"))
+def test_skipped_chunk(case: dict[str, Any], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(f"{UIMessageBuilder.__module__}.log", ThrottledLog(__name__))
+    builder = UIMessageBuilder({"id": "a", "role": "assistant", "metadata": {}, "parts": []})
+    chunk = case["chunk"]
+    later = {"type": "data-later", "data": 1}
+    assert builder.feed([*case["before"], chunk, chunk, later], is_last=False) == [*case["before"], later]
+    assert builder.message["parts"][-1] == later
+    assert caplog.messages == [f"skipping a malformed {chunk['type']!r} chunk of message 'a'"]
