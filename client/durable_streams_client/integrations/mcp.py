@@ -1,7 +1,8 @@
 """An experimental event store for the official MCP Python SDK, so that responses resume after a disconnect.
 
-Each MCP session has one JSON stream, with a record ``{"seq": ..., "stream_id": ..., "message": ...}`` per event. In
-the MCP SDK, a *stream ID* is the ID of the request that an event belongs to.
+Each MCP session has one JSON stream, with a record per event: ``seq``, ``stream_id``, ``previous_seq`` and ``message``.
+In the MCP SDK, a *stream ID* is the ID of the request that an event belongs to. ``previous_seq`` names the preceding
+event with that ID, so that a replay notices a gap.
 
 Requires the ``[mcp]`` extra.
 """
@@ -15,17 +16,19 @@ import asyncio
 import contextlib
 import itertools
 import json
+import logging
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, partial
 from http import HTTPStatus
+from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakValueDictionary
 
 from mcp.server.streamable_http import MCP_SESSION_ID_HEADER, EventCallback, EventMessage, EventStore
-from mcp.types import JSONRPCError, JSONRPCMessage, JSONRPCResponse, jsonrpc_message_adapter
+from mcp.types import INTERNAL_ERROR, JSONRPCError, JSONRPCMessage, JSONRPCResponse, jsonrpc_message_adapter
 from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -44,6 +47,17 @@ __all__ = ["DurableStreamsEventStore"]
 MAX_REQUEST_ID_BYTES = 256
 """The limit for a JSON-RPC request ID. The MCP client chooses that ID, and every event ID contains it."""
 _EVENT_ID = re.compile(rf"([0-9a-f]{{32}})-([0-9]{{1,16}})-((?:[0-9a-f]{{2}}){{0,{MAX_REQUEST_ID_BYTES}}})")
+_MAX_TRACKED_STREAMS = 1000
+"""The number of a session's most recent MCP streams in which a replay notices missing events."""
+
+log = logging.getLogger(__name__)
+
+
+class _LastEvent(NamedTuple):
+    """The latest event of an MCP stream. ``response_id`` is its JSON-RPC ID, if it is a response."""
+
+    seq: int = 0
+    response_id: int | str | None = None
 
 
 class _Session:
@@ -56,6 +70,7 @@ class _Session:
         self.key = uuid4().hex
         """The name of the session's stream. Unlike the session ID, it grants no access to the session."""
         self.seqs = itertools.count(1)
+        self._last_events: dict[str, _LastEvent] = {}
         self.lock = asyncio.Lock()
         """Held while an event is stored, and while a replay checks whether it has caught up."""
         self.handovers: dict[str, asyncio.Event] = {}
@@ -84,6 +99,33 @@ class _Session:
     def _end_all_calls(self, _router: object) -> None:
         for call_id in list(self.calls):
             self.end_call(call_id)
+
+    def track_event(self, stream_id: str, seq: int, message: JSONRPCMessage) -> int:
+        """Remember the latest event of an MCP stream, and return the sequence number of the previous one, or 0."""
+        previous = self._last_events.pop(stream_id, _LastEvent())
+        response_id = message.id if isinstance(message, JSONRPCResponse | JSONRPCError) else None
+        self._last_events[stream_id] = _LastEvent(seq, response_id)
+        if len(self._last_events) > _MAX_TRACKED_STREAMS:
+            del self._last_events[next(iter(self._last_events))]
+        return previous.seq
+
+    def replace_missing_end(self, stream_id: str, last_seq: int) -> list[dict[str, Any]]:
+        """Check a replay that ends at ``last_seq``. Return an error record if the response is missing."""
+        event = self._last_events.get(stream_id, _LastEvent())
+        if event.seq <= last_seq:
+            return []
+        self.warn_about_gap(stream_id)
+        if event.response_id is None:
+            return []
+        error = {"code": INTERNAL_ERROR, "message": "the request has ended, but its response is no longer available"}
+        message = {"jsonrpc": "2.0", "id": event.response_id, "error": error}
+        return [{"seq": event.seq, "previous_seq": last_seq, "message": message}]
+
+    def warn_about_gap(self, stream_id: str) -> None:
+        log.warning(
+            "an MCP replay skips events that have expired, were deleted or could not be stored",
+            extra={"fields": {"stream": self.path, "request_id": stream_id}},
+        )
 
     def format_event_id(self, seq: int, stream_id: str) -> str:
         return f"{self.key}-{seq}-{stream_id.encode().hex()}"
@@ -215,7 +257,9 @@ class DurableStreamsEventStore(EventStore):
                 await handover.wait()
             seq = next(session.seqs)
             payload = message.model_dump(mode="json", by_alias=True, exclude_unset=True)
-            record = dump_json({"seq": seq, "stream_id": stream_id, "message": payload}, (",", ":"))
+            previous_seq = session.track_event(stream_id, seq, message)
+            fields = {"seq": seq, "stream_id": stream_id, "previous_seq": previous_seq, "message": payload}
+            record = dump_json(fields, (",", ":"))
             append = partial(self._append, session, seq, record)
             await retry_write(append, self._timeout_s)
         return session.format_event_id(seq, stream_id)
@@ -251,21 +295,18 @@ class DurableStreamsEventStore(EventStore):
             # The lock ensures that no event is in flight when the replay ends. Such an event would be lost if it were
             # stored too late for the read, or sent twice if the MCP SDK also delivered it live.
             async with session.lock:
-                try:
-                    page = await stream.read(offset)
-                except StreamNotFoundError:  # The session has been silent for longer than the TTL.
-                    break
-                except RetentionGoneError:
-                    offset = START
-                    continue
-                records = [item for item in page.json() if item["stream_id"] == stream_id and item["seq"] > last_seq]
-                if page.up_to_date and not records:
-                    break
+                items, offset, is_up_to_date = await _read_retained(stream, offset)
+                records = [item for item in items if item["stream_id"] == stream_id and item["seq"] > last_seq]
+                if is_up_to_date and not records:
+                    records = session.replace_missing_end(stream_id, last_seq)
+                    if not records:
+                        break
             for record in records:
+                if record["previous_seq"] > last_seq:
+                    session.warn_about_gap(stream_id)
                 last_seq = record["seq"]
                 message = jsonrpc_message_adapter.validate_python(record["message"], by_name=False)
                 await send_callback(EventMessage(message, session.format_event_id(last_seq, stream_id)))
-            offset = page.next_offset
 
     async def _serve(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -363,6 +404,17 @@ def _get_request() -> _Request:
         raise RuntimeError(
             "the event store cannot identify the MCP session: serve store.middleware(app) instead of app"
         ) from None
+
+
+async def _read_retained(stream: Stream, offset: Offset) -> tuple[list[Any], Offset, bool]:
+    """Return the records of a page, the offset of the next read, and whether the page reaches the tail."""
+    try:
+        page = await stream.read(offset)
+    except StreamNotFoundError:  # The session has been silent for longer than the TTL.
+        return [], START, True
+    except RetentionGoneError:
+        return [], START, False
+    return page.json(), page.next_offset, page.up_to_date
 
 
 async def _find_offset(stream: Stream, seq: int) -> Offset:

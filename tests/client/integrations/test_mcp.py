@@ -54,11 +54,12 @@ class Connection:
             await self._output.join()
 
     async def receive(self) -> tuple[str, Any]:
-        """Return the next event's ID, and its progress text or result. A priming event has None."""
+        """Return the next event's ID, and its progress text, result or error. A priming event has None."""
         fields = dict(re.findall(r"(\w+): (.*)\r\n", await self._output.get()))
         self._output.task_done()
         message = json.loads(fields["data"] or "{}")
-        return fields.get("id", ""), message["params"]["message"] if "params" in message else message.get("result")
+        outcome = message.get("result", message.get("error"))
+        return fields.get("id", ""), message["params"]["message"] if "params" in message else outcome
 
     async def discard_response(self) -> None:
         await self._output.get()
@@ -277,6 +278,32 @@ async def test_session_sends_live_events_but_does_not_recreate_deleted_stream() 
         await call.notify("live")
         assert await receive_until(connection, "live") == ["live"]
         assert [stream async for stream in client.list("mcp/")] == []
+
+
+@pytest.mark.parametrize("is_missed", [False, True])
+async def test_warns_only_if_client_missed_trimmed_event(is_missed: bool, caplog: pytest.LogCaptureFixture) -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        (path,) = await list_paths(client)
+        stream = client.stream(path)
+        await stream.trim(before=(await stream.head()).offset)
+        await call.notify("retained")
+        await wait_until_stored(client, "retained")
+        connection = call.resume(call.event_ids[0] if is_missed else None)
+        assert await receive_until(connection, "retained") == ["retained"]
+        assert ("replay skips events" in caplog.text) == is_missed
+
+
+async def test_request_fails_if_its_response_is_gone(caplog: pytest.LogCaptureFixture) -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        ping = call.connect("POST", {"jsonrpc": "2.0", "id": 2, "method": "ping"})
+        priming_id, _ = await ping.receive()
+        await ping.receive()
+        await client.delete_prefix("mcp/")
+        _, error = await call.resume(priming_id).receive()
+        assert "no longer available" in error["message"]
+        assert "replay skips events" in caplog.text
 
 
 async def test_new_request_stores_events_after_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
