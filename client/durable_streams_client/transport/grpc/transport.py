@@ -241,7 +241,8 @@ class GrpcTransport:
         restarts_left = MAX_TIMEOUT_RESTARTS if is_extensible else 0
 
         def bind_read(target: str) -> Callable[..., Awaitable[pb.Page]]:
-            return partial(_read_page, self._channel(target), self._endpoint(target), is_extensible=is_extensible)
+            read_page: Callable[..., Awaitable[pb.Page]] = self._stub(target).Read
+            return partial(read_page, is_extensible=is_extensible)
 
         while True:
             try:
@@ -395,7 +396,8 @@ class GrpcTransport:
     def _stub(self, target: str, number: int = 0) -> "StreamsAsyncStub":
         channel = self._channel(target, number)
         if channel not in self._stubs:  # Creating a stub takes about as long as a call.
-            self._stubs[channel] = StreamsStub(channel)
+            stub = self._stubs[channel] = StreamsStub(channel)
+            stub.Read = partial(_read_page, channel, self._endpoint(target))  # type: ignore[assignment]
         return self._stubs[channel]
 
     def _channel(self, target: str, number: int = 0) -> grpc.aio.Channel:
@@ -507,6 +509,8 @@ async def _emit_prefix_events(
                 return
             case "interrupted":
                 warn_of_interrupted_prefix(prefix, codec.decode_error(response.interrupted))
+            case _:
+                continue
 
 
 async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], prefix: str, on_change: OnChange) -> None:
@@ -525,6 +529,8 @@ async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], prefix: s
                 return
             case "interrupted":
                 warn_of_interrupted_prefix(prefix, codec.decode_error(response.interrupted))
+            case _:
+                continue
 
 
 async def _read_page(

@@ -177,6 +177,8 @@ async def read_changes(prefix: str, on_change: OnChange, send: Send) -> None:
                     warn_of_interrupted_prefix(prefix, decode_error_event(event, ""))
                 case "error":
                     raise decode_error_event(event, "")
+                case _:
+                    continue
 
 
 def starts_outage(event: Event) -> bool:
