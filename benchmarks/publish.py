@@ -1,4 +1,4 @@
-"""Redraw the README's chart, and update every figure in the pages that derives from the committed results."""
+"""Redraw the benchmark chart, and update every figure in the pages that derives from the committed results."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""The README's chart of token latency and CPU use against the number of chats."""
+"""The chart of token latency and CPU use against the number of chats."""
 
 from pathlib import Path
 from typing import Any
