@@ -15,26 +15,55 @@ import { Turn } from "./turn.js";
  * @property {number} [maxBytes] The estimated memory of the requests and answers. The default is 512 MiB.
  */
 
+/**
+ * The cost of one request. At 50 requests per second, one user cannot use up the backend's allowance at the cluster.
+ */
 const REQUEST_INTERVAL_MS = 20;
+/** The cost that a user can incur without waiting: 500 requests, so that opening many pages at once is not delayed. */
 const BURST_MS = 10_000;
-/** Each started unit of this size that a request stores counts as a further request. */
+/**
+ * Each started unit of this size that a request stores counts as a further request. A user's requests can therefore
+ * store 1 MB per second.
+ */
 const STORED_UNIT_BYTES = 20_000;
-/** This many answers of a user append at every flush tick, as many again at every second tick, and so on. */
+/**
+ * This many answers of a user append at every flush tick, as many again at every second tick, and so on. A user's rate
+ * of appends therefore grows much more slowly than the number of answers.
+ */
 const ANSWERS_PER_TICK = 4;
-/** This many requests of a user can read at once, until one of them turns out to be large. */
+
+/**
+ * The number of a user's requests that can read from the cluster at once. Concurrent reads hide the cluster's latency,
+ * but each may return a large stream page, whose memory is counted only after it has arrived. While one of the requests
+ * is large, they read one at a time.
+ */
 const MAX_READERS = 16;
+/**
+ * The estimated memory above which a request is large. Its JSON takes long enough to delay other users, so it also
+ * waits in a queue that all users share.
+ */
 const LARGE_REQUEST_BYTES = 2 ** 20;
-/** The number of large requests that can have their turns at once. */
-const MAX_LARGE_LOADS = 4;
+/**
+ * The number of large requests, of all users together, that can have their queue turns at once. Some can read while
+ * another computes, but each adds to the memory of the process.
+ */
+const MAX_LARGE_REQUESTS = 4;
 /** The memory of a request above which its passes over JSON can together take seconds. */
 const MAX_UNINTERRUPTED_BYTES = 8 * 2 ** 20;
+/** The pause between two such passes, in which the event loop runs the timers and the I/O of other requests. */
 const PAUSE_MS = 5;
+
+/** One of these bytes precedes each nested JSON value, so counting them estimates the values without parsing. */
 const VALUE_STARTS = encodeUtf8(",[{");
-/** A parsed JSON value takes this much memory in addition to its text, and a request holds several copies of it. */
+/** The memory that a parsed JSON value takes in addition to its text. It dominates in JSON with many tiny values. */
 const VALUE_BYTES = 32;
+/** The assumed number of copies of a request's JSON, which is received, decoded, parsed and encoded again. */
 const COPY_COUNT = 4;
 
-/** @param {Uint8Array} json */
+/**
+ * Estimate the memory that a request needs for this JSON text, in bytes.
+ * @param {Uint8Array} json
+ */
 export function estimateMemory(json) {
   let valueCount = 0;
   for (const byte of VALUE_STARTS) {
@@ -43,27 +72,40 @@ export function estimateMemory(json) {
   return COPY_COUNT * (json.length + valueCount * VALUE_BYTES);
 }
 
-/** The queues, the rate and the memory that some of a user's requests share. */
-class Lane {
+/** The queues, the rate and the memory that a user's requests of one priority share. */
+class Budget {
   memoryBytes = 0;
-  largeCount = 0;
+  largeRequestCount = 0;
   /** The time at which the whole burst is available again, as in the generic cell rate algorithm (ITU-T I.371). */
   refilledAtMs = 0;
 
-  /** @param {Semaphore} largeLoads A read needs the first queue, a computation two, and a large request all three. */
-  constructor(largeLoads) {
-    this.queues = [new Semaphore(MAX_READERS), new Semaphore(1), largeLoads];
+  /** @param {Semaphore} sharedQueue The queue that the large requests of all users share. */
+  constructor(sharedQueue) {
+    this.queues = {
+      read: new Semaphore(MAX_READERS),
+      compute: new Semaphore(1),
+      largeRequest: sharedQueue,
+    };
   }
 }
 
-/** @typedef {{meters: number, openRequests: number, answers: number, lanes: Lane[], name: Promise<string>}} Usage */
+/**
+ * @typedef {object} Usage The resources of one user.
+ * @property {Budget} normalBudget
+ * @property {Budget} urgentBudget The budget of stops and deletions, which must never wait for other requests.
+ * @property {number} meters The requests that still use this object, including waiting polls and those with an answer.
+ * @property {number} openRequests The requests that count against `maxOpenRequests`.
+ * @property {number} answers The answers that are reserved or in flight.
+ * @property {Promise<string>} name The value of `Stream-User`.
+ */
 
 /** The usage of each recent user of one handler. */
 export class UserLimits {
   #limits;
   /** @type {Map<string, Usage>} */
   #usages = new Map();
-  #largeLoadsByLane = [new Semaphore(MAX_LARGE_LOADS), new Semaphore(MAX_LARGE_LOADS)];
+  #normalQueue = new Semaphore(MAX_LARGE_REQUESTS);
+  #urgentQueue = new Semaphore(MAX_LARGE_REQUESTS);
   #nextEvictionMs = 0;
 
   /** @param {ChatLimits} [limits] */
@@ -75,43 +117,53 @@ export class UserLimits {
   }
 
   /**
-   * Serve a request within the limits of a user. It is open until its page has received the response.
+   * Serve a request within the limits of a user. It is open until its page has received the HTTP response.
    * @param {string} name Its digest fits the length limit and the character set of `Stream-User`.
-   * @param {boolean} isUrgent Stops and deletions have a lane of their own, so they never wait for other requests.
+   * @param {boolean} isUrgent Whether the request is a stop or a deletion.
    * @param {(meter: RequestMeter) => Promise<Response>} serve
    */
   async serve(name, isUrgent, serve) {
     this.#evictUnused();
     let usage = this.#usages.get(name);
     if (!usage) {
-      const lanes = this.#largeLoadsByLane.map((largeLoads) => new Lane(largeLoads));
-      usage = { meters: 0, openRequests: 0, answers: 0, lanes, name: digest(name) };
+      usage = {
+        normalBudget: new Budget(this.#normalQueue),
+        urgentBudget: new Budget(this.#urgentQueue),
+        meters: 0,
+        openRequests: 0,
+        answers: 0,
+        name: digest(name),
+      };
       this.#usages.set(name, usage);
     }
     const { maxOpenRequests } = this.#limits;
     if (usage.openRequests >= maxOpenRequests) {
       throw new RequestError(`There are too many open requests; the limit is ${maxOpenRequests}. Try again.`, 429);
     }
-    return new RequestMeter(usage, usage.lanes[isUrgent ? 1 : 0], this.#limits).run(serve);
+    const budget = isUrgent ? usage.urgentBudget : usage.normalBudget;
+    return new RequestMeter(usage, budget, this.#limits).run(serve);
   }
 
+  /** Forget each user who has no request, and whose whole burst is available again. */
   #evictUnused(nowMs = performance.now()) {
     if (nowMs < this.#nextEvictionMs) return;
     this.#nextEvictionMs = nowMs + BURST_MS;
-    for (const [name, { meters, openRequests, lanes }] of this.#usages) {
-      if (meters + openRequests === 0 && lanes.every((lane) => lane.refilledAtMs <= nowMs)) this.#usages.delete(name);
+    for (const [name, usage] of this.#usages) {
+      const isIdle = usage.meters + usage.openRequests === 0;
+      const refilledAtMs = Math.max(usage.normalBudget.refilledAtMs, usage.urgentBudget.refilledAtMs);
+      if (isIdle && refilledAtMs <= nowMs) this.#usages.delete(name);
     }
   }
 }
 
-/** The resources of one request, from its admission until both its response and its answer have ended. */
+/** The resources of one request, from its admission until both its HTTP response and its answer have ended. */
 export class RequestMeter {
   /** The number of flush ticks between two appends of the request's answer. */
   ticksPerAppend = 1;
   #usage;
-  #lane;
+  #budget;
   #limits;
-  /** @type {Turn | undefined} The request's answer and the sending of its response take no turns. */
+  /** @type {Turn | undefined} The request's answer and the sending of its HTTP response need no queue turn. */
   #turn;
   #memoryBytes = 0;
   #isOpen = false;
@@ -123,18 +175,21 @@ export class RequestMeter {
 
   /**
    * @param {Usage} usage
-   * @param {Lane} lane
+   * @param {Budget} budget
    * @param {Required<ChatLimits>} limits
    */
-  constructor(usage, lane, limits) {
+  constructor(usage, budget, limits) {
     this.#usage = usage;
-    this.#lane = lane;
+    this.#budget = budget;
     this.#limits = limits;
   }
 
-  /** @param {(meter: RequestMeter) => Promise<Response>} serve */
+  /**
+   * Run the request's handler once the user's rate allows it. Then release an answer that has not started.
+   * @param {(meter: RequestMeter) => Promise<Response>} serve
+   */
   async run(serve) {
-    const turn = new Turn(this.#lane.queues);
+    const turn = new Turn(this.#budget.queues);
     this.#turn = turn;
     this.#usage.meters++;
     this.#setOpen(true);
@@ -161,22 +216,25 @@ export class RequestMeter {
 
   /** Wait until the user's rate allows this many requests. One request alone never waits. */
   async throttle(count = 1) {
-    const lane = this.#lane;
+    const budget = this.#budget;
     const nowMs = performance.now();
-    lane.refilledAtMs = Math.max(lane.refilledAtMs, nowMs) + Math.min(count * REQUEST_INTERVAL_MS, BURST_MS);
-    const delayMs = lane.refilledAtMs - nowMs - BURST_MS;
+    budget.refilledAtMs = Math.max(budget.refilledAtMs, nowMs) + Math.min(count * REQUEST_INTERVAL_MS, BURST_MS);
+    const delayMs = budget.refilledAtMs - nowMs - BURST_MS;
     if (delayMs > 0) await sleep(delayMs);
   }
 
-  /** @param {number} sizeBytes The size of what the request is about to store. */
+  /**
+   * Wait until the user's rate allows a write. The memory limit no longer rejects the request afterwards.
+   * @param {number} sizeBytes The size of what the request is about to store.
+   */
   beginWrite(sizeBytes) {
     this.#mayReject = false;
     return this.throttle(Math.ceil(sizeBytes / STORED_UNIT_BYTES));
   }
 
-  /** Wait until the request may compute. Its turn ends when it waits for anything but `load`. */
+  /** Wait until the request may compute. Its queue turn ends when it waits for anything but `load`. */
   async takeTurn() {
-    await this.#turn?.take(this.#isLarge ? 3 : 2);
+    await this.#turn?.takeThrough(this.#isLarge ? "largeRequest" : "compute");
   }
 
   /** Let the event loop renew the leases of other answers between two passes over very large JSON. */
@@ -186,22 +244,29 @@ export class RequestMeter {
     await this.takeTurn();
   }
 
-  /** @internal @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>} */
+  /**
+   * Read from the cluster in the request's queue turn, and count the result's memory.
+   * @internal
+   * @type {<T extends {body: Uint8Array}>(read: () => Promise<T>) => Promise<T>}
+   */
   async load(read) {
     const turn = this.#turn;
     if (!turn) return read();
-    if (!this.#isLarge) await turn.take(1);
-    // If the next page were always ready, large requests would keep the event loop busy without a pause.
-    if (this.#lane.largeCount > 0) await this.takeTurn();
+    if (!this.#isLarge) await turn.takeThrough("read");
+    // If the next stream page were always ready, large requests would keep the event loop busy without a pause.
+    if (this.#budget.largeRequestCount > 0) await this.takeTurn();
     const result = await turn.keepDuring(read());
     this.addMemory(result.body);
     await this.takeTurn(); // The caller parses the result.
     return result;
   }
 
-  /** @param {Uint8Array} json The request holds it. A large request is refused if the others hold too much memory. */
+  /**
+   * Count JSON that the request holds. Refuse a large request if the user's other requests hold too much memory.
+   * @param {Uint8Array} json
+   */
   addMemory(json) {
-    const otherBytes = this.#lane.memoryBytes - this.#memoryBytes;
+    const otherBytes = this.#budget.memoryBytes - this.#memoryBytes;
     this.#setMemory(this.#memoryBytes + estimateMemory(json));
     if (this.#mayReject && this.#isLarge && otherBytes > this.#limits.maxBytes) {
       throw new RequestError("Too many large chats are in use at once. Try again.", 429);
@@ -214,7 +279,10 @@ export class RequestMeter {
     this.#setOpen(false);
   }
 
-  /** @param {Promise<unknown>} work It counts as an open request of the user until it has ended. */
+  /**
+   * Count work as an open request of the user until it has ended.
+   * @param {Promise<unknown>} work
+   */
   async countAsOpen(work) {
     this.#usage.openRequests++;
     await work;
@@ -232,7 +300,10 @@ export class RequestMeter {
     this.ticksPerAppend = Math.ceil(this.#usage.answers / ANSWERS_PER_TICK);
   }
 
-  /** @param {Promise<unknown>} writing The reserved answer and the request's memory count until it has ended. */
+  /**
+   * Count the reserved answer and the request's memory until `writing` has settled.
+   * @param {Promise<unknown>} writing
+   */
   startAnswer(writing) {
     this.#turn = undefined;
     this.#hasReservedAnswer = false;
@@ -245,14 +316,16 @@ export class RequestMeter {
 
   /** @param {number} sizeBytes */
   #setMemory(sizeBytes) {
-    this.#lane.memoryBytes += sizeBytes - this.#memoryBytes;
-    this.#lane.largeCount += Number(sizeBytes > LARGE_REQUEST_BYTES) - Number(this.#isLarge);
+    this.#budget.memoryBytes += sizeBytes - this.#memoryBytes;
+    if (this.#isLarge) this.#budget.largeRequestCount--;
     this.#memoryBytes = sizeBytes;
+    if (this.#isLarge) this.#budget.largeRequestCount++;
   }
 
   /** @param {boolean} isOpen */
   #setOpen(isOpen) {
-    this.#usage.openRequests += Number(isOpen) - Number(this.#isOpen);
+    if (isOpen === this.#isOpen) return;
+    this.#usage.openRequests += isOpen ? 1 : -1;
     this.#isOpen = isOpen;
   }
 
