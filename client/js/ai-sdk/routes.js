@@ -7,13 +7,13 @@ import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.j
 /** @import { TransportOptions } from "../ai-sdk.js" */
 
 const DEFAULT_API = "/api/chat";
-/** How long a request may wait for its response. It exceeds the duration of the backend's long poll. */
+/** How long a request may wait for its HTTP response. It exceeds the duration of the backend's long poll. */
 const RESPONSE_TIMEOUT_MS = 60_000;
 
 /** @typedef {Parameters<ChatTransport<UIMessage>["sendMessages"]>[0]} SendOptions */
 
 /**
- * The response of the history route. docs/reference/ai-sdk.md explains the fields.
+ * The HTTP response of the history route. docs/reference/ai-sdk.md explains the fields.
  * @typedef {{keep: number, messages: UIMessage[], removedIds: string[], responseId: string, cursor: string,
  *   isOwnResponse?: boolean, requestedResponseId?: string, errorText?: string}} History
  */
@@ -95,8 +95,8 @@ export class ChatRoutes {
    * @returns {Promise<History>}
    */
   async load(cursor, signal) {
-    const response = await this.#request("", cursor ? { after: cursor } : {}, { method: "GET", signal });
-    return response.json();
+    const httpResponse = await this.#request("", cursor ? { after: cursor } : {}, { method: "GET", signal });
+    return httpResponse.json();
   }
 
   /**
@@ -105,8 +105,8 @@ export class ChatRoutes {
    * @param {AbortSignal} signal
    */
   async waitForChange(responseId, signal) {
-    const response = await this.#request("/changes", { after: responseId }, { method: "GET", signal });
-    const newest = await response.json();
+    const httpResponse = await this.#request("/changes", { after: responseId }, { method: "GET", signal });
+    const newest = await httpResponse.json();
     return newest.responseId !== responseId;
   }
 
@@ -136,10 +136,10 @@ export class ChatRoutes {
     const { fetch = globalThis.fetch } = this.#options;
     const onTimeout = () => closeDeadConnections(fetch, this.#api, init.credentials);
     const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout };
-    const response = await sendWithTimeouts((limited) => fetch(url, limited), init, timeouts);
-    if (response.ok) return response;
-    const message = (await response.text()) || `${init.method} ${url} failed with status ${response.status}`;
-    throw Object.assign(new Error(message), { statusCode: response.status });
+    const httpResponse = await sendWithTimeouts((limited) => fetch(url, limited), init, timeouts);
+    if (httpResponse.ok) return httpResponse;
+    const message = (await httpResponse.text()) || `${init.method} ${url} failed with status ${httpResponse.status}`;
+    throw Object.assign(new Error(message), { statusCode: httpResponse.status });
   };
 }
 

@@ -85,7 +85,7 @@ export { ChatBusyError } from "./chats/members.js";
  * @property {(context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>} generate Calls the model, and
  *   returns a stream such as `streamText(...).toUIMessageStream()`.
  * @property {(context: BeforeSendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks each valid
- *   request before anything is stored or stopped. To refuse the request, return the response for the page.
+ *   request before anything is stored or stopped. To refuse the request, return the HTTP response for the page.
  * @property {(context: FinishContext) => unknown} [onFinish] Receives the stored message when an answer has ended. It
  *   is not called if this process crashes or the chat is deleted first. `onError` receives its exception.
  * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
@@ -295,7 +295,7 @@ export function createChatHandler(options) {
   }
 
   /**
-   * Respond with the response that extends a message, or with its URL if the page can read all that it needs there.
+   * Send the response that extends a message, or its URL if the page can read all that it needs there.
    * @param {Chat} chat
    * @param {Message} message
    * @param {Chunk[]} replay

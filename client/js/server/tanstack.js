@@ -85,7 +85,7 @@ const RELOAD_EVENTS = [customEvent(MESSAGES_REPLACED, {})];
  * @property {(context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>} generate
  *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
  * @property {(context: SendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks a page's request
- *   before anything is created, stopped or stored. A returned response refuses the request, and goes to the page.
+ *   before anything is created, stopped or stored. A returned `Response` refuses the request, and goes to the page.
  * @property {(context: FinishContext) => unknown} [onFinish] Is called once, after an answer has ended in the store. It
  *   is not called if the process crashes or the chat is deleted. `onError` receives its exception.
  */
@@ -128,8 +128,8 @@ export function createChatHandler(options) {
       const unchecked = messages.filter((message) => !isSame(message, checked?.get(message.id)));
       if (checked && unchecked.length === 0) return;
       const newMessages = toUIMessages(copyJson(unchecked));
-      const response = toRefusal(await options.beforeSend?.({ ...context, newMessages }));
-      if (response) throw new Refusal(response);
+      const refusal = toRefusal(await options.beforeSend?.({ ...context, newMessages }));
+      if (refusal) throw new Refusal(refusal);
       checked ??= new Map();
       for (const message of unchecked) checked.set(message.id, message);
     };
@@ -244,9 +244,9 @@ export function createChatHandler(options) {
       return backend.poll(context, async (signal) => respondWithEvents(await tails.read(chat, offset, signal), chat));
     }
     return backend.pollIdle(context, chat.path, async (signal) => {
-      const page = await readEvents(store, chat, offset, signal);
-      offset = page.nextOffset;
-      return page.events.length > 0 ? respondWithEvents(page, chat) : undefined;
+      const streamPage = await readEvents(store, chat, offset, signal);
+      offset = streamPage.nextOffset;
+      return streamPage.events.length > 0 ? respondWithEvents(streamPage, chat) : undefined;
     });
   }
 
@@ -293,20 +293,20 @@ function returnRefusal(error) {
 }
 
 /**
- * Return the response to a poll. After a replacement, a page loads the history instead, so the response has no other
+ * Return the HTTP response to a poll. After a replacement, a page loads the history instead, so it gets no other
  * events. The holder of a share ID thus cannot read removed messages.
- * @param {EventPage} page
+ * @param {EventPage} streamPage
  * @param {ChatContext["chat"]} chat
  */
-function respondWithEvents(page, chat) {
-  requireSupportedEvents(page.events);
-  let events = page.events.filter((event) => customName(event) !== COMPACTED);
+function respondWithEvents(streamPage, chat) {
+  requireSupportedEvents(streamPage.events);
+  let events = streamPage.events.filter((event) => customName(event) !== COMPACTED);
   if (chat.isShared) events = toVisitorEvents(events);
   const isReplaced = events.some((event) => customName(event) === MESSAGES_REPLACED);
-  const response = respond(isReplaced ? RELOAD_EVENTS : events);
-  response.headers.set("Stream-Next-Offset", page.nextOffset);
-  response.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
-  return response;
+  const httpResponse = respond(isReplaced ? RELOAD_EVENTS : events);
+  httpResponse.headers.set("Stream-Next-Offset", streamPage.nextOffset);
+  httpResponse.headers.set("Access-Control-Expose-Headers", "Stream-Next-Offset");
+  return httpResponse;
 }
 
 /** @param {Message[]} messages */

@@ -92,10 +92,10 @@ export class Backend {
    * @param {AbortSignal} signal
    */
   async readEvents(position, signal) {
-    const page = await this.#poll(position, signal);
-    const events = await parseEvents(page);
-    const nextOffset = page.headers.get("stream-next-offset") ?? position.offset;
-    return { events, nextOffset, isClosed: page.headers.has("stream-closed") };
+    const httpResponse = await this.#poll(position, signal);
+    const events = await parseEvents(httpResponse);
+    const nextOffset = httpResponse.headers.get("stream-next-offset") ?? position.offset;
+    return { events, nextOffset, isClosed: httpResponse.headers.has("stream-closed") };
   }
 
   /**
@@ -131,9 +131,9 @@ export class Backend {
    */
   async #fetchHistory(request) {
     const base = this.#cached;
-    const response = await request(base?.lastResponseId);
+    const httpResponse = await request(base?.lastResponseId);
     /** @type {History & {keep: number}} */
-    const { keep, ...history } = await response.json();
+    const { keep, ...history } = await httpResponse.json();
     const kept = base?.messages.slice(0, keep) ?? [];
     this.#cached = { ...history, messages: [...kept, ...history.messages] };
     // TanStack AI modifies some of the parts that it receives.
@@ -216,23 +216,23 @@ function isUnchanged(message, stored) {
 }
 
 /**
- * @param {Response} page
+ * @param {Response} httpResponse
  * @returns {Promise<ChatEvent[]>}
  */
-async function parseEvents(page) {
-  if (page.status === 410) {
+async function parseEvents(httpResponse) {
+  if (httpResponse.status === 410) {
     // A compaction has removed the offset, or the chat was created again. This event makes the page load the history.
-    await page.body?.cancel();
+    await httpResponse.body?.cancel();
     return [{ type: "CUSTOM", name: MESSAGES_REPLACED }];
   }
-  await checkStatus(page);
+  await checkStatus(httpResponse);
   /** @type {ChatEvent[]} */
-  const events = page.status === 204 ? [] : await page.json();
+  const events = httpResponse.status === 204 ? [] : await httpResponse.json();
   return events.filter((event) => customName(event) !== COMPACTED);
 }
 
-/** @param {Response} response */
-async function checkStatus(response) {
-  if (response.ok) return response;
-  throw new ReadError({ status: response.status, message: (await response.text()) || undefined });
+/** @param {Response} httpResponse */
+async function checkStatus(httpResponse) {
+  if (httpResponse.ok) return httpResponse;
+  throw new ReadError({ status: httpResponse.status, message: (await httpResponse.text()) || undefined });
 }

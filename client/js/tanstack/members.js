@@ -96,13 +96,13 @@ export async function waitForAnswer(backend, signal) {
  */
 async function waitForEnd(backend, { path, offset, responseId }, signal) {
   for (;;) {
-    const page = await backend.retry(() => backend.readEvents({ path, offset, isIdle: false }, signal), signal);
+    const streamPage = await backend.retry(() => backend.readEvents({ path, offset, isIdle: false }, signal), signal);
     throwIfAborted(signal);
-    if (page.isClosed) throw new NotSentError();
-    for (const event of page.events) {
+    if (streamPage.isClosed) throw new NotSentError();
+    for (const event of streamPage.events) {
       const name = customName(event);
       if (name === MESSAGES_REPLACED || (name === RESPONSE_ENDED && event.value === responseId)) return;
     }
-    offset = page.nextOffset;
+    offset = streamPage.nextOffset;
   }
 }

@@ -427,21 +427,23 @@ export class Session {
         attemptCount++;
         return this.#backend.readEvents({ path, offset, isIdle: !activeId }, signal);
       };
-      const page = await this.#backend.retry(read, signal).catch((error) => {
+      const streamPage = await this.#backend.retry(read, signal).catch((error) => {
         if (attemptCount === 1) throw error;
       });
       throwIfAborted(signal);
       // The chat has expired or was replaced during an outage, so the page needs a new history.
-      if (!page) return;
-      if (page.events.length > 0) {
+      if (!streamPage) return;
+      if (streamPage.events.length > 0) {
         this.#position.offset = "";
-        yield page.events;
+        yield streamPage.events;
       } else if (!this.#client.isRunning) {
         await this.#backend.pauseWhileHidden(signal);
       }
-      if (page.isClosed) throw new ReadError({ status: 410, code: "stream_closed", message: "the chat is closed" });
-      offset = page.nextOffset;
-      activeId = findActiveId(page.events, activeId);
+      if (streamPage.isClosed) {
+        throw new ReadError({ status: 410, code: "stream_closed", message: "the chat is closed" });
+      }
+      offset = streamPage.nextOffset;
+      activeId = findActiveId(streamPage.events, activeId);
     }
   }
 

@@ -142,12 +142,12 @@ class AiSdkChats(ChatBackend):
             request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
             generate: A function that takes a ``GenerateContext``, and returns an async iterable of UI message chunks:
                 mappings, pydantic models or SSE text. See ``ui_message_chunks``.
-            user: The authenticated user. Limits apply per user. If it is None or empty, the response has status 401.
+            user: The authenticated user. Limits apply per user. If it is None or empty, the request gets status 401.
             tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
                 omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
             client_tools: The names of the tools whose results a page may supply.
             before_send: A function that takes a ``SendContext`` before anything is stored or stopped. To refuse the
-                request, it returns the response for the page.
+                request, it returns the HTTP response for the page.
             on_finish: A function that takes an ``AiSdkFinishContext`` when a response has ended. It is not called
                 if this process crashes or the chat is deleted first.
             read_url: The base URL at which pages read answers directly, such as ``https://example.com/v1/stream`` or
@@ -156,8 +156,9 @@ class AiSdkChats(ChatBackend):
                 call's ``approval.approved`` and ``approval.reason``.
 
         Returns:
-            The response. Invalid input gets status 400, a conflict 409, an exhausted quota or an oversized message 413,
-            a message during another member's answer 423, a user's excess requests 429, and an unavailable cluster 503.
+            The HTTP response. Invalid input gets status 400, a conflict 409, an exhausted quota or an oversized message
+            413, a message during another member's answer 423, a user's excess requests 429, and an unavailable cluster
+            503.
 
         Raises:
             TypeError: The route has no parameter ``path``, or ``tenant`` is given but empty.

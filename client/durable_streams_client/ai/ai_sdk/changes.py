@@ -67,11 +67,11 @@ class ChangePoller:
     async def _find_tail(self, log: Stream, offset: Offset, meter: RequestMeter) -> _Tail:
         tail = self._tails.pop(log.path, None)
         if tail is None or tail.offset != offset:
-            page = await meter.read(log, tail=1)
-            records = await meter.compute(parse_page, page)
+            stream_page = await meter.read(log, tail=1)
+            records = await meter.compute(parse_page, stream_page)
             last = records[-1] if records else {}
             require_supported_format(last)
-            tail = _Tail(page.next_offset, last.get("responseId", ""), last.get("retained", []))
+            tail = _Tail(stream_page.next_offset, last.get("responseId", ""), last.get("retained", []))
         self._tails[log.path] = tail
         if len(self._tails) > MAX_CACHED_TAILS:
             self._tails.popitem(last=False)

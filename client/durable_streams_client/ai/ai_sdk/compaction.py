@@ -33,8 +33,8 @@ class Compactor:
             return
         response_id = builder.initial["metadata"]["responseId"]
         with contextlib.suppress(DurableStreamError):
-            page = await chat.stream.read(tail=1, timeout_s=OPTIONAL_TIMEOUT_S)
-            records = await chat.meter.compute(parse_page, page)
+            stream_page = await chat.stream.read(tail=1, timeout_s=OPTIONAL_TIMEOUT_S)
+            records = await chat.meter.compute(parse_page, stream_page)
             last = records[-1] if records else {}
             if not has_supported_format(last):
                 return
@@ -43,7 +43,7 @@ class Compactor:
             record = await chat.meter.compute(
                 encode_compaction, last, builder.initial, builder.message, builder.terminal
             )
-            await chat.stream.append(record, if_match=page.next_offset, timeout_s=OPTIONAL_TIMEOUT_S)
+            await chat.stream.append(record, if_match=stream_page.next_offset, timeout_s=OPTIONAL_TIMEOUT_S)
             deletion = asyncio.create_task(self._delete_later(chat.child(response_id)))
             self._deletions.add(deletion)
             deletion.add_done_callback(self._deletions.discard)

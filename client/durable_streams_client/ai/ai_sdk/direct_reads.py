@@ -27,7 +27,7 @@ REPLAY_TTL_S = 600
 
 
 def location_response(read_url: str, stream: Stream) -> Response:
-    """Return the response that tells a page the URL of a stream."""
+    """Return the HTTP response that tells a page the URL of a stream."""
     url = f"{read_url.rstrip('/')}/{quote(stream.path)}"
     return JSONResponse({"streamUrl": url}, headers={**NO_STORE, "Location": url})
 

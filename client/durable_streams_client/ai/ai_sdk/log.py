@@ -3,8 +3,8 @@
 ``transcript`` defines the records. Each includes the result of the previous response, so a reader needs only the
 log, the newest response and the few responses that were too large to copy.
 
-Reads enforce no size limit, so that a chat can always be opened. They decode one page at a time in a thread, because
-the event loop must keep renewing the leases of other responses.
+Reads enforce no size limit, so that a chat can always be opened. They decode one stream page at a time in a thread,
+because the event loop must keep renewing the leases of other responses.
 
 A response has a stream of its own because the official transport reads a stream from its start until it is closed.
 """
@@ -221,27 +221,27 @@ class ChatLog:
         with contextlib.suppress(DurableStreamError):
             await self.chat.child(response_id).delete(timeout_s=OPTIONAL_TIMEOUT_S)
 
-    async def _read_pages(self, stream: Stream, offset: Offset) -> AsyncIterator[Page]:
+    async def _read_stream_pages(self, stream: Stream, offset: Offset) -> AsyncIterator[Page]:
         while True:
-            page = await self.chat.meter.read(stream, offset)
-            yield page
-            if page.up_to_date or page.closed:
+            stream_page = await self.chat.meter.read(stream, offset)
+            yield stream_page
+            if stream_page.up_to_date or stream_page.closed:
                 return
-            offset = page.next_offset
+            offset = stream_page.next_offset
 
     async def _read_records(self) -> bool:
         """Apply the new records, and return whether there were any."""
         previous_tail = self._tail
         with contextlib.suppress(StreamNotFoundError):
-            async for page in self._read_pages(self.chat.stream, self._tail):
-                for record in await self.chat.meter.compute(parse_page, page):
+            async for stream_page in self._read_stream_pages(self.chat.stream, self._tail):
+                for record in await self.chat.meter.compute(parse_page, stream_page):
                     require_supported_format(record)
                     if self.transcript.retains_result(record):
                         await self._read_response()
                         self._logged_bytes += await self.chat.meter.compute(self.transcript.measure_result)
                     self.transcript.apply(record)
-                self._logged_bytes += sum(map(len, page.bodies))
-                self._tail = page.next_offset
+                self._logged_bytes += sum(map(len, stream_page.bodies))
+                self._tail = stream_page.next_offset
         return self._tail != previous_tail
 
     async def _read_response(self) -> UIMessageBuilder | None:
@@ -249,13 +249,13 @@ class ChatLog:
         assert self.transcript.extended_message is not None
         builder = await self.chat.meter.compute(UIMessageBuilder, self.transcript.extended_message)
 
-        def feed(page: Page) -> None:
-            builder.feed(page.json(), is_last=page.closed)
+        def feed(stream_page: Page) -> None:
+            builder.feed(stream_page.json(), is_last=stream_page.closed)
 
         exists = True
         try:
-            async for page in self._read_pages(self.chat.child(self.transcript.response_ids[-1]), START):
-                await self.chat.meter.compute(feed, page)
+            async for stream_page in self._read_stream_pages(self.chat.child(self.transcript.response_ids[-1]), START):
+                await self.chat.meter.compute(feed, stream_page)
         except StreamNotFoundError:
             builder.feed([], is_last=True)
             exists = False

@@ -53,7 +53,7 @@ def parse_json(text: str | bytes, **hooks: Any) -> Any:
 
 
 def parse_page(page: Page) -> list[Any]:
-    """Return the messages of a page that may have a request's content."""
+    """Return the messages of a stream page that may have a request's content."""
     messages: list[Any] = parse_json(page.data)
     return messages
 

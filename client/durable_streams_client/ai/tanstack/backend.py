@@ -115,18 +115,18 @@ class TanStackChats(ChatBackend):
             request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
             generate: A function that takes a ``GenerateContext``, and returns an async iterable of AG-UI events:
                 mappings, pydantic models or SSE text. See ``ag_ui_events`` and ``ag_ui_run_input``.
-            user: The authenticated user. Limits apply per user. If it is None or empty, the response has status 401.
+            user: The authenticated user. Limits apply per user. If it is None or empty, the request gets status 401.
             tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
                 omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
             client_tools: The names of the tools whose results a page may supply.
             before_send: A function that takes a ``SendContext`` before anything is stored or stopped. To refuse the
-                request, it returns the response for the page.
+                request, it returns the HTTP response for the page.
             on_finish: A function that takes a ``TanStackFinishContext`` when a response has ended. It is not called
                 if this process crashes or the chat is deleted first.
 
         Returns:
-            The response. Invalid input gets status 400, a conflict 409, an exhausted quota or an oversized message 413,
-            a user's excess requests 429, and an unavailable cluster 503.
+            The HTTP response. Invalid input gets status 400, a conflict 409, an exhausted quota or an oversized message
+            413, a user's excess requests 429, and an unavailable cluster 503.
 
         Raises:
             TypeError: The route has no parameter ``path``, or ``tenant`` is given but empty.
@@ -308,19 +308,19 @@ class TanStackChats(ChatBackend):
         wait = self._poller.wait_for_commit if context.query("idle") == "true" else self._poller.wait_for_append
         async with self._long_poll(context):
             try:
-                page = await wait(stream, context.query("offset"), context.meter)
+                stream_page = await wait(stream, context.query("offset"), context.meter)
             except BadRequestError as error:
                 raise RequestError(_INVALID_OFFSET_TEXT) from error
             except RetentionGoneError:  # The chat was compacted or created again.
                 return Response(RELOAD_EVENTS, HTTPStatus.OK, NO_STORE, JSON_TYPE)
             headers = {
                 **NO_STORE,
-                "Stream-Next-Offset": page.next_offset,
+                "Stream-Next-Offset": stream_page.next_offset,
                 "Access-Control-Expose-Headers": "Stream-Next-Offset, Stream-Closed",
             }
-            if page.closed:
+            if stream_page.closed:
                 headers["Stream-Closed"] = "true"
-            data = await encode_page(page, context.meter)
+            data = await encode_page(stream_page, context.meter)
             return MeteredResponse(context.meter, data, HTTPStatus.OK, headers, JSON_TYPE)
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
 
@@ -361,9 +361,9 @@ class _SendCheck:
         if self._has_run and not unchecked:
             return
         copies = await self._meter.compute(deepcopy, unchecked)
-        response = to_refusal(await resolve(self._before_send(SendContext(new_messages=copies, **self._origin))))
-        if response is not None:
-            raise _RefusalError(response)
+        refusal = to_refusal(await resolve(self._before_send(SendContext(new_messages=copies, **self._origin))))
+        if refusal is not None:
+            raise _RefusalError(refusal)
         self._has_run = True
         self._checked |= {message["id"]: message for message in unchecked}
 

@@ -1,4 +1,4 @@
-"""The newest pages of the chats that are being answered, so that a poll sends no request to the cluster."""
+"""The newest stream pages of the chats that are being answered, so that a poll sends no request to the cluster."""
 
 import asyncio
 from dataclasses import replace
@@ -11,15 +11,15 @@ from durable_streams_client.types import Offset, Page
 LINGER_S = 1.0
 """The time for which a live read stays open for a page's next poll."""
 MAX_BUFFERED_BYTES = 32 * 1024
-"""The limit on the pages of one live read. Older and larger ones are read from the cluster, and charged to the user."""
+"""The buffer of one live read. Older and larger stream pages are read from the cluster, and charged to the user."""
 
 
 class LiveTail:
-    """One live read, and its recent pages."""
+    """One live read, and its recent stream pages."""
 
     def __init__(self, stream: Stream, offset: Offset, meter: RequestMeter) -> None:
         self._next_offset = offset
-        self._pages: dict[Offset, Page] = {}
+        self._stream_pages: dict[Offset, Page] = {}
         """By start offset, oldest first."""
         self._buffered_bytes = 0
         self._changed = asyncio.Event()
@@ -31,7 +31,7 @@ class LiveTail:
 
     def has(self, offset: Offset) -> bool:
         """Return whether ``read`` accepts an offset."""
-        return not self.task.done() and (offset == self._next_offset or offset in self._pages)
+        return not self.task.done() and (offset == self._next_offset or offset in self._stream_pages)
 
     async def read(self, offset: Offset) -> Page | None:
         """Wait for the data after an offset. Return None if the caller must read it from the cluster instead."""
@@ -47,30 +47,31 @@ class LiveTail:
                 self._linger = asyncio.get_running_loop().call_later(LINGER_S, self.task.cancel)
         if self._error is not None:
             raise self._error
-        pages = []
-        while offset in self._pages:
-            pages.append(self._pages[offset])
-            offset = pages[-1].next_offset
-        if not pages:
+        stream_pages = []
+        while offset in self._stream_pages:
+            stream_pages.append(self._stream_pages[offset])
+            offset = stream_pages[-1].next_offset
+        if not stream_pages:
             return None
-        return replace(pages[-1], bodies=tuple(body for page in pages for body in page.bodies))
+        bodies = tuple(body for stream_page in stream_pages for body in stream_page.bodies)
+        return replace(stream_pages[-1], bodies=bodies)
 
     async def _follow(self, stream: Stream, meter: RequestMeter) -> None:
         try:
             with meter.count_as_open():  # A waiting poll does not count, so this bounds the user's live reads.
                 async with stream.consume(self._next_offset) as consumer:
-                    async for page in consumer:
-                        if page.next_offset != self._next_offset:
-                            self._add(page)
+                    async for stream_page in consumer:
+                        if stream_page.next_offset != self._next_offset:
+                            self._add(stream_page)
         except DurableStreamError as error:
             self._error = error
 
-    def _add(self, page: Page) -> None:
-        self._pages[self._next_offset] = page
-        self._next_offset = page.next_offset
-        self._buffered_bytes += sum(map(len, page.bodies))
+    def _add(self, stream_page: Page) -> None:
+        self._stream_pages[self._next_offset] = stream_page
+        self._next_offset = stream_page.next_offset
+        self._buffered_bytes += sum(map(len, stream_page.bodies))
         while self._buffered_bytes > MAX_BUFFERED_BYTES:
-            oldest = self._pages.pop(next(iter(self._pages)))
+            oldest = self._stream_pages.pop(next(iter(self._stream_pages)))
             self._buffered_bytes -= sum(map(len, oldest.bodies))
         self._changed.set()
         self._changed.clear()

@@ -145,7 +145,7 @@ class ChatLog:
         replay = await self.chat.meter.compute(transcript.find_replay, checkpoint)
         if replay:
             offset = transcript.tail
-        elif checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
+        elif checkpoint.skip_count:  # A start marker ends its append, so this stream page ends just after it.
             offset = (await self.chat.stream.read(offset, limit=checkpoint.skip_count)).next_offset
         history = {
             "path": self.chat.stream.path,
@@ -176,16 +176,16 @@ class ChatLog:
         transcript = self.transcript
         meter = self.chat.meter
         while True:
-            page = await meter.read(self.chat.stream, transcript.tail, limit=MAX_READ_COUNT)
-            events = await meter.compute(parse_page, page)
-            if transcript.tail == START and not page.up_to_date:
+            stream_page = await meter.read(self.chat.stream, transcript.tail, limit=MAX_READ_COUNT)
+            events = await meter.compute(parse_page, stream_page)
+            if transcript.tail == START and not stream_page.up_to_date:
                 # Skip the events that wait for their trim.
-                last_page = await meter.read(self.chat.stream, tail=1)
-                last_events = await meter.compute(parse_page, last_page)
+                last_stream_page = await meter.read(self.chat.stream, tail=1)
+                last_events = await meter.compute(parse_page, last_stream_page)
                 if last_events and is_compaction(last_events[0]):
-                    page = last_page
+                    stream_page = last_stream_page
                     events = last_events
-            await meter.compute(transcript.extend, events, page.next_offset)
-            transcript.load_size.size_bytes += sum(map(len, page.bodies))
-            if page.up_to_date:
+            await meter.compute(transcript.extend, events, stream_page.next_offset)
+            transcript.load_size.size_bytes += sum(map(len, stream_page.bodies))
+            if stream_page.up_to_date:
                 return

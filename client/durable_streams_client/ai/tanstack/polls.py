@@ -21,7 +21,7 @@ RELOAD_EVENTS = encode_chunks([{"type": "CUSTOM", "name": MESSAGES_REPLACED, "va
 
 
 class EventPoller:
-    """The polls of one backend. Each returns one page of the stream."""
+    """The polls of one backend. Each returns one stream page."""
 
     def __init__(self, watcher: ChatWatcher, ttl_s: int | None) -> None:
         self._watcher = watcher
@@ -32,11 +32,11 @@ class EventPoller:
         """Return the events after an offset at which no response is in flight. The wait holds no cluster request."""
         with self._watcher.register(stream.path) as waiter:
             while True:
-                page = await meter.read(stream, offset)
-                if _ends_poll(page):
-                    return page
-                offset = page.next_offset
-                ttl_s = page.ttl_s or self._ttl_s  # Over HTTP, a page has no TTL.
+                stream_page = await meter.read(stream, offset)
+                if _ends_poll(stream_page):
+                    return stream_page
+                offset = stream_page.next_offset
+                ttl_s = stream_page.ttl_s or self._ttl_s  # Over HTTP, a stream page has no TTL.
                 renewal_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else None
                 meter.mark_waiting()
                 await waiter.wait(renewal_interval_s)
@@ -46,10 +46,10 @@ class EventPoller:
         """Return the events after any offset. The polls of a chat share one live read."""
         while True:
             if self._tails.find(stream, offset) is None:
-                page = await meter.read(stream, offset)
-                if _ends_poll(page):
-                    return page
-                offset = page.next_offset
+                stream_page = await meter.read(stream, offset)
+                if _ends_poll(stream_page):
+                    return stream_page
+                offset = stream_page.next_offset
             tail = self._tails.find(stream, offset) or self._tails.open(stream, offset, meter)
             meter.mark_waiting()
             if (buffered := await tail.read(offset)) is not None:
@@ -61,14 +61,14 @@ class EventPoller:
         await self._tails.close()
 
 
-async def encode_page(page: Page, meter: RequestMeter) -> bytes:
+async def encode_page(stream_page: Page, meter: RequestMeter) -> bytes:
     """Return the body of a poll. After a replacement, a page loads the history instead, so it gets no other events."""
-    data = page.data
+    data = stream_page.data
     if RESERVED_PREFIX.encode() not in data:  # Parsing the tokens for each poll would be too slow.
         return data
 
     def encode() -> bytes:
-        events = parse_page(page)
+        events = parse_page(stream_page)
         require_supported_events(events)
         if any(map(is_replacement, events)):
             return RELOAD_EVENTS
@@ -77,5 +77,5 @@ async def encode_page(page: Page, meter: RequestMeter) -> bytes:
     return await meter.compute(encode)
 
 
-def _ends_poll(page: Page) -> bool:
-    return any(page.bodies) or page.closed
+def _ends_poll(stream_page: Page) -> bool:
+    return any(stream_page.bodies) or stream_page.closed

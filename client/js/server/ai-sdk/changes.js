@@ -79,9 +79,9 @@ export class ChangeChecker {
    * @returns {Promise<Tail>}
    */
   async #readTail(chat) {
-    const page = await this.#store.read(chat, chat.path, { tail: "1" });
-    const record = page.items.at(-1);
+    const streamPage = await this.#store.read(chat, chat.path, { tail: "1" });
+    const record = streamPage.items.at(-1);
     if (record) requireSupportedFormat(record);
-    return { offset: page.nextOffset, newestId: record?.responseId ?? "", retainedIds: record?.retained ?? [] };
+    return { offset: streamPage.nextOffset, newestId: record?.responseId ?? "", retainedIds: record?.retained ?? [] };
   }
 }

@@ -24,11 +24,11 @@ export async function compactResponse({ cluster }, chat, builder) {
   if (!terminal || !hasProgress) return;
   const { responseId } = initial.metadata;
   try {
-    const page = await cluster.request("GET", chat.path, { query: { tail: "1" }, timeoutMs: TIMEOUT_MS });
-    const [last] = await page.json();
+    const streamPage = await cluster.request("GET", chat.path, { query: { tail: "1" }, timeoutMs: TIMEOUT_MS });
+    const [last] = await streamPage.json();
     if (last?.responseId !== responseId || last.terminal || !hasSupportedFormat(last)) return;
     const body = JSON.stringify(toCompactionRecord(last, initial, await builder.build(), terminal));
-    const headers = { "Stream-Expected-Offset": String(page.headers.get("stream-next-offset")) };
+    const headers = { "Stream-Expected-Offset": String(streamPage.headers.get("stream-next-offset")) };
     await cluster.request("POST", chat.path, { headers, body, timeoutMs: TIMEOUT_MS });
   } catch (error) {
     if (error instanceof ClusterError) return;

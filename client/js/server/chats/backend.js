@@ -44,7 +44,7 @@ const INTERRUPT_TIMEOUT_MS = 5000;
  * @typedef {object} ChatOptions
  * @property {Cluster} cluster
  * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request.
- * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
+ * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that outlasts an HTTP response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
  * @property {string} [shareSecret] Enables sharing, and encrypts the share IDs. It is a random string of at least 32
@@ -176,7 +176,7 @@ export class ChatBackend {
   }
 
   /**
-   * Keep the process alive for work that continues after a response, and report its error.
+   * Keep the process alive for work that continues after an HTTP response, and report its error.
    * @param {Promise<unknown>} work
    * @param {AbortController} [shutdown] Aborted if a shutdown cannot wait for the work any longer.
    */

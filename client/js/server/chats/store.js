@@ -145,7 +145,7 @@ export class ChatStore {
   }
 
   /**
-   * Read one page of a JSON stream.
+   * Read one stream page of JSON messages.
    * @param {Chat} chat
    * @param {string} path The chat's own stream, or one under it.
    * @param {Record<string, string>} query
@@ -165,7 +165,7 @@ export class ChatStore {
   }
 
   /**
-   * Yield the pages of a JSON stream up to its tail.
+   * Yield stream pages of JSON messages up to the tail.
    * @param {Chat} chat
    * @param {string} path
    * @param {string} [offset]
@@ -173,15 +173,15 @@ export class ChatStore {
    */
   async *readPages(chat, path, offset = "-1", signal = undefined) {
     for (;;) {
-      const page = await this.read(chat, path, { offset, paged: "true" }, signal);
-      yield page;
-      if (page.isUpToDate || page.isClosed) return;
-      offset = page.nextOffset;
+      const streamPage = await this.read(chat, path, { offset, paged: "true" }, signal);
+      yield streamPage;
+      if (streamPage.isUpToDate || streamPage.isClosed) return;
+      offset = streamPage.nextOffset;
     }
   }
 
   /**
-   * Yield the pages of a JSON stream until it is closed, with one live read that resumes after outages.
+   * Yield stream pages until the stream is closed, with one live read that resumes after outages.
    * @param {Chat} chat
    * @param {string} path
    * @param {string} offset
@@ -279,7 +279,7 @@ export class ChatStore {
     for (const path of streamsByPath.keys()) {
       const [chatPath, nonce] = path.split(`/-/${MARKER_PREFIX}`);
       if (!nonce || streamsByPath.get(chatPath)?.metadata.shareNonce === nonce) continue;
-      // A listing is not a snapshot: the chat may have been shared between two of its pages.
+      // A listing is not a snapshot: the chat may have been shared between two of its requests.
       if ((await this.#readShareNonce(chatPath)) === nonce) continue;
       await this.cluster.request("DELETE", path).catch(ignoreMissing);
     }
@@ -337,8 +337,8 @@ export class ChatStore {
    * @returns {Promise<ListedStream[]>}
    */
   async listStreams(prefix, headers) {
-    const pages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" }, headers);
-    return pages.flatMap((page) => page.streams);
+    const listingPages = await this.#requestAllPages("GET", "", { prefix, limit: "1000" }, headers);
+    return listingPages.flatMap((listingPage) => listingPage.streams);
   }
 
   /**
@@ -348,20 +348,20 @@ export class ChatStore {
    * @param {Record<string, string>} [headers]
    */
   async #requestAllPages(method, path, query, headers) {
-    const pages = [];
+    const listingPages = [];
     /** @type {string | undefined} */
     let after;
     do {
       const { body } = await this.cluster.send(method, path, { query: after ? { ...query, after } : query, headers });
-      const page = JSON.parse(new TextDecoder().decode(body));
-      pages.push(page);
-      after = page.next;
+      const listingPage = JSON.parse(new TextDecoder().decode(body));
+      listingPages.push(listingPage);
+      after = listingPage.next;
     } while (after);
-    return pages;
+    return listingPages;
   }
 
   /**
-   * Send a request, and wait until the page's request may parse the response.
+   * Send a request, and wait until the page's request may parse the HTTP response.
    * @param {string} method
    * @param {string} path
    * @param {RequestOptions} options

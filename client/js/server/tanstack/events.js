@@ -1,6 +1,6 @@
 // The AG-UI events that are stored for one response. Performs no I/O.
 //
-// A response is one run, whose ID is the response ID. Each model call in it is a turn, and the first message of a turn
+// A response is one run, whose ID is the response ID. Each model call in it is a step, and the first message of a step
 // has a fixed ID. The final message of its lease can therefore end it, and all pages give its messages the same IDs.
 import { TERMINAL_TYPES } from "../../tanstack/events.js";
 import { requireSupportedFormat } from "../chats/format-version.js";
@@ -92,7 +92,7 @@ export class OpenRuns {
   messageId;
   /** @type {Run[]} Innermost first. */
   #runs = [];
-  #turn = 0;
+  #step = 0;
 
   /** @param {Event} event */
   observe({ type, threadId, runId, messageId, parentMessageId, subagentRunId }) {
@@ -101,7 +101,7 @@ export class OpenRuns {
       this.messageId = undefined;
     } else if (TERMINAL_TYPES.includes(type)) {
       this.#runs = this.#runs.filter((run) => run.runId !== runId);
-      this.#turn++;
+      this.#step++;
     } else if (!subagentRunId) {
       this.messageId ??= String(type).startsWith("TEXT_MESSAGE_") ? messageId : parentMessageId;
     }
@@ -115,7 +115,7 @@ export class OpenRuns {
    */
   interrupt(threadId, responseId, terminal) {
     const runs = this.#runs.length > 0 ? this.#runs : [{ threadId, runId: responseId }];
-    return interruptionEvents(responseId, runs, this.messageId ?? toMessageId(responseId, this.#turn), terminal);
+    return interruptionEvents(responseId, runs, this.messageId ?? toMessageId(responseId, this.#step), terminal);
   }
 }
 
@@ -135,18 +135,18 @@ export function limitResultDepth(event) {
 
 /** Converts the events of `generate` to the stored events of one response. */
 export class ResponseEncoder {
-  /** The number of completed turns. */
-  turn = 0;
+  /** The number of completed steps. */
+  step = 0;
   #run;
   #clientTools;
   #onError;
-  /** @type {Event | undefined} A `RUN_FINISHED`, which ends only a turn if another event follows it. */
+  /** @type {Event | undefined} A `RUN_FINISHED`, which ends only a step if another event follows it. */
   #finish;
-  /** The latest turn whose first message has started. */
-  #startedTurn = -1;
-  /** @type {string | undefined} The source's ID for the first message of this turn. */
+  /** The latest step whose first message has started. */
+  #startedStep = -1;
+  /** @type {string | undefined} The source's ID for the first message of this step. */
   #sourceMessageId;
-  /** @type {Set<string>} The calls of this turn that have no result. */
+  /** @type {Set<string>} The calls of this step that have no result. */
   #openCallIds = new Set();
   /** @type {Map<string, string>} The tool call that has started each subagent. */
   #subagentCallIds = new Map();
@@ -177,14 +177,14 @@ export class ResponseEncoder {
   encode(source) {
     if (DROPPED_TYPES.includes(source?.type)) return [];
     const event = this.#hideSubagentError(sanitize(source));
-    const events = this.#finish ? this.#startNextTurn(this.#finish) : [];
+    const events = this.#finish ? this.#startNextStep(this.#finish) : [];
     if (event.type === "RUN_FINISHED") {
       this.#finish = event;
       return events;
     }
-    if (needsMessage(event) && this.#startedTurn < this.turn) {
-      this.#startedTurn = this.turn;
-      events.push(messageStart(toMessageId(this.#run.runId, this.turn)));
+    if (needsMessage(event) && this.#startedStep < this.step) {
+      this.#startedStep = this.step;
+      events.push(messageStart(toMessageId(this.#run.runId, this.step)));
     }
     if (event.subagentRunId) return [...events, event];
     if (event.type === "TOOL_CALL_START" && !event.metadata?.providerExecuted) this.#openCallIds.add(event.toolCallId);
@@ -201,11 +201,11 @@ export class ResponseEncoder {
     if (!this.#finish) return this.interrupt(STOPPED);
     /** @type {Event} */
     const terminal = { ...this.#finish, ...this.#run };
-    // This reason tells a page that another turn follows, so it would wait forever.
+    // This reason tells a page that another step follows, so it would wait forever.
     if ((terminal.finishReason ?? terminal.metadata?.tanstack?.finishReason) === "tool_calls")
       terminal.finishReason = null;
     const interrupts = terminal.outcome?.interrupts ?? [];
-    if (this.#startedTurn < 0 && interrupts.length === 0) return this.interrupt(terminal);
+    if (this.#startedStep < 0 && interrupts.length === 0) return this.interrupt(terminal);
     if (interrupts.length > 0 && this.#waitsOnlyForClientTools(interrupts)) terminal.outcome = { type: "success" };
     return [terminal, customEvent(RESPONSE_ENDED, this.#run.runId)];
   }
@@ -213,7 +213,7 @@ export class ResponseEncoder {
   /** @param {Event} terminal */
   interrupt(terminal) {
     const { runId } = this.#run;
-    return interruptionEvents(runId, [this.#run], toMessageId(runId, this.turn), terminal);
+    return interruptionEvents(runId, [this.#run], toMessageId(runId, this.step), terminal);
   }
 
   /**
@@ -238,8 +238,8 @@ export class ResponseEncoder {
    * `chat()` does not start another run for the next model call, so other pages would show the chat as idle.
    * @param {Event} finish
    */
-  #startNextTurn(finish) {
-    this.turn++;
+  #startNextStep(finish) {
+    this.step++;
     this.#finish = undefined;
     this.#sourceMessageId = undefined;
     this.#openCallIds.clear();
@@ -251,7 +251,7 @@ export class ResponseEncoder {
     const field = event.type.startsWith("TEXT_MESSAGE_") ? "messageId" : "parentMessageId";
     this.#sourceMessageId ??= event[field];
     if (!event[field] || event[field] !== this.#sourceMessageId) return event;
-    return { ...event, [field]: toMessageId(this.#run.runId, this.turn) };
+    return { ...event, [field]: toMessageId(this.#run.runId, this.step) };
   }
 
   /**
@@ -337,8 +337,8 @@ function messageStart(messageId) {
 
 /**
  * @param {string} responseId
- * @param {number} turn
+ * @param {number} step
  */
-function toMessageId(responseId, turn) {
-  return `${responseId}-${turn}`;
+function toMessageId(responseId, step) {
+  return `${responseId}-${step}`;
 }

@@ -10,7 +10,7 @@ import { Notification } from "../chats/notification.js";
 
 /** How long a live read stays open for a page's next poll. */
 const LINGER_MS = 1000;
-/** The limit on the buffered JSON of one chat, in characters. Older and larger pages are read from the cluster. */
+/** The limit on the buffered JSON of one chat, in characters. Older and larger stream pages come from the cluster. */
 const MAX_BUFFERED_LENGTH = 32 * 1024;
 
 /**
@@ -22,13 +22,13 @@ const MAX_BUFFERED_LENGTH = 32 * 1024;
  * @returns {Promise<EventPage>}
  */
 export async function readEvents(store, chat, offset, signal) {
-  const pages = [];
+  const streamPages = [];
   let nextOffset = offset;
-  for await (const page of store.readPages(chat, chat.path, offset, signal)) {
-    pages.push(page.items);
-    nextOffset = page.nextOffset;
+  for await (const streamPage of store.readPages(chat, chat.path, offset, signal)) {
+    streamPages.push(streamPage.items);
+    nextOffset = streamPage.nextOffset;
   }
-  return { events: pages.flat(), nextOffset };
+  return { events: streamPages.flat(), nextOffset };
 }
 
 /** The live reads of one handler. */
@@ -54,14 +54,14 @@ export class LiveTails {
     const key = JSON.stringify([chat.path, chat.isShared]);
     for (;;) {
       if (!this.#findTail(key, offset)) {
-        const page = await readEvents(this.#store, chat, offset, signal);
-        if (page.events.length > 0) return page;
-        offset = page.nextOffset;
+        const streamPage = await readEvents(this.#store, chat, offset, signal);
+        if (streamPage.events.length > 0) return streamPage;
+        offset = streamPage.nextOffset;
       }
       const tail = this.#findTail(key, offset) ?? this.#openTail(key, chat, offset);
       chat.meter.markWaiting();
-      const page = await tail.read(offset, signal);
-      if (page.events.length > 0) return page;
+      const streamPage = await tail.read(offset, signal);
+      if (streamPage.events.length > 0) return streamPage;
       await chat.meter.throttle();
     }
   }
@@ -94,11 +94,11 @@ export class LiveTails {
   }
 }
 
-/** One live read, and its recent pages. */
+/** One live read, and its recent stream pages. */
 class LiveTail {
   #nextOffset;
   /** @type {Map<string, EventPage & {length: number}>} By start offset, oldest first. */
-  #pages = new Map();
+  #streamPages = new Map();
   #bufferedLength = 0;
   /** @type {Set<Notification>} */
   #waiters = new Set();
@@ -117,7 +117,7 @@ class LiveTail {
 
   /** @param {string} offset */
   has(offset) {
-    return offset === this.#nextOffset || this.#pages.has(offset);
+    return offset === this.#nextOffset || this.#streamPages.has(offset);
   }
 
   /**
@@ -137,7 +137,11 @@ class LiveTail {
       if (this.#waiters.size === 0) this.#lingerTimer = setTimeout(() => this.#end(), LINGER_MS);
     }
     const events = [];
-    for (let page = this.#pages.get(offset); page; page = this.#pages.get(page.nextOffset)) events.push(...page.events);
+    let streamPage = this.#streamPages.get(offset);
+    while (streamPage) {
+      events.push(...streamPage.events);
+      streamPage = this.#streamPages.get(streamPage.nextOffset);
+    }
     return { events, nextOffset: this.#nextOffset };
   }
 
@@ -147,8 +151,8 @@ class LiveTail {
    */
   async follow(store, chat) {
     try {
-      for await (const page of store.follow(chat, chat.path, this.#nextOffset, this.#reading.signal)) {
-        this.#add(page.items, page.nextOffset);
+      for await (const streamPage of store.follow(chat, chat.path, this.#nextOffset, this.#reading.signal)) {
+        this.#add(streamPage.items, streamPage.nextOffset);
       }
     } catch (error) {
       // A plain read tells a deletion from a compaction.
@@ -170,13 +174,13 @@ class LiveTail {
    */
   #add(events, nextOffset) {
     const { length } = JSON.stringify(events);
-    this.#pages.set(this.#nextOffset, { events, nextOffset, length });
+    this.#streamPages.set(this.#nextOffset, { events, nextOffset, length });
     this.#bufferedLength += length;
     this.#nextOffset = nextOffset;
-    for (const [offset, page] of this.#pages) {
+    for (const [offset, streamPage] of this.#streamPages) {
       if (this.#bufferedLength <= MAX_BUFFERED_LENGTH) break;
-      this.#pages.delete(offset);
-      this.#bufferedLength -= page.length;
+      this.#streamPages.delete(offset);
+      this.#bufferedLength -= streamPage.length;
     }
     for (const notification of this.#waiters) notification.notify();
   }

@@ -336,7 +336,7 @@ export class ChatLog {
     return this.#backend.store.cluster.request(method, this.#chat.path, { headers, body });
   }
 
-  /** @param {Page} page */
+  /** @param {Page} streamPage */
   #extend({ items, nextOffset, sizeBytes }) {
     requireSupportedEvents(items);
     const events = items.flatMap((event, index) => {
@@ -356,13 +356,13 @@ export class ChatLog {
   }
 
   async #catchUp() {
-    for await (const page of this.#backend.store.readPages(this.#chat, this.#chat.path, this.tail)) {
-      if (this.tail === "-1" && !page.isUpToDate) {
+    for await (const streamPage of this.#backend.store.readPages(this.#chat, this.#chat.path, this.tail)) {
+      if (this.tail === "-1" && !streamPage.isUpToDate) {
         // Skip the events that wait for their trim.
         const last = await this.#backend.store.read(this.#chat, this.#chat.path, { tail: "1" });
         if (last.items.length > 0 && customName(last.items[0]) === COMPACTED) return this.#extend(last);
       }
-      this.#extend(page);
+      this.#extend(streamPage);
     }
   }
 }

@@ -72,8 +72,8 @@ export class ResponseWriter {
   #chat;
   #responseId;
   #encoder;
-  /** The turn that the lease's final message ends. */
-  #finalTurn = 0;
+  /** The step that the lease's final message ends. */
+  #finalStep = 0;
 
   /**
    * @param {ChatBackend} backend
@@ -116,7 +116,7 @@ export class ResponseWriter {
       finishType: "end",
       toStored: ({ events }) => events,
       storeFailure: () => endResponse(this.#backend, this.#chat, this.#responseId, FAILED),
-      planFinalMessage: () => (this.#finalTurn < this.#encoder.turn ? { before: this.#finalMessage() } : {}),
+      planFinalMessage: () => (this.#finalStep < this.#encoder.step ? { before: this.#finalMessage() } : {}),
     });
     const ended = new AbortController();
     this.#backend.runInBackground(this.#markGenerating(ended.signal).catch(ignoreMissing));
@@ -159,7 +159,7 @@ export class ResponseWriter {
   }
 
   #finalMessage() {
-    this.#finalTurn = this.#encoder.turn;
+    this.#finalStep = this.#encoder.step;
     return JSON.stringify(this.#encoder.interrupt(FAILED));
   }
 
