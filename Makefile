@@ -24,6 +24,8 @@ IMAGE ?= durable-streams:$(VERSION)
 PUSH ?=
 # Git tag that `make release` checks against the versions in the source.
 TAG ?= v$(VERSION)
+# Web address of the GitHub repository. `make release` needs it for the links in the published pages.
+REPOSITORY_URL ?=
 
 VERSION = $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
 CHART = helm/durable-streams
@@ -262,7 +264,7 @@ types: dev ## Run mypy in strict mode on the packages and examples
 	$(BIN)/mypy examples
 
 types-tests: dev ## Run mypy on the benchmarks and generators, and leniently on the nightly tests and shared harnesses
-	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/generate_sync.py tools/javascript.py tools/lower_bounds.py
+	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/*.py
 	$(BIN)/mypy --config-file tests/mypy.ini
 
 workflows: ## Check .github/workflows with actionlint; micromamba installs it unless it is on PATH
@@ -307,7 +309,7 @@ bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=al
 	@$(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
 	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
-bench-chart: ## Measure the chats sustained, and update the chart and the figures in README.md and docs/; six minutes
+bench-chart: ## Measure the chats sustained, and update the chart in docs/ and the published figures; six minutes
 	@$(MAKE) bench PEERS=redis ARGS="--rows curve --out .cache/bench/chart $(ARGS)"
 	cp .cache/bench/chart/results.json benchmarks/chat_results.json
 	$(BIN)/python -m benchmarks.publish
@@ -366,11 +368,8 @@ wheel: dev ## Build the wheel and the sdist into dist/
 	$(BIN)/uv build --quiet --out-dir dist .
 	@ls -l dist
 
-release: release-check wheel ## Check versions; build the wheel, the sdist, the npm package, the chart and the release notes (TAG=v0.1.0)
-	mkdir -p build/npm
-	npm pack --loglevel warn --pack-destination build/npm ./client/js
-	helm package $(CHART) --destination build
-	awk '/^## / { selected = ($$2 == "$(VERSION)"); next } selected' CHANGELOG.md >build/release-notes.md
+release: release-check dev ## Build and check the wheel, the sdist, the npm package, the chart and the release notes (REPOSITORY_URL=...)
+	$(BIN)/python -m tools.release '$(REPOSITORY_URL)' '$(TAG)'
 
 dev: $(VENV)/.dev ## Create .venv with the development dependencies
 	@mkdir -p $(PYTEST_DEBUG_TEMPROOT)
@@ -422,6 +421,8 @@ preflight:
 	@sh tests/preflight.sh --free-space $(FREE_GIB)
 
 release-check:
+	@echo '$(REPOSITORY_URL)' | grep -xE 'https://[^/@]+/[^/]+/[^/]+/?' | grep -qvE '\.git/?$$' || \
+		{ echo "set REPOSITORY_URL to https://HOST/OWNER/REPOSITORY, without .git" >&2; exit 1; }
 	@test '$(TAG)' = 'v$(VERSION)' || { echo "tag $(TAG) does not match version $(VERSION) in pyproject.toml" >&2; exit 1; }
 	@grep -qxF 'version: $(VERSION)' $(CHART)/Chart.yaml && grep -qxF 'appVersion: "$(VERSION)"' $(CHART)/Chart.yaml || \
 		{ echo "version and appVersion in $(CHART)/Chart.yaml must be $(VERSION)" >&2; exit 1; }

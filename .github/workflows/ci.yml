@@ -42,3 +42,13 @@ jobs:
       - uses: ./.github/actions/setup
       # This tier creates network namespaces and installs packages. sudo resets PATH.
       - run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-integration
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make image IMAGE=durable-streams:ci
+      - run: docker run --rm durable-streams:ci serve --help

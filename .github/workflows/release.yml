@@ -23,7 +23,7 @@ jobs:
       # npm rejects a package whose provenance names another repository, and PyPI would have published by then.
       - run: npm pkg set repository.type=git repository.url="git+$GITHUB_SERVER_URL/$GITHUB_REPOSITORY.git"
         working-directory: client/js
-      - run: make release TAG="$GITHUB_REF_NAME"
+      - run: make release TAG="$GITHUB_REF_NAME" REPOSITORY_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - uses: actions/upload-artifact@v6
         with:
           name: release

@@ -1,7 +1,7 @@
 # Default values. Comments that start with `# --` generate the values table in README.md.
 
 image:
-  # -- Image repository (required). No image is published: build one with `make image` and push it to your registry.
+  # -- Image repository (required). To use your own image, build it with `make image` and push it to your registry.
   repository: ""
   # -- Image tag. Defaults to the chart's appVersion.
   tag: ""

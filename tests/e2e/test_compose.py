@@ -134,5 +134,5 @@ def test_services_use_locally_built_image() -> None:
     output = run("make", "-n", "image")
     for service in SERVICES.values():
         assert f"'{service['image']}'" in output
-        assert service["pull_policy"] == "never", "the image is not published"
+        assert service["pull_policy"] == "never", "the example uses the locally built image"
     assert json.dumps(COMPOSE["volumes"]) == '{"n1": null, "n2": null, "n3": null}'

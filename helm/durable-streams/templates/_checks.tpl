@@ -1,7 +1,7 @@
 {{/* Validate the values, and fail with advice on how to fix them. */}}
 {{- define "ds.validateValues" -}}
 {{- if not .Values.image.repository -}}
-{{- fail (printf "image.repository is required, because no image is published. Build one, push it to your registry, and set the value:\n\n  make image IMAGE=REGISTRY/durable-streams:%s PUSH=yes\n  helm upgrade --install %s CHART --set image.repository=REGISTRY/durable-streams ...\n" .Chart.AppVersion .Release.Name) -}}
+{{- fail (printf "image.repository is required, because the chart has no default image. To use your own, build it, push it to your registry, and set the value:\n\n  make image IMAGE=REGISTRY/durable-streams:%s PUSH=yes\n  helm upgrade --install %s CHART --set image.repository=REGISTRY/durable-streams ...\n" .Chart.AppVersion .Release.Name) -}}
 {{- end -}}
 {{- if and .Values.auth.existingSecret .Values.auth.allowUnauthenticated -}}
 {{- fail "auth.existingSecret and auth.allowUnauthenticated are mutually exclusive; set only one" -}}
