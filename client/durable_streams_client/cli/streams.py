@@ -526,8 +526,9 @@ async def _tail(client: Client, options: argparse.Namespace) -> int:
 
 async def _follow(client: Client, options: argparse.Namespace, default_offset: str) -> int:
     stream = client.stream(options.path)
-    async for page in stream.consume(options.offset or default_offset, tail=options.tail, since=options.since):
-        await _print_page(page, options)
+    async with stream.consume(options.offset or default_offset, tail=options.tail, since=options.since) as pages:
+        async for page in pages:
+            await _print_page(page, options)
     return common.EXIT_OK
 
 

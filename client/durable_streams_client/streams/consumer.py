@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
 
@@ -154,7 +155,9 @@ class Consumer:
         self._cursor = DeliveryCursor(offset)
         self._store = store
         self._name = name
-        self._fetcher = PageFetcher(session, stream, self._resolve_start, max_bytes, bounds, retry_timeout_s)
+        # A bound method would form a reference cycle, which keeps the request of a dropped consumer open.
+        resolve_start = partial(_resolve_start, offset, store, name)
+        self._fetcher = PageFetcher(session, stream, resolve_start, max_bytes, bounds, retry_timeout_s)
 
     @property
     def offset(self) -> Offset | None:
@@ -185,12 +188,6 @@ class Consumer:
             for page in self._cursor.take_page():
                 return page
         raise StopAsyncIteration
-
-    async def _resolve_start(self) -> Offset:
-        if self.offset is not None:
-            return self.offset
-        committed = await self._store.load(self._name) if self._store is not None else None
-        return committed if committed is not None else START
 
     async def _fill_cursor(self) -> bool:
         """Fetch a page unless one awaits delivery. Return False at the end of the iteration."""
@@ -269,6 +266,13 @@ class Consumer:
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
+
+
+async def _resolve_start(offset: Offset | None, store: OffsetStore | None, name: str) -> Offset:
+    if offset is not None:
+        return offset
+    committed = await store.load(name) if store is not None else None
+    return committed if committed is not None else START
 
 
 class _ItemIterator(AsyncIterator[T]):

@@ -7,15 +7,23 @@ from random import SystemRandom
 from typing import Self
 
 from durable_streams_client._internal.retry import Backoff
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import Offset, Page, ReadBounds
 
+ABANDON_AFTER_S = 1.0
+"""How long a request continues after its caller is cancelled."""
+
 
 class PageFetcher:
-    """An async iterator of a stream's pages, including empty ones. Cancelling a fetch loses no page."""
+    """An async iterator of a stream's pages, including empty ones. Cancelling a fetch loses no page.
+
+    A caller that returns soon after a timeout waits for the same request. If each timeout ended the request, a timeout
+    shorter than a round trip would never deliver a page, and a read from ``NOW`` would skip the appends in between.
+    """
 
     def __init__(
         self,
@@ -38,6 +46,7 @@ class PageFetcher:
         self._stream_id = ""
         self._pages: AsyncGenerator[Page, None] | None = None
         self._fetch: asyncio.Future[Page] | None = None
+        self._abandon_timer: asyncio.TimerHandle | None = None
         self._stopped = False
         """Set by ``aclose`` to end an iteration that runs in another task."""
         self._backoff = Backoff(SystemRandom().random)
@@ -81,29 +90,45 @@ class PageFetcher:
         raise StopAsyncIteration
 
     async def _fetch_page(self, offset: Offset) -> Page | None:
-        if self._pages is None:
-            self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes, self._bounds)
-        pages = self._pages
-        fetch = self._fetch = asyncio.ensure_future(anext(pages))
+        if self._fetch is None:
+            if self._pages is None:
+                self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes, self._bounds)
+            self._fetch = asyncio.create_task(_read_page(self._pages))
+            self._fetch.add_done_callback(discard_exception)
+        fetch = self._fetch
+        await self._wait_for(fetch)
+        if self._fetch is not fetch:  # Another task has taken or discarded the result.
+            return None
+        self._fetch = None
         try:
-            return await fetch
+            return None if fetch.cancelled() else fetch.result()
         except StopAsyncIteration:  # The server ended this call normally.
             self._pages = None
-            return None
-        except asyncio.CancelledError:
-            # A page arrived as the task was cancelled. Reconnect to fetch it again.
-            if fetch.done() and not fetch.cancelled():
-                fetch.exception()
-                await self._disconnect()
-            task = asyncio.current_task()
-            if not self._stopped or (task is not None and task.cancelling()):
-                raise
             return None
         except DurableStreamError:
             self._pages = None
             raise
-        finally:
-            self._fetch = None
+
+    async def _wait_for(self, fetch: asyncio.Future[Page]) -> None:
+        self._cancel_abandon_timer()
+        if fetch.done():
+            return
+        try:
+            await asyncio.wait([fetch])
+        except asyncio.CancelledError:
+            self._abandon_timer = fetch.get_loop().call_later(ABANDON_AFTER_S, self._abandon)
+            raise
+
+    def _abandon(self) -> None:
+        """End the request, but keep a page that has already arrived."""
+        self._abandon_timer = None
+        if self._fetch is not None:
+            self._fetch.cancel()
+            self._pages = None  # The event loop closes a dropped generator.
+
+    def _cancel_abandon_timer(self) -> None:
+        if self._abandon_timer is not None:
+            self._abandon_timer.cancel()
 
     def _advance(self, page: Page) -> None:
         if self._stream_id and page.stream_id and page.stream_id != self._stream_id:
@@ -120,6 +145,9 @@ class PageFetcher:
             fetch.cancel()
             await asyncio.wait({fetch})
             await asyncio.sleep(0)  # Let the iterating task observe the cancellation.
+            if self._fetch is fetch:
+                self._fetch = None
+        self._cancel_abandon_timer()
         await self._disconnect()
 
     async def _disconnect(self) -> None:
@@ -128,3 +156,8 @@ class PageFetcher:
         if pages is not None:
             with contextlib.suppress(DurableStreamError):
                 await pages.aclose()
+
+
+async def _read_page(pages: AsyncGenerator[Page, None]) -> Page:
+    # A task that ran `anext` directly would still refer to the generator after it has finished.
+    return await anext(pages)

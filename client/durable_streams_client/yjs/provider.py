@@ -266,8 +266,9 @@ class YjsProvider:
             )
 
     async def _receive_loop(self) -> None:
-        async for page in self._stream.consume(self._offset):
-            self._apply_remote(page.data, page.next_offset)
+        async with self._stream.consume(self._offset) as pages:
+            async for page in pages:
+                self._apply_remote(page.data, page.next_offset)
 
     def _apply_remote(self, data: bytes, next_offset: Offset) -> None:
         self._check_sources()

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 import pytest
 
+from durable_streams_client import Page
+from durable_streams_client.streams.fetcher import ABANDON_AFTER_S
 from durable_streams_client.streams.iterators import shield_items
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.client.streams.test_consumer import make_page
@@ -109,3 +111,61 @@ async def test_leaving_loop_ends_generator(ending: str) -> None:
     await asyncio.wait([task])
     await settle()
     assert ended.is_set()
+
+
+class SlowTransport(FakeTransport):
+    """A transport whose reads deliver their first page after ten seconds."""
+
+    opened_reads = 0
+    ended_reads = 0
+
+    async def follow(self, *_: object, **_options: object) -> AsyncGenerator[Page, None]:
+        self.opened_reads += 1
+        try:
+            await asyncio.sleep(10)
+            yield make_page(b"1", "-1", "1", content_type="application/json")
+        finally:
+            self.ended_reads += 1
+
+
+@virtual_time
+async def test_consumer_delivers_page_that_takes_longer_than_each_timeout() -> None:
+    transport = SlowTransport()
+    received = []
+    async with make_client(transport).stream("s").consume() as consumer:
+        messages = consumer.iter_json()
+        for _ in range(4):
+            with suppress(TimeoutError):
+                received.append(await asyncio.wait_for(anext(messages), 3))
+    assert received == [1]
+    assert transport.opened_reads == 1
+
+
+@virtual_time
+@pytest.mark.parametrize("ending", ["break", "cancel"])
+async def test_leaving_loop_ends_read_of_consumer(ending: str) -> None:
+    transport = SlowTransport()
+
+    async def read_one() -> None:
+        async for _ in make_client(transport).stream("s").consume().iter_json():
+            break
+
+    task = asyncio.create_task(read_one())
+    await settle()
+    if ending == "cancel":
+        task.cancel()
+    await asyncio.wait([task])
+    await asyncio.sleep(2 * ABANDON_AFTER_S)
+    assert transport.ended_reads == 1
+
+
+@virtual_time
+async def test_abandoned_consumer_ends_read_but_keeps_late_page() -> None:
+    transport = SlowTransport()
+    messages = make_client(transport).stream("s").consume().iter_json()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(anext(messages), 10 - ABANDON_AFTER_S / 2)
+    await asyncio.sleep(2 * ABANDON_AFTER_S)
+    assert transport.ended_reads == 1
+    assert await anext(messages) == 1
+    assert transport.opened_reads == 1
