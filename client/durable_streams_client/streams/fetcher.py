@@ -15,7 +15,7 @@ from durable_streams_client.transport.session import Session
 from durable_streams_client.types import Offset, Page, ReadBounds
 
 ABANDON_AFTER_S = 1.0
-"""How long a request continues after its caller is cancelled."""
+"""The time for which a request continues after its caller is cancelled."""
 
 
 class PageFetcher:
