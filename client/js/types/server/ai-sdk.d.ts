@@ -87,7 +87,7 @@ export type AiSdkOptions = {
     generate: (context: GenerateContext) => UIMessageChunks | Promise<UIMessageChunks>;
     /**
      * Checks each valid
-     * request before anything is stored or stopped. To refuse the request, return the response for the page.
+     * request before anything is stored or stopped. To refuse the request, return the HTTP response for the page.
      */
     beforeSend?: (context: BeforeSendContext) => Response | void | Promise<Response | void>;
     /**

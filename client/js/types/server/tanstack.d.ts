@@ -101,7 +101,7 @@ export type TanStackOptions = {
     generate: (context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>;
     /**
      * Checks a page's request
-     * before anything is created, stopped or stored. A returned response refuses the request, and goes to the page.
+     * before anything is created, stopped or stored. A returned `Response` refuses the request, and goes to the page.
      */
     beforeSend?: (context: SendContext) => Response | void | Promise<Response | void>;
     /**
@@ -186,7 +186,7 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  * @property {(context: GenerateContext) => AsyncIterable<StreamChunk> | Promise<AsyncIterable<StreamChunk>>} generate
  *   Calls the model, and returns a stream such as `chat({ ...params, adapter })`.
  * @property {(context: SendContext) => Response | void | Promise<Response | void>} [beforeSend] Checks a page's request
- *   before anything is created, stopped or stored. A returned response refuses the request, and goes to the page.
+ *   before anything is created, stopped or stored. A returned `Response` refuses the request, and goes to the page.
  * @property {(context: FinishContext) => unknown} [onFinish] Is called once, after an answer has ended in the store. It
  *   is not called if the process crashes or the chat is deleted. `onError` receives its exception.
  */

@@ -43,7 +43,12 @@ export declare function isValidChunk(chunk: unknown): Promise<boolean>;
  * @returns {Chunk[]}
  */
 export declare function endChunks(terminal: Chunk): Chunk[];
-/** The chunks of one response, and the assistant message that the AI SDK builds from them. */
+/**
+ * The chunks of one response, and the assistant message that the AI SDK builds from them.
+ *
+ * Unlike the AI SDK, it continues after a chunk that refers to a missing part: a text or reasoning delta starts that
+ * part, and any other chunk is skipped.
+ */
 export declare class MessageBuilder {
     #private;
     initial: Message;
@@ -62,7 +67,7 @@ export declare class MessageBuilder {
      * @returns {Promise<Chunk[]>}
      */
     feed(chunks: Chunk[], isLast: boolean): Promise<Chunk[]>;
-    /** Return the message. Like a page, it ignores everything after a chunk that refers to a missing part. */
+    /** Return the message. */
     build(): Promise<Message>;
 }
 /**

@@ -14,7 +14,7 @@ export type ChatOptions = {
      */
     authenticate: (request: Request) => Login | Promise<Login>;
     /**
-     * Receives the work that continues after a response, such
+     * Receives the work that outlasts an HTTP response, such
      * as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
      */
     waitUntil?: (promise: Promise<unknown>) => void;
@@ -114,7 +114,7 @@ export type RouteTable = {
  * @typedef {object} ChatOptions
  * @property {Cluster} cluster
  * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request.
- * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that continues after a response, such
+ * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that outlasts an HTTP response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
  * @property {string} [shareSecret] Enables sharing, and encrypts the share IDs. It is a random string of at least 32
@@ -176,7 +176,7 @@ export declare class ChatBackend {
      */
     createHandler(frontendRoutes: Routes): ((request: Request) => Promise<Response>) & ChatMethods;
     /**
-     * Keep the process alive for work that continues after a response, and report its error.
+     * Keep the process alive for work that continues after an HTTP response, and report its error.
      * @param {Promise<unknown>} work
      * @param {AbortController} [shutdown] Aborted if a shutdown cannot wait for the work any longer.
      */

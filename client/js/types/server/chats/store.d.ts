@@ -115,7 +115,7 @@ export declare class ChatStore {
         final?: unknown[];
     }): Promise<void>;
     /**
-     * Read one page of a JSON stream.
+     * Read one stream page of JSON messages.
      * @param {Chat} chat
      * @param {string} path The chat's own stream, or one under it.
      * @param {Record<string, string>} query
@@ -124,7 +124,7 @@ export declare class ChatStore {
      */
     read(chat: Chat, path: string, query: Record<string, string>, signal?: AbortSignal): Promise<Page>;
     /**
-     * Yield the pages of a JSON stream up to its tail.
+     * Yield stream pages of JSON messages up to the tail.
      * @param {Chat} chat
      * @param {string} path
      * @param {string} [offset]
@@ -132,7 +132,7 @@ export declare class ChatStore {
      */
     readPages(chat: Chat, path: string, offset?: string, signal?: AbortSignal): AsyncGenerator<Page, void, unknown>;
     /**
-     * Yield the pages of a JSON stream until it is closed, with one live read that resumes after outages.
+     * Yield stream pages until the stream is closed, with one live read that resumes after outages.
      * @param {Chat} chat
      * @param {string} path
      * @param {string} offset
