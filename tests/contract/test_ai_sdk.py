@@ -122,6 +122,20 @@ def test_error_chunk_has_text_that_application_chose(page: Page) -> None:
     assert parse_events(page.request("GET", "/c/stream"))[-1] == events[-1]
 
 
+@pytest.mark.parametrize("terminal", [{"type": "error", "errorText": "Overloaded"}, {"type": "abort"}], ids=str)
+def test_new_step_after_terminal_chunk_ends_response_with_that_chunk(page: Page, terminal: Json) -> None:
+    expected = parse_events(page.send("c", [page.question("Hi")], script=[terminal]))
+    script = [terminal, {"type": "finish-step"}, {"type": "start-step"}, {"throw": "not cancelled"}]
+    assert parse_events(page.send("d", [page.question("Hi")], script=script))[1:] == expected[1:]
+    assert "not cancelled" not in page.errors()
+
+
+def test_source_without_new_work_runs_to_its_end_after_error(page: Page) -> None:
+    script = [FAILURE, {"type": "finish-step"}, {"type": "finish"}, {"throw": "reached the end"}]
+    assert page.complete("c", [page.question("Hi")], script=script)["status"] == "failed"
+    assert "reached the end" in page.errors()
+
+
 @pytest.mark.parametrize(
     ("decision", "prompted"),
     [

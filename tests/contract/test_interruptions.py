@@ -16,6 +16,10 @@ ABORTS = {
     "ai-sdk": {"type": "abort"},
     "tanstack": {"type": "RUN_FINISHED", "threadId": "t", "runId": "r", "outcome": {"type": "cancelled"}},
 }
+ERRORS = {
+    "ai-sdk": {"type": "error", "errorText": "Overloaded"},
+    "tanstack": {"type": "RUN_ERROR", "message": "Overloaded"},
+}
 SHUTDOWN_ERROR = "a shutdown interrupted the response"
 
 
@@ -61,6 +65,12 @@ def test_cancellation_without_stop_fails_answer(page: Page) -> None:
     script = [*page.text_chunks("Hel"), {"cancel": True}]
     assert page.complete("c", [page.question("Hi")], script=script)["status"] == "failed"
     assert len(page.errors()) == 1
+
+
+def test_cancels_source_that_calls_tool_after_error(page: Page) -> None:
+    script = [*page.text_chunks("Hel"), ERRORS[page.frontend], page.tool_chunks("Found")[0], HANG]
+    page.start("c", [page.question("Hi")], script=script)
+    assert [call["status"] for call in page.wait_for("onFinish")] == ["failed"]
 
 
 def test_question_after_failure_keeps_finished_steps(page: Page) -> None:

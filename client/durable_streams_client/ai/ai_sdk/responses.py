@@ -22,7 +22,7 @@ from durable_streams_client.ai.ai_sdk.messages import (
     validate_chunk,
 )
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
-from durable_streams_client.ai.chats.answer_writer import ResponseWriter
+from durable_streams_client.ai.chats.answer_writer import ResponseEndedError, ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.download import send_in_parts
@@ -46,7 +46,7 @@ from durable_streams_client.types import WriterLease
 log = logging.getLogger(__name__)
 
 SSE_HEADERS = {
-    # Without no-transform, a compressing proxy such as a Next.js rewrite buffers the whole response.
+    # Without no-transform, a compressing proxy such as a Next.js rewrite buffers the whole HTTP response.
     "Cache-Control": "no-store, no-transform",
     "X-Accel-Buffering": "no",
     "X-Vercel-AI-UI-Message-Stream": "v1",
@@ -55,6 +55,8 @@ KEEP_ALIVE_INTERVAL_S = 5.0
 """The longest silence on a connection to a page. ``createChat`` assumes a dead network after 13 seconds."""
 MAX_CHUNK_DEPTH = MAX_DEPTH - 10
 """The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request."""
+NEW_WORK_TYPES = ("start-step", "tool-input-start", "tool-input-available")
+"""The chunks with which a source begins a step or a tool call."""
 RESERVED_METADATA = ("responseId", "responseStatus")
 DONE_EVENT = b"data: [DONE]\n\n"
 
@@ -91,8 +93,8 @@ async def read_to_end(chat: Chat, message: Message) -> UIMessageBuilder:
     """Read a response that extends ``message`` until it has ended."""
     builder = await asyncio.to_thread(UIMessageBuilder, message)
     async with chat.child(message["metadata"]["responseId"]).consume() as consumer:
-        async for page in consumer:
-            builder.feed(await asyncio.to_thread(page.json), is_last=False)
+        async for stream_page in consumer:
+            builder.feed(await asyncio.to_thread(stream_page.json), is_last=False)
     builder.feed([], is_last=True)
     return builder
 
@@ -112,8 +114,8 @@ async def follow_response(
                 reading = asyncio.ensure_future(anext(consumer, None))
                 while not (await asyncio.wait([reading], timeout=KEEP_ALIVE_INTERVAL_S))[0]:
                     yield b": keep-alive\n\n"
-                page = reading.result()
-                chunks = builder.feed(page.json() if page else [], is_last=page is None)
+                stream_page = reading.result()
+                chunks = builder.feed(stream_page.json() if stream_page else [], is_last=stream_page is None)
                 if builder.terminal is not None:
                     # This precedes the last chunk, so that the page's next load reads no progress updates.
                     await asyncio.shield(compactor.compact(chat, builder))
@@ -132,7 +134,7 @@ class EventStreamResponse(StreamingResponse):
         self._events = events
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send the response (ASGI 3)."""
+        """Send the HTTP response (ASGI 3)."""
         async with aclosing(self._events):
             with self._meter.count_as_open(), self._meter.hold_memory():
                 await super().__call__(scope, receive, partial(send_in_parts, send))
@@ -156,8 +158,13 @@ class UIMessageSink:
     async def append(self, chunk: Chunk) -> None:
         """Write a chunk of the source."""
         kind = chunk.get("type")
-        # pydantic-ai emits `done` for the SSE marker `[DONE]`. It also continues after an error, where pages stop.
-        if kind == "done" or self._terminal["type"] != "finish":
+        if kind == "done":  # pydantic-ai emits this for the SSE marker `[DONE]`.
+            return
+        if self._terminal["type"] != "finish":
+            # Pages stop at an error or an abort, so nothing more is stored. The source may still end and run its
+            # callbacks, but further tools would run without a record, and later run again.
+            if kind in NEW_WORK_TYPES:
+                raise ResponseEndedError
             return
         if not self._is_copy:
             validate_chunk(chunk)

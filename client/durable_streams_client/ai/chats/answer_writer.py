@@ -62,6 +62,10 @@ async def resolve(result: T | Awaitable[T]) -> T:
     return result
 
 
+class ResponseEndedError(Exception):
+    """A sink's refusal of further chunks. The writer closes the source, and then calls the sink's ``finish``."""
+
+
 class ResponseSink(Protocol):
     """The destination of one response, in the protocol of one frontend.
 
@@ -241,7 +245,10 @@ class ResponseWriter:
             async for chunk in chunks:
                 if self.is_shutting_down and sink.is_abort(chunk):
                     raise ModelError(SHUTDOWN_MESSAGE)
-                await sink.append(chunk)
+                try:
+                    await sink.append(chunk)
+                except ResponseEndedError:
+                    return
                 copied_chunks += 1
                 if copied_chunks % CHUNKS_PER_TURN == 0:
                     await asyncio.sleep(0)

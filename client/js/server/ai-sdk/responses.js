@@ -27,7 +27,7 @@ import { toVisitorChunks } from "./visitors.js";
 
 const SSE_HEADERS = {
   "Content-Type": "text/event-stream",
-  // Without no-transform, a compressing server such as Next.js buffers the whole response.
+  // Without no-transform, a compressing server such as Next.js buffers the whole HTTP response.
   "Cache-Control": "no-store, no-transform",
   "X-Accel-Buffering": "no",
   "X-Vercel-AI-UI-Message-Stream": "v1",
@@ -42,6 +42,8 @@ const READ_TIMEOUT_MS = 120_000;
 const CLOSE_HEADERS = { "Stream-Closed": "true" };
 /** The type of the item that carries a response's terminal chunk to the writer, which stores it with the close. */
 const END = "end";
+/** The chunks with which a source begins a step or a tool call. */
+const NEW_WORK_TYPES = ["start-step", "tool-input-start", "tool-input-available"];
 
 /**
  * Store the chunks of a model call in a response's stream, and close that stream.
@@ -66,7 +68,10 @@ export async function writeResponse(backend, path, { lease, meter, responseMeter
   const source = writer.toSource(async (signal) => {
     // Once the writer has aborted the signal, an abort chunk only confirms that.
     const isAbortFailure = () => isShuttingDown() && !signal.aborted;
-    return toStoredChunks(await generate(signal), responseMeter, isAbortFailure);
+    const modelCall = new AbortController();
+    signal.addEventListener("abort", () => modelCall.abort(signal.reason));
+    const chunks = await generate(modelCall.signal);
+    return toStoredChunks(chunks, responseMeter, isAbortFailure, modelCall);
   });
   try {
     await source.next();
@@ -81,8 +86,9 @@ export async function writeResponse(backend, path, { lease, meter, responseMeter
  * @param {any} source
  * @param {ResponseMeter} meter
  * @param {() => boolean} isAbortFailure Whether an abort chunk that arrives now is the result of a shutdown.
+ * @param {AbortController} modelCall Cancels the source.
  */
-async function* toStoredChunks(source, meter, isAbortFailure) {
+async function* toStoredChunks(source, meter, isAbortFailure, modelCall) {
   if (typeof source?.[Symbol.asyncIterator] !== "function") {
     throw new TypeError(
       "generate must return a stream of UI message chunks, such as streamText(...).toUIMessageStream()",
@@ -92,8 +98,13 @@ async function* toStoredChunks(source, meter, isAbortFailure) {
   let terminal = { type: "finish" };
   let isInterrupted = false;
   for await (const chunk of source) {
-    // The SDK can continue after an error, where pages stop. The source still runs to its end, for its callbacks.
-    if (terminal.type !== "finish") continue;
+    if (terminal.type !== "finish") {
+      // Pages stop at an error or an abort, so nothing more is stored. The source may still end and run its callbacks.
+      if (!NEW_WORK_TYPES.includes(chunk?.type)) continue;
+      // The SDK's loop continues after some errors. Its tools would run without a record, and later run again.
+      modelCall.abort();
+      break;
+    }
     meter.add(chunk, await measure(chunk));
     if (chunk.type === "abort") isInterrupted = isAbortFailure();
     const { messageMetadata, ...rest } = chunk;
@@ -168,14 +179,14 @@ export async function readToEnd(store, chat, message, signal) {
   const builder = new MessageBuilder(message);
   let offset = "-1";
   while (!builder.terminal) {
-    const page = await store.read(
+    const streamPage = await store.read(
       chat,
       path,
       { offset, live: "long-poll" },
       signal ?? AbortSignal.timeout(READ_TIMEOUT_MS),
     );
-    await builder.feed(page.items, page.isClosed);
-    offset = page.nextOffset;
+    await builder.feed(streamPage.items, streamPage.isClosed);
+    offset = streamPage.nextOffset;
   }
   return builder;
 }
@@ -200,16 +211,16 @@ export function followResponse({ store, onError }, chat, message, replay) {
   const path = childPath(chat, message.metadata.responseId);
   const builder = new MessageBuilder(message);
   const reading = new AbortController();
-  const pages = store.follow(chat, path, "-1", reading.signal);
+  const streamPages = store.follow(chat, path, "-1", reading.signal);
   /** @type {ReturnType<typeof setInterval> | undefined} */
   let timer;
 
   async function readChunks() {
     try {
-      const { value: page } = await pages.next();
-      const chunks = await builder.feed(page ? page.items : [], !page);
+      const { value: streamPage } = await streamPages.next();
+      const chunks = await builder.feed(streamPage ? streamPage.items : [], !streamPage);
       if (!builder.terminal) return chunks;
-      await pages.return();
+      await streamPages.return();
       // This precedes the last chunk, so that the page's next load reads no progress updates.
       await compactResponse(store, chat, builder).catch(onError);
       return chunks;
