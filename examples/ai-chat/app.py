@@ -32,6 +32,7 @@ PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5.4-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
+RETRY_DELAY_S = int(os.environ.get("CHAT_RETRY_DELAY", "20"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "answer-jobs/", "wakes/"]
 
 
@@ -58,13 +59,19 @@ async def call_model(context: GenerateContext) -> AsyncGenerator[Any, None]:
         yield chunk
 
 
+async def create_job_stream(job: dict[str, str], lease_s: int) -> Stream:
+    """Create a stream to which the cluster appends the job when the lease expires."""
+    stream: Stream = app.state.client.stream(f"answer-jobs/{secrets.token_hex(16)}", content_type="application/json")
+    await stream.create(ttl_s=24 * 3600, lease=WriterLease(duration_s=lease_s, final_message=job))
+    return stream
+
+
 async def generate(context: GenerateContext) -> AsyncIterator[Any]:
     """Answer a page, and leave a job that continues the answer if it fails. See docs/guides/long-running-agents.md."""
     if await purge_if_deleted(context.user):
         return
     job = {"chatId": context.chat_id, "questionId": context.question_id, "user": context.user}
-    stream = app.state.client.stream(f"answer-jobs/{secrets.token_hex(16)}", content_type="application/json")
-    await stream.create(ttl_s=24 * 3600, lease=WriterLease(duration_s=5, final_message=job))
+    stream = await create_job_stream(job, lease_s=8)
     heartbeats = stream.producer()
     try:
         async with aclosing(call_model(context)) as chunks:
@@ -76,18 +83,28 @@ async def generate(context: GenerateContext) -> AsyncIterator[Any]:
             await stream.append(job, close=True, timeout_s=1)
 
 
-async def run_job(work: WorkItem) -> None:
+async def complete_answer(work: WorkItem) -> None:
     """Start or continue an answer. After a failure or a crash, the subscription delivers the job again."""
     (job,) = work.json()
     user = job["user"]
     if not await purge_if_deleted(user):
         await app.state.chats.complete_answer(job["chatId"], job["questionId"], call_model, tenant=user, user=user)
-    if work.subscription == "answers":  # The other jobs share their user's queue of tasks.
-        await app.state.client.stream(work.path).delete()
+
+
+async def run_job(work: WorkItem) -> None:
+    if work.subscription != "answers":  # A user's tasks run in order, so each waits for its answer.
+        await complete_answer(work)
+        return
+    try:
+        await asyncio.wait_for(complete_answer(work), 5)  # All users share this subscription.
+    except TimeoutError:  # The answer keeps running, and a later job checks it again.
+        await create_job_stream(work.json()[0], lease_s=RETRY_DELAY_S)
+    await app.state.client.stream(work.path).delete()
 
 
 async def run_worker(wake_stream: str) -> None:
-    async with app.state.client.worker(wake_stream, retry=RetryPolicy(max_attempts=10, timeout_s=3600)) as worker:
+    retry = RetryPolicy(max_attempts=10, delay_s=RETRY_DELAY_S, timeout_s=3600)
+    async with app.state.client.worker(wake_stream, retry=retry) as worker:
         await worker.run(run_job, concurrency=100)
 
 

@@ -106,6 +106,7 @@ def example(example_dir: Path, nextjs: tuple[str, int], token_ttl_s: int) -> Ite
     url, backend_port = nextjs
     base_port = free_base_port(3, ports_per_node=6, shards=2)  # The gateway takes the sixth port.
     env = {"PORT": str(backend_port), "CHAT_PAUSE": "0.05", "CHAT_TOKEN_TTL": str(token_ttl_s)}
+    env["CHAT_RETRY_DELAY"] = "1"
     env |= {"OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}  # Never call the model of the developer who runs the test.
     with examples.launch_example(example_dir, env, "--nodes=3", "--shards=2", f"--base-port={base_port}") as run:
         yield Example(run[0], url)

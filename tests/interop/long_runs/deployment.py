@@ -1,8 +1,9 @@
-"""A node with authentication, several processes that run the guide's unchanged code, and a page."""
+"""A node with authentication, several processes that run the guide's code, and a page."""
 
 import contextlib
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -33,9 +34,9 @@ PROJECT = HERE.parent / "failover" / "node_tutorial"
 USER = "Michał"
 """A header cannot carry this name as text, so the lease's final message must be encoded."""
 QUESTION = "Send ten invoices."
-ASK_CALL = f"ask('c1', {QUESTION!r}, {USER!r}, {USER!r})"
-PYTHON_ASK_ROUTE = f"@app.post('/ask')\nasync def ask_route():\n    await {ASK_CALL}\n"
-JAVASCRIPT_ASK_ROUTE = f"app.post('/ask', (c) => {ASK_CALL}.then(() => c.json(null)))\n"
+ASK_ARGUMENTS = f"{QUESTION!r}, {USER!r}, {USER!r}"
+PYTHON_ASK_ROUTE = f"@app.post('/ask/{{chat}}')\nasync def ask_route(chat):\n    await ask(chat, {ASK_ARGUMENTS})\n"
+JAVASCRIPT_ASK_ROUTE = f"app.post('/ask/:id', (c) => ask(c.req.param('id'), {ASK_ARGUMENTS}).then(() => c.json(0)))\n"
 
 
 class Deployment:
@@ -124,15 +125,21 @@ def _mint_token(folder: Path) -> str:
     return subprocess.check_output(command, cwd=folder, env=clean_environment(), text=True).strip()
 
 
+def _read_backend(language: str) -> str:
+    """Return the guide's code. The only change is a shorter retry delay."""
+    blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", language)
+    code, count = re.subn(r"RETRY_DELAY_S = \d+", "RETRY_DELAY_S = 1", "".join(block.code for block in blocks))
+    assert count == 1
+    return code
+
+
 @contextlib.contextmanager
 def running_deployment(language: str, provider: Provider) -> Iterator[Deployment]:
     """Start two backends and a page."""
-    python = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "python")
-    javascript = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "javascript")
     sources = [HERE / name for name in ("shop.py", "shop.js", "page.mjs")]
     with npm.workspace(*sources, project=PROJECT) as folder, contextlib.ExitStack() as stack:
-        (folder / "app.py").write_text("".join(block.code for block in python) + PYTHON_ASK_ROUTE)
-        (folder / "server.js").write_text("".join(block.code for block in javascript) + JAVASCRIPT_ASK_ROUTE)
+        (folder / "app.py").write_text(_read_backend("python") + PYTHON_ASK_ROUTE)
+        (folder / "server.js").write_text(_read_backend("javascript") + JAVASCRIPT_ASK_ROUTE)
         auth_file = folder / "secure" / "auth.toml"
         auth_file.parent.mkdir()
         auth_file.touch(0o600)

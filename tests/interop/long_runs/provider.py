@@ -19,8 +19,14 @@ STEP_COUNT = 10
 FAULTY_STEP = 5
 OTHER_QUESTION = "Never mind."
 LAST_TEXT = "Done."
-Fault = Literal["text", "tool", "error"]
-"""A call that hangs in the model's text, one that hangs in the tool, or an error of the model after its text."""
+Fault = Literal["text", "tool", "error", "eof", "junk"]
+"""A fault in one step.
+
+- ``text`` and ``tool``: The call hangs in the model's text, or in the tool.
+- ``error``: The model reports an error after its text.
+- ``eof``: The model's stream ends without a finish reason.
+- ``junk``: The model sends an unknown event, and continues. The AI SDK reports an error, but does not end its loop.
+"""
 
 
 class Provider(ThreadingHTTPServer):
@@ -36,6 +42,7 @@ class Provider(ThreadingHTTPServer):
     def __init__(self, faults: list[Fault]) -> None:
         super().__init__((LOOPBACK, 0), _Handler)
         self.faults = list(faults)
+        self.step_count = STEP_COUNT
         self.hanging: queue.SimpleQueue[int] = queue.SimpleQueue()
         self.disconnected = threading.Event()
         self.invoices: list[int] = []
@@ -72,11 +79,16 @@ class _Handler(BaseHTTPRequestHandler):
     def _run_model(self, prompt: list[dict[str, Any]], tool_name: str) -> None:
         self._send_head("text/event-stream")
         step = 1 + sum(message["role"] == "tool" and message["content"].startswith("sent ") for message in prompt)
-        if step > STEP_COUNT or OTHER_QUESTION in str(prompt[-1]):
+        if step > self.server.step_count or OTHER_QUESTION in str(prompt[-1]):
             self._send_delta({"content": LAST_TEXT})
             self._send_delta({}, "stop")
             return
         self._send_delta({"content": f"Step {step}."})
+        if self.server.take_fault("eof", step):
+            return
+        if self.server.take_fault("junk", step):
+            self._send_event({"type": "ping"})
+            tool_name = "unknown"  # A real tool in this step would race with the cancellation.
         if self.server.take_fault("text", step):
             self._hang()
         elif self.server.take_fault("error", step):

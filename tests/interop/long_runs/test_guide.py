@@ -18,6 +18,8 @@ pytestmark = pytest.mark.integration
 ALL_STEPS = list(range(1, STEP_COUNT + 1))
 EARLIER_STEPS = list(range(1, FAULTY_STEP))
 ONE_REPETITION = sorted([*ALL_STEPS, FAULTY_STEP])
+LONG_STEP_COUNT = 25
+"""More steps than the AI SDK's agent runs by default."""
 MAX_RESPONSES = 4
 """The page's response and three attempts."""
 
@@ -80,13 +82,16 @@ def kill_every_run(deployment: Deployment) -> None:
 
 
 def ask_from_backend(deployment: Deployment) -> None:
-    deployment.request("POST", "/ask")
+    deployment.request("POST", "/ask/c1")
 
 
-def expect_failed_wait(deployment: Deployment) -> None:
-    """Check that the remaining worker has waited for the other process's response, and that its call has raised."""
-    (backend,) = deployment.backends.values()
-    wait_until(lambda: "the response failed" in backend.stderr, "the waiting call did not raise")
+def finish_other_chat(deployment: Deployment) -> None:
+    deployment.request("POST", "/ask/c2")
+    wait_until(lambda: LAST_TEXT in deployment.request("GET", "/api/chat/c2").text, "the other chat's job is blocked")
+
+
+def lengthen_run(deployment: Deployment) -> None:
+    deployment.provider.step_count = LONG_STEP_COUNT
 
 
 def delete(deployment: Deployment) -> None:
@@ -122,7 +127,16 @@ ROWS = {
     "sigstop-in-tool": Row(["tool"], [ask, pause], ["finished"], ONE_REPETITION),
     "no-page": Row(["text"], [ask, kill_without_page], ["finished"], ALL_STEPS),
     "model-error": Row(["error"], [ask], ["finished"], ALL_STEPS),
-    "worker-shutdown": Row(["text"], [ask_from_backend, terminate, expect_failed_wait], ["finished"], ALL_STEPS),
+    "truncated-stream": Row(["eof"], [ask], ["finished"], ALL_STEPS),
+    "non-fatal-error": Row(["junk"], [ask], ["finished"], ALL_STEPS),
+    "many-steps": Row([], [lengthen_run, ask], ["finished"], list(range(1, LONG_STEP_COUNT + 1))),
+    "other-chat-after-worker-crash": Row(
+        ["text", "text"],
+        [ask_from_backend, kill, wait_for_hang, finish_other_chat, stop],
+        ["stopped"],
+        EARLIER_STEPS + ALL_STEPS,
+    ),
+    "worker-shutdown": Row(["text"], [ask_from_backend, terminate], ["finished"], ALL_STEPS),
     "deletion-after-crash": Row(["text"], [ask, kill, delete], [], EARLIER_STEPS),
     "deletion-in-attempt": Row(["error", "text"], [ask, wait_for_hang, delete], [], EARLIER_STEPS),
     "question-after-crash": Row(["text"], [ask, kill, ask_again], ["stopped", "finished"], EARLIER_STEPS),
@@ -159,7 +173,7 @@ def test_run_ends_without_repeating_stored_steps(row: Row, language: str) -> Non
         assert [answer["metadata"]["responseStatus"] for answer in messages[1::2]] == row.statuses
         if row.statuses == ["finished"]:
             results = [content for content in list_contents(messages[1]) if not content.startswith("Step")]
-            assert results == [*(f"sent {step}" for step in ALL_STEPS), LAST_TEXT]
+            assert results == [*(f"sent {step}" for step in range(1, provider.step_count + 1)), LAST_TEXT]
 
         def read_page() -> object:
             page = deployment.call_page("show")
