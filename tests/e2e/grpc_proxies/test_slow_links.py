@@ -36,16 +36,20 @@ async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, by
 async def slow_link(target: str, bytes_per_s: int) -> AsyncIterator[str]:
     """Yield the address of a TCP relay that limits the rate at which each connection receives from ``target``."""
     host, port = target.split(":")
+    has_ended = asyncio.Event()
 
     async def relay(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         reader, writer = await asyncio.open_connection(host, port, limit=CHUNK_BYTES)
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KIB)
-        await race(forward(client_reader, writer, math.inf), forward(reader, client_writer, bytes_per_s))
+        await race(
+            forward(client_reader, writer, math.inf), forward(reader, client_writer, bytes_per_s), has_ended.wait()
+        )
 
     async with asyncio.TaskGroup() as relays:
         server = await asyncio.start_server(lambda *streams: relays.create_task(relay(*streams)), LOOPBACK, 0)
         with contextlib.closing(server):
             yield f"{LOOPBACK}:{server.sockets[0].getsockname()[1]}"
+        has_ended.set()  # gRPC may keep its connection open after the client has closed.
 
 
 @contextlib.asynccontextmanager
