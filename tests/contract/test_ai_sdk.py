@@ -188,7 +188,7 @@ def test_only_its_user_continues_answer(page: Page, script: list[Json], fields: 
 
 @pytest.mark.parametrize("is_approved", [True, False])
 def test_member_takes_over_answer_by_deciding_approval(page: Page, is_approved: bool) -> None:
-    script = [{**CALL, "toolCallId": "0", "toolName": "locate"}, CALL, APPROVAL_REQUEST]
+    script: list[Json] = [{**CALL, "toolCallId": "0", "toolName": "locate"}, CALL, APPROVAL_REQUEST]
     messages = answer_call(page, script, state="approval-responded", approval={"approved": is_approved})
     messages[-1]["parts"][0].update(state="output-available", output="Oslo")
     finish = page.as_member("bob").complete("c", messages)
