@@ -96,8 +96,8 @@ def test_every_exception_is_exported() -> None:
         and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
     }
     assert "OutcomeUnknownError" in defined
-    # Callers never see these. The chat backends convert theirs to responses, and Postgres Sync handles its own.
-    chat_errors = {"RequestError", "ForeignAnswerError", "UserLimitError"}
+    # Callers never see these, because the chat backends and Postgres Sync handle them.
+    chat_errors = {"RequestError", "ForeignAnswerError", "ResponseEndedError", "UserLimitError"}
     postgres_errors = {"IncompleteChangeError", "SessionInterruptedError"}
     assert defined - set(sdk.__all__) == chat_errors | postgres_errors
 

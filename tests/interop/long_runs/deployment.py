@@ -127,7 +127,11 @@ def _mint_token(folder: Path) -> str:
 
 def _read_backend(language: str) -> str:
     """Return the guide's code. The only change is a shorter retry delay."""
-    blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", language)
+    # The lint of code blocks recognizes only literal names.
+    if language == "python":
+        blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "python")
+    else:
+        blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "javascript")
     code, count = re.subn(r"RETRY_DELAY_S = \d+", "RETRY_DELAY_S = 1", "".join(block.code for block in blocks))
     assert count == 1
     return code
