@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.ai.chats.chunks import encode_chunks, repair_surrogates
 from durable_streams_client.ai.chats.store import ChatStore, ChatSummary
 from durable_streams_client.ai.chats.watcher import ChatWatcher, Revision
@@ -55,7 +56,7 @@ class SharedListings:
         """Return the result of the next listing that begins."""
         if tenant not in self._queued:
             task = asyncio.create_task(self._run(tenant), name="chat listing")
-            task.add_done_callback(_retrieve_error)
+            task.add_done_callback(discard_exception)
             self._queued[tenant] = task
         return await _join(self._queued[tenant])
 
@@ -116,12 +117,6 @@ async def _join(task: asyncio.Task[ChatList]) -> ChatList:
     if task.cancelled():
         raise UnavailableError("cannot list the chats: the backend is shutting down")
     return task.result()
-
-
-def _retrieve_error(task: asyncio.Task[ChatList]) -> None:
-    """Keep asyncio from logging the error of a listing whose requests have all ended."""
-    if not task.cancelled():
-        task.exception()
 
 
 def _encode(summaries: list[ChatSummary]) -> ChatList:
