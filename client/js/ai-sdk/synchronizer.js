@@ -48,6 +48,7 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @property {string | undefined} lastId The ID of its last message.
  * @property {Delivery} delivery
  * @property {number} failureCount
+ * @property {boolean} wasQueued Whether the AI SDK's queue has sent it, without an action of the user.
  * @property {Error} [conflict] The backend's refusal with status 409 or 423, until the page has loaded the change.
  * @property {"active" | "ended"} [wait] The state of a question's wait for another member's answer, if it has had one.
  */
@@ -104,6 +105,8 @@ export class Synchronizer {
   #interruptedId = "";
   /** Whether the user has clicked Stop since the last request. */
   #isStopped = false;
+  /** Whether the chat is deleted, and no request has learned of that. A queued question must not create it again. */
+  #isDeleted = false;
 
   /**
    * @param {AbstractChat<UIMessage>} chat
@@ -242,9 +245,11 @@ export class Synchronizer {
     delivery.abortOn(options.abortSignal);
     this.#delivery?.cancel();
     this.#delivery = delivery;
-    this.#request = { options, lastId: last?.id, delivery, failureCount: 0 };
     const wasQueued = this.#queuedIds.some((id) => id === last?.id);
-    if (wasQueued && !this.isOwnResponse) this.#request.wait = "active";
+    this.#request = { options, lastId: last?.id, delivery, failureCount: 0, wasQueued };
+    if (wasQueued && this.#isDeleted) this.#failRequest(this.#request, new Error(DELETED_TEXT));
+    else if (wasQueued && !this.isOwnResponse) this.#request.wait = "active";
+    this.#isDeleted = false;
     this.#stop.recordRequest(delivery.answerId);
     this.#backgroundState = "loading";
     this.#wake();
@@ -375,13 +380,14 @@ export class Synchronizer {
     const wasOwn = conversation.isLoaded && conversation.isOwnResponse;
     const wasDeleted = !wasCurrent && history.responseId === "";
     const request = this.#request;
+    if (!wasCurrent) this.#isDeleted = wasDeleted && !request;
     const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
     // Another member has taken over deliberately, and the user's Stop was not meant for that response.
     if (!request && wasOwn && conversation.foreignAnswer) this.#stop.clear();
     if (!request) this.#finishLoad(history);
-    else if (request.wait && wasDeleted) this.#failRequest(request, new Error(DELETED_TEXT));
+    else if (wasDeleted && (request.wait || request.wasQueued)) this.#failRequest(request, new Error(DELETED_TEXT));
     else if (request.conflict && wasCurrent) this.#failWithResponse(request, request.conflict);
     else this.#revalidate(request, validity);
     if (!request && this.#backgroundState !== "resuming") this.#reviewUnsent().catch(this.#callbacks.showError);

@@ -5,6 +5,7 @@ import { NETWORK_ERROR } from "./network.mjs";
 import { assertFreshLoadShows, Page, TOOL_OUTPUT } from "./page.mjs";
 import {
   assertStored,
+  callBackend,
   completeAnswer,
   config,
   importTexts,
@@ -773,6 +774,25 @@ scenario("a question waits for another member's answer", VERSIONS, async (tabs) 
   for (const page of [ann, bob]) await page.waitForTexts(["text hangs 0", "Answer to ", ...turns(1)]);
   assert.deepEqual(bob.errors, []);
 });
+
+for (const user of ["ann", "bob"]) {
+  for (const text of ["text hangs 0", "approved_tool ends 0"]) {
+    scenario(`the queue of ${user} does not create a chat that was deleted during "${text}"`, LATEST, async (tabs) => {
+      const page = tabs.synced({ user, experimental_queue: true });
+      tabs.plain({ user: "ann" }).send(text);
+      const isStreaming = () => page.chat.status === "streaming" && page.texts.at(-1) === "Answer to ";
+      await eventually(() => assert.ok(isStreaming() || (page.pendingApproval && page.isWatching)));
+      for (const number of [1, 2]) page.send(question(number));
+      await eventually(() => assert.equal(page.queue.length, 2));
+      await callBackend(`/api/chat/${tabs.id}`, { method: "DELETE" });
+      await eventually(() => assert.ok(page.queue.length < 2 && page.isWatching));
+      await assertStored(tabs.id, []);
+      assert.deepEqual([page.texts, page.chat.error.message], [[question(1)], "The chat was deleted."]);
+      page.send(question(3));
+      await page.waitForTexts([question(1), ...turns(2, 3)]);
+    });
+  }
+}
 
 // Recovery
 
