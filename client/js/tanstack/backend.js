@@ -35,6 +35,7 @@ const RETRY_MS = 1000;
 /** The backend holds a long poll for up to 15 seconds. */
 const RESPONSE_TIMEOUT_MS = 30_000;
 const VISIBILITY_CHECK_MS = 250;
+const GONE_STATUSES = [404, 409, 410];
 
 /** The client of one chat's routes. */
 export class Backend {
@@ -193,6 +194,14 @@ export class SharedBackend extends Backend {
 /** @param {unknown} error */
 export function isTemporary(error) {
   return !(error instanceof ReadError) || error.status >= 500 || error.status === 429;
+}
+
+/**
+ * Return whether a read has failed because its chat was deleted, has expired or is no longer shared.
+ * @param {unknown} error
+ */
+export function isChatGone(error) {
+  return error instanceof ReadError && error.code !== "stream_closed" && GONE_STATUSES.includes(error.status);
 }
 
 /**

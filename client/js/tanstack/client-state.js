@@ -106,6 +106,17 @@ export class ClientState {
     yield* this.replaceMessages(messages);
   }
 
+  /**
+   * Show messages while the page's request waits. This also ends the status "error", which an earlier failure can set
+   * during `onResponse`. If a request ends with that status, TanStack AI discards its queue.
+   * @param {Message[]} messages
+   */
+  *showDuringRequest(messages) {
+    yield* this.abandon();
+    yield* emptyAnswer(INTERMEDIATE);
+    yield* this.replaceMessages(messages);
+  }
+
   /** End the active runs, but not the page's request. */
   abandon() {
     return [...this.#runIds].map((runId) => ({ ...INTERMEDIATE, runId }));

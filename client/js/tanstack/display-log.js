@@ -13,7 +13,7 @@ import { listShown, MESSAGE_START_TYPES } from "./events.js";
  * @property {number} shownAtMs
  * @property {string} responseId The latest response in it.
  * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
- * @property {boolean} [withholdsQueue] Whether a new question from this view was queued after one that stays unsent.
+ * @property {Error} [queueError] Why a question from this view stays unsent. It also applies to the next queued question.
  */
 
 export class DisplayLog {
@@ -64,7 +64,8 @@ export class DisplayLog {
   }
 
   /**
-   * Record a request. Return the view from which it was made, and the messages that the user has removed.
+   * Record a request. Return the view from which it was made, the messages that the user has removed, and whether one
+   * of those followed the request's last message.
    * @param {Message[]} messages
    * @param {string} runId TanStack AI's ID for the request, which has the time at which it collected the messages.
    */
@@ -80,10 +81,13 @@ export class DisplayLog {
     for (const [id, shownAtMs] of this.#shownAtMsById) {
       if (isEarlier(shownAtMs) && !sentIds.has(id)) removedIds.push(id);
     }
+    const shownIds = [...this.#shownAtMsById.keys()];
+    const lastRemovedIndex = shownIds.indexOf(removedIds.at(-1) ?? "");
+    const truncates = lastRemovedIndex > shownIds.indexOf(messages.at(-1)?.id ?? "");
     // A later snapshot has taken the new question off the page.
     if (isEarlier(this.#snapshotAtMs)) {
       for (const id of sentIds) this.#shownAtMsById.set(id, 0);
     }
-    return { view, removedIds };
+    return { view, removedIds, truncates };
   }
 }

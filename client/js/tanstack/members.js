@@ -1,6 +1,7 @@
 // What a page does about the answer of another member of its tenant. It neither continues nor interrupts that answer.
 import { throwIfAborted } from "../connection/abort.js";
 import { ReadError } from "../durable-streams.js";
+import { isChatGone } from "./backend.js";
 import { CANCELLED, customName, MESSAGES_REPLACED, RESPONSE_ENDED } from "./events.js";
 
 /** @import { Backend, History } from "./backend.js" */
@@ -8,11 +9,13 @@ import { CANCELLED, customName, MESSAGES_REPLACED, RESPONSE_ENDED } from "./even
 /** @import { Run } from "./session.js" */
 
 const BUSY_TEXT = "Another member's answer is in progress.";
+const UNFINISHED_TEXT = "Your message was not sent, because another member's answer had not finished. Send it again.";
+const DELETED_TEXT = "The chat was deleted.";
 
 /** A question has stopped waiting for another member's answer. */
 export class NotSentError extends Error {
-  constructor() {
-    super("Your message was not sent, because another member's answer had not finished. Send it again.");
+  constructor(message = UNFINISHED_TEXT) {
+    super(message);
   }
 }
 
@@ -75,16 +78,21 @@ function isClientTool({ metadata }) {
  * Wait until a question would interrupt no answer, and return the ID of the latest response.
  * @param {Backend} backend
  * @param {AbortSignal} signal
- * @throws {NotSentError} A response has ended without completing its answer.
+ * @throws {NotSentError} A response has ended without completing its answer, or the chat was deleted.
  */
 export async function waitForAnswer(backend, signal) {
-  for (;;) {
-    const history = await backend.retry(() => backend.loadHistory(signal), signal);
-    throwIfAborted(signal);
-    // A chat without a response was deleted during the wait.
-    if (history.answerState === "complete" && history.responseId) return history.responseId;
-    if (history.answerState !== "running") throw new NotSentError();
-    await waitForEnd(backend, history, signal);
+  try {
+    for (;;) {
+      const history = await backend.retry(() => backend.loadHistory(signal), signal);
+      throwIfAborted(signal);
+      // A chat without a response was deleted during the wait.
+      if (!history.responseId) throw new NotSentError(DELETED_TEXT);
+      if (history.answerState === "complete") return history.responseId;
+      if (history.answerState !== "running") throw new NotSentError();
+      await waitForEnd(backend, history, signal);
+    }
+  } catch (error) {
+    throw isChatGone(error) ? new NotSentError(DELETED_TEXT) : error;
   }
 }
 

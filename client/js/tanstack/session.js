@@ -2,7 +2,7 @@
 // the page continues from the request's outcome.
 import { throwIfAborted } from "../connection/abort.js";
 import { ReadError } from "../durable-streams.js";
-import { isTemporary } from "./backend.js";
+import { isChatGone, isTemporary } from "./backend.js";
 import { ClientState } from "./client-state.js";
 import { DisplayLog } from "./display-log.js";
 import {
@@ -48,8 +48,7 @@ import { UnsentQuestions } from "./unsent.js";
 
 /** How long a request waits for a history that it can do without. */
 const OPTIONAL_LOAD_TIMEOUT_MS = 5000;
-/** The statuses of a read after its chat was deleted, has expired or is no longer shared. */
-const GONE_STATUSES = [404, 409, 410];
+const UNSEEN_ANSWER_TEXT = "Your change was not saved, because another member's answer was in progress.";
 const STEP_ENDED_TEXT = "the chat is not waiting for these tool results or approvals";
 
 export class Session {
@@ -59,7 +58,7 @@ export class Session {
   #reading = new AbortController();
   /** Cancels the wait of the latest request for another member's answer. */
   #waiting = new AbortController();
-  /** @type {Promise<Message[]> | undefined} The messages of the latest request, once that wait has started. */
+  /** @type {Promise<Message[]> | undefined} The messages of the latest request, once it is held back. */
   #waitingMessages;
   /** @type {((messages: Message[]) => void) | undefined} */
   #onWait;
@@ -176,13 +175,16 @@ export class Session {
     }
     if (this.#foreignStep?.hasDecisions) return this.#replayStep();
     const isUnsent = isQuestion && (newQuestion !== undefined || this.#unsent.has(last.id));
-    if (isQuestion && !isUnsent && followsToolCall(messages) && !this.#changesStored(messages, proof.removedIds)) {
-      const skipped = await this.#skipIfAnswered(last.id);
+    const changesStored = this.#changesStored(messages, proof.removedIds);
+    const removesAnswer = changesStored && proof.truncates;
+    if (isQuestion && !isUnsent && !removesAnswer && followsToolCall(messages)) {
+      const skipped = await this.#skipIfAnswered(last.id, changesStored);
       if (skipped) return skipped;
     }
-    const isQueued = view.withholdsQueue && newQuestion && !this.#changesStored(messages, proof.removedIds);
-    view.withholdsQueue = false;
-    const error = isQueued ? new NotSentError() : loadError;
+    const queueError = newQuestion && !changesStored ? view.queueError : undefined;
+    view.queueError = undefined;
+    if (queueError && !waitSignal.aborted) this.#onWait?.(messages);
+    const error = queueError ?? loadError;
     /** @type {Outcome} */
     const outcome = error
       ? { state: "withheld", error }
@@ -213,14 +215,25 @@ export class Session {
   }
 
   /**
-   * Return the outcome of a request that repeats a stored question, unless that question still needs a response.
+   * Decide about a request that repeats a stored question and removes no answer, as a late client tool does.
+   * Return its outcome, or `undefined` to send it.
+   *
+   * | The question's answer | Without an edit or a removal | With one |
+   * |-----------------------|------------------------------|----------|
+   * | has not started       | sent                         | sent     |
+   * | is the user's own     | settled                      | sent     |
+   * | is another member's   | settled                      | failed   |
    * @param {string} questionId
+   * @param {boolean} changesStored
    * @returns {Promise<Outcome | undefined>}
    */
-  async #skipIfAnswered(questionId) {
+  async #skipIfAnswered(questionId, changesStored) {
     try {
-      const { isPending, messages } = await this.#backend.loadHistory();
-      return isPending || messages.at(-1)?.id !== questionId ? { state: "settled" } : undefined;
+      const { isPending, isOwnResponse, messages } = await this.#backend.loadHistory();
+      if (!isPending && messages.at(-1)?.id === questionId) return undefined;
+      if (!changesStored) return { state: "settled" };
+      if (isOwnResponse === false) return { state: "failed", error: new Error(UNSEEN_ANSWER_TEXT) };
+      return undefined;
     } catch (error) {
       return { state: "failed", error };
     }
@@ -342,13 +355,13 @@ export class Session {
    * @returns {AsyncGenerator<ChatEvent>}
    */
   async *#read(signal, loaded) {
-    if (this.#request && !this.#display.hasHistory) yield* this.#showHistoryDuringWait(signal);
+    if (this.#request) yield* this.#showHistoryDuringWait(signal);
     const outcome = await this.#request;
     throwIfAborted(signal);
     const notSent = outcome?.state === "withheld" && outcome.error instanceof NotSentError ? outcome.error : undefined;
     if (notSent) {
       // The request ends as a success, so that TanStack AI passes on its next queued question, which stays unsent too.
-      this.#display.latestView.withholdsQueue = true;
+      this.#display.latestView.queueError = notSent;
       yield* this.#client.reset();
     }
     const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
@@ -375,24 +388,28 @@ export class Session {
       }
     } catch (error) {
       // The page does not load the history here, because that would create the chat again.
-      if (error instanceof ReadError && error.code !== "stream_closed" && GONE_STATUSES.includes(error.status)) {
-        yield* this.#client.replaceMessages([]);
+      if (isChatGone(error)) {
+        const unsent = this.#unsent.appendTo({ messages: [], requestIds: [] });
+        yield* this.#client.replaceMessages(unsent);
       }
       throw error;
     }
   }
 
   /**
-   * Show the first history if the page's request waits for another member's answer, which can take minutes.
+   * Show the history and the page's question if another member's answer holds that question back, which can take
+   * minutes. The page lacks the history before its first load, and the question if a history arrived during `onResponse`.
    * @param {AbortSignal} signal
    */
   async *#showHistoryDuringWait(signal) {
     const waiting = await Promise.race([this.#request?.then(() => undefined), this.#waitingMessages]);
     throwIfAborted(signal);
     if (!waiting) return;
+    const question = waiting[waiting.length - 1];
+    if (this.#display.hasHistory && this.#display.has(question.id)) return;
     const { messages } = await this.#loadHistory(signal);
     const storedIds = new Set(messages.map(({ id }) => id));
-    yield* this.#client.replaceMessages([...messages, ...waiting.filter(({ id }) => !storedIds.has(id))]);
+    yield* this.#client.showDuringRequest([...messages, ...waiting.filter(({ id }) => !storedIds.has(id))]);
   }
 
   /**

@@ -54,7 +54,7 @@ export class UnsentQuestions {
 
   /**
    * Return the messages of a history, followed by the questions that are still not stored.
-   * @param {History} history
+   * @param {Pick<History, "messages" | "requestIds">} history
    */
   appendTo({ messages, requestIds }) {
     if (!this.isEmpty && requestIds.includes(this.#requestId)) this.clear();

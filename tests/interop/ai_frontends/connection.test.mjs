@@ -503,6 +503,62 @@ for (const isStopped of [false, true]) {
   });
 }
 
+for (const behavior of ["server_approval", "failure"]) {
+  test(`queued questions stay unsent after ${behavior} if a history arrives during each onResponse`, async (t) => {
+    const { ann, bob, release, statuses } = await openWaitingTeam(t, behavior);
+    bob.updateOptions({ onResponse: () => eventually(() => assert.ok(bob.getError())) });
+    const queued = ["second text", "third text", "fourth text"];
+    for (const text of queued) bob.sendMessage(text);
+    release();
+    const texts = [behavior, ...(behavior === "failure" ? ["An "] : []), "my text", ...queued];
+    await waitForText([bob], texts);
+    assert.deepEqual([statuses, bob.currentError()?.message], [[423], NOT_SENT]);
+    bob.updateOptions({ onResponse() {} });
+    await bob.reload();
+    await waitForText([ann, bob], [...texts, "An answer"]);
+  });
+}
+
+for (const [behavior, texts] of Object.entries({
+  server_approval: ["my text", "second text"],
+  text: ["An answer", "my text", "An answer", "second text", "An answer"],
+})) {
+  test(`a question that a history has displaced during onResponse is shown while it waits for ${behavior}`, async (t) => {
+    const { app, ann, bob, release } = await openTeam(t);
+    ann.sendMessage(behavior);
+    await eventually(() => assert.ok(bob.getSessionGenerating()));
+    const onResponse = () => eventually(() => assert.equal(textOf(carl.getMessages())[0], behavior));
+    const carl = app.createPage({ headers: { user: "carl" }, onResponse });
+    carl.subscribe();
+    carl.sendMessage("my text");
+    carl.sendMessage("second text");
+    await eventually(() => assert.deepEqual(textOf(carl.getMessages()), [behavior, "my text"]));
+    release();
+    await waitForText([carl], [behavior, ...texts]);
+  });
+}
+
+test("waiting and queued questions do not create a deleted chat again", async (t) => {
+  const { app, bob, statuses } = await openWaitingTeam(t, "text");
+  bob.sendMessage("second text");
+  await app.request("DELETE", "/chat");
+  await waitForText([bob], ["my text", "second text"]);
+  assert.deepEqual([statuses, await app.list(), bob.currentError()?.message], [[423], [], "The chat was deleted."]);
+  await bob.reload();
+  await waitForText([bob], ["my text", "second text", "An answer"]);
+});
+
+test("an unsent question outlasts the deletion of its chat", async (t) => {
+  const { app, bob, release } = await openWaitingTeam(t, "server_approval");
+  release();
+  await waitForApproval(bob);
+  await app.request("DELETE", "/chat");
+  await waitForText([bob], ["my text"]);
+  await eventually(() => assert.equal(bob.getConnectionStatus(), "error"));
+  await bob.reload();
+  await waitForText([bob], ["my text", "An answer"]);
+});
+
 test("an unsent question keeps its error after its user's approval, and goes with the next question", async (t) => {
   const { ann, bob, release } = await openWaitingTeam(t, "server_approval");
   release();
@@ -570,6 +626,34 @@ for (const behavior of ["client_tool", "client_tool+client_tool"]) {
       assert.deepEqual(users, ["ann", user, "ann"]);
     });
   }
+}
+
+for (const [name, change] of Object.entries({
+  edit: (messages) => messages.with(0, question(messages[0].id, "edited")),
+  removal: (messages) => messages.slice(2),
+})) {
+  test(`a late tool result with an unsent ${name} does not replace another member's answer`, async (t) => {
+    const { app, ann, users, release } = await openTeam(t, 3);
+    await ann.sendMessage("text");
+    let finishTool;
+    app.toolGate = new Promise((resolve) => (finishTool = resolve));
+    const sent = ann.sendMessage("client_tool");
+    await eventually(async () => assert.ok(app.executed.length > 0 && !(await app.list())[0].isGenerating));
+    await app.request("POST", "/chat", { messages: [question("next", "next text")] }, { user: "bob" });
+    await eventually(() => assert.equal(textOf(ann.getMessages()).at(-1), "next text"));
+    ann.setMessagesManually(change(ann.getMessages()));
+    // Bob's answer ends before the request arrives, so the backend would accept it.
+    async function onResponse() {
+      release();
+      await eventually(async () => assert.ok(!(await app.list())[0].isGenerating));
+    }
+    ann.updateOptions({ onResponse });
+    finishTool();
+    await sent;
+    assert.deepEqual(users, ["ann", "ann", "bob"]);
+    await waitForText([ann], ["text", "An answer", "client_tool", "next text", "An answer"]);
+    assert.match(ann.currentError().message, /change was not saved/);
+  });
 }
 
 test("after a tool call, reload sends a question without a response, and an edit before the first token", async (t) => {
