@@ -23,6 +23,7 @@ import { StoredAnswers } from "./stored-answers.js";
 import { UnsentQuestions } from "./unsent.js";
 
 /** @import { Backend, History } from "./backend.js" */
+/** @import { View } from "./display-log.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
 
 /**
@@ -243,7 +244,7 @@ export class Session {
    * @param {Message[]} messages
    * @param {object | undefined} data
    * @param {Run} run
-   * @param {ReturnType<DisplayLog["addRequest"]>} proof
+   * @param {{view: View, removedIds: string[]}} proof
    * @param {AbortSignal} [waitSignal] Given if the request ends with a question that is not stored.
    * @param {string} [awaitedResponseId] After a wait, the response that must still be the latest one.
    * @returns {Promise<Outcome>}
