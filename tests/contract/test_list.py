@@ -1,6 +1,9 @@
 """The list of a tenant's chats, and its long poll."""
 
+import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -26,18 +29,36 @@ def follow_list(page: Page, expected: list[tuple[str, str, bool]]) -> dict[str, 
             return body
 
 
+@contextmanager
+def assert_wakes_poll(page: Page) -> Iterator[None]:
+    """Check that the block ends a poll that is already waiting. A later poll would find the change without a watch."""
+    version = page.request("GET").json()["version"]
+    sent = threading.Event()
+
+    def trace(event: str, _info: object) -> None:
+        if event == "http11.send_request_body.complete":
+            sent.set()
+
+    with ThreadPoolExecutor() as pool:
+        poll = pool.submit(page.request, "GET", params={"after": version}, extensions={"trace": trace})
+        wait_until(sent.is_set, "the poll was not sent")
+        # A tenant's listings run one at a time, so the poll's first one does not outlast this one.
+        page.request("GET").raise_for_status()
+        yield
+        assert poll.result().status_code == 200
+
+
 def test_poll_reports_start_end_and_deletion(page: Page) -> None:
     gate = new_id()
-    with ThreadPoolExecutor() as pool:
-        following = pool.submit(follow_list, page, [("a/b", "Hi", True)])
+    with assert_wakes_poll(page):
         page.start("a/b", [page.question("Hi")], script=page.answer("Hello", gate=gate))
-        following.result()
-        following = pool.submit(follow_list, page, [("a/b", "Hi", False)])
+    follow_list(page, [("a/b", "Hi", True)])
+    with assert_wakes_poll(page):
         page.backend.open_gate(gate)
-        following.result()
-        following = pool.submit(follow_list, page, [])
+    follow_list(page, [("a/b", "Hi", False)])
+    with assert_wakes_poll(page):
         assert page.request("DELETE", "/a%2Fb").status_code == 204
-        following.result()
+    follow_list(page, [])
 
 
 def test_token_does_not_change_version(page: Page) -> None:
