@@ -28,6 +28,8 @@ CODE_OR_INLINE_LINK = re.compile(rf"{CODE}|(?P<opening>(?P<image>!\[[^\]]*)?\]\(
 CODE_OR_ANY_LINK = re.compile(
     rf"{CODE}|(?:\]\(\s*|^ *\[[^\]]+\]:\s*|\b(?:href|src)=[\"']){RELATIVE_TARGET}", re.MULTILINE
 )
+# A line continues its paragraph unless it starts a heading, a list item, a table row, a quotation or a code block.
+CODE_BLOCK_OR_WRAP = re.compile(r"(?P<code>```(?s:.*?)```\n?)|(?<=\S)\n *(?!\s|$|[#|>]|[-*] |\d+\. |```)")
 
 
 def make_links_absolute(root: Path, page: str, *, repository_url: str, tag: str) -> str:
@@ -66,6 +68,11 @@ def extract_release_notes(changelog: str, version: str) -> str:
     sys.exit(f"CHANGELOG.md has no section for version {version}")
 
 
+def unwrap_lines(text: str) -> str:
+    """Join the lines of each Markdown paragraph, because GitHub shows every newline of release notes as a break."""
+    return CODE_BLOCK_OR_WRAP.sub(lambda match: match["code"] or " ", text)
+
+
 def _run(*command: str | Path, cwd: Path) -> str:
     return subprocess.check_output(command, cwd=cwd, text=True)  # noqa: S603
 
@@ -82,7 +89,8 @@ def _build_artifacts(source: Path, version: str) -> None:
     _run(sys.executable, "-m", "uv", "build", "--quiet", "--out-dir", DIST, cwd=source)
     _run("npm", "pack", "--loglevel", "warn", "--pack-destination", BUILD / "npm", "./client/js", cwd=source)
     _run("helm", "package", "helm/durable-streams", "--destination", BUILD, cwd=source)
-    RELEASE_NOTES.write_text(extract_release_notes((source / "CHANGELOG.md").read_text(), version))
+    notes = extract_release_notes((source / "CHANGELOG.md").read_text(), version)
+    RELEASE_NOTES.write_text(unwrap_lines(notes))
 
 
 def _read_member(archive: Path, name: str) -> str:

@@ -4,7 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from tools.release import PUBLISHED_PAGES, ROOT, extract_release_notes, find_relative_links, make_links_absolute
+from tools.release import (
+    PUBLISHED_PAGES,
+    ROOT,
+    extract_release_notes,
+    find_relative_links,
+    make_links_absolute,
+    unwrap_lines,
+)
 
 URL = "https://example.com/owner/repository"
 
@@ -47,6 +54,12 @@ def test_finds_inline_reference_and_html_links() -> None:
 def test_release_notes_contain_only_their_version() -> None:
     changelog = "# Changelog\n\n## 0.1.10 (date)\nnew\n\n## 0.1.1 (date)\n### Fixes\n\n## 0.1.0 (date)\nold\n"
     assert extract_release_notes(changelog, "0.1.1") == "### Fixes\n"
+
+
+def test_unwraps_only_paragraphs() -> None:
+    assert unwrap_lines("a\nb\n\n- c\n  `d`\n- e\n") == "a b\n\n- c `d`\n- e\n"
+    blocks = "### a\n\n1. b\n2. c\n   - d\n\n| e |\n|---|\n\nf\n```sh\ng\nh\n```\ni\n"
+    assert unwrap_lines(blocks) == blocks
 
 
 @pytest.mark.parametrize("page", PUBLISHED_PAGES)
