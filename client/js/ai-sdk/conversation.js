@@ -100,7 +100,8 @@ export class Conversation {
     this.responseId = history.responseId;
     this.isOwnResponse = history.isOwnResponse ?? true;
     for (const message of history.messages) this.#versions.record(message);
-    // A request whose response was lost has stored its question. If that was removed since, it is not an unsent one.
+    // A request whose HTTP response was lost has stored its question. If that question was removed since, it is not an
+    // unsent one.
     for (const id of history.removedIds) this.#versions.recordId(id);
     // Only a history can tell whether an initial answer without the backend's metadata is a stored one.
     const oldBase = this.#base.filter((message) => canBeStored(message) || this.hasStored(message.id));

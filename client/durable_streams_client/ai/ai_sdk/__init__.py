@@ -1,4 +1,4 @@
-"""The chat backend for Vercel's AI SDK. ``client/js/server/ai-sdk`` has the same modules in JavaScript.
+"""The chat backend for Vercel's AI SDK. ``client/js/server/ai-sdk`` is its JavaScript counterpart.
 
 ``backend`` has the routes. ``requests`` derives the new conversation from a request and the ``transcript``, ``log``
 commits it, and ``responses`` writes and follows the answer.

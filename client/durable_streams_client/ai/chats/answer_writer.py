@@ -36,7 +36,7 @@ DELIVERY_TIMEOUT_S = 3600.0
 DRAIN_TIMEOUT_S = 20.0
 FLUSH_INTERVAL_S = 0.05
 LEASE_DURATION_S = 5.0
-CHUNKS_PER_TURN = 8
+CHUNKS_PER_YIELD = 8
 """The number of chunks after which a response yields to the event loop.
 
 A source with a backlog never suspends, so it would otherwise block the appends and heartbeats of all responses.
@@ -250,7 +250,7 @@ class ResponseWriter:
                 except ResponseEndedError:
                     return
                 copied_chunks += 1
-                if copied_chunks % CHUNKS_PER_TURN == 0:
+                if copied_chunks % CHUNKS_PER_YIELD == 0:
                     await asyncio.sleep(0)
 
 

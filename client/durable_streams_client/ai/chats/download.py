@@ -1,12 +1,13 @@
-"""The sending of a large response to a browser that may read slowly."""
+"""The sending of a large HTTP response to a browser that may read slowly."""
 
 from starlette.types import Message, Send
 
 PART_BYTES = 128 * 1024
+"""The size of a part, which bounds what the server buffers for a browser that does not read."""
 
 
 async def send_in_parts(send: Send, message: Message) -> None:
-    """Send an ASGI message, but split a large body. The server buffers a whole part if the browser does not read."""
+    """Send an ASGI message, but split a large body."""
     body = message.get("body", b"")
     if len(body) <= PART_BYTES:
         await send(message)

@@ -188,8 +188,8 @@ export class ChatLog {
     const { transcript } = this;
     const previousTail = this.#tail;
     try {
-      for await (const page of this.#store.readPages(this.#chat, this.#chat.path, this.#tail)) {
-        for (const record of page.items) {
+      for await (const streamPage of this.#store.readPages(this.#chat, this.#chat.path, this.#tail)) {
+        for (const record of streamPage.items) {
           requireSupportedFormat(record);
           if (transcript.retainsResult(record)) {
             await this.#readResponse();
@@ -197,8 +197,8 @@ export class ChatLog {
           }
           transcript.apply(record);
         }
-        this.#loggedBytes += page.sizeBytes;
-        this.#tail = page.nextOffset;
+        this.#loggedBytes += streamPage.sizeBytes;
+        this.#tail = streamPage.nextOffset;
       }
     } catch (error) {
       ignoreMissing(error);
@@ -212,8 +212,8 @@ export class ChatLog {
     const builder = new MessageBuilder(/** @type {Message} */ (transcript.extendedMessage));
     let exists = true;
     try {
-      for await (const page of this.#store.readPages(this.#chat, childPath(this.#chat, transcript.newestId))) {
-        await builder.feed(page.items, page.isClosed);
+      for await (const streamPage of this.#store.readPages(this.#chat, childPath(this.#chat, transcript.newestId))) {
+        await builder.feed(streamPage.items, streamPage.isClosed);
       }
     } catch (error) {
       ignoreMissing(error);

@@ -1,12 +1,13 @@
-// Tracking of a response until its page has received it.
+// Tracking of an HTTP response until its page has received it.
 
 /** A body is passed on in pieces of this size, so that a large one stays here until the page takes it. */
 const PIECE_BYTES = 64 * 1024;
+/** A page that has stopped reading must not keep a body in memory forever. */
 const STALL_TIMEOUT_MS = 60_000;
 
 /**
- * Return a copy of a response, and call `onEnd` once its body has been read or discarded. If the page reads no data
- * for a minute, the body fails.
+ * Return a copy of an HTTP response, and call `onEnd` once its body has been read or discarded. If the page reads no
+ * data for a minute, the body fails.
  * @param {Response} response It must have a body.
  * @param {() => void} onEnd
  */

@@ -45,7 +45,7 @@ const MARKER_PREFIX = "share/";
  */
 
 /**
- * One response of a read.
+ * One stream page, which is the result of one read.
  * @typedef {{items: any[], nextOffset: string, sizeBytes: number, isClosed: boolean, isUpToDate: boolean}} Page
  */
 
@@ -381,7 +381,7 @@ export class ChatStore {
     for (let isRetry = false; ; isRetry = true) {
       const head = await this.#head(chat.path, chat.meter);
       const metadata = update(metadataOf(head));
-      // The conflict may have been with an earlier attempt whose response was lost.
+      // The conflict may have been with an earlier attempt whose HTTP response was lost.
       if (isRetry && encodeMetadata(metadata) === encodeMetadata(metadataOf(head))) return metadata;
       const version = head["stream-metadata-version"];
       const headers = { "Stream-Metadata": encodeMetadata(metadata), "If-Match": version };
@@ -405,7 +405,7 @@ export class ChatStore {
       const { headers } = await this.cluster.send("HEAD", path, options);
       return headers;
     } catch (error) {
-      // The response has no body, and therefore no error code.
+      // The HTTP response has no body, and therefore no error code.
       if (error instanceof ClusterError && [404, 410].includes(error.status)) error.code = "not_found";
       throw error;
     }

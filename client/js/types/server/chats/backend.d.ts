@@ -202,8 +202,8 @@ export declare class ChatBackend {
      * Serve a long poll that holds no request to the cluster while it waits.
      * @param {UserContext} context
      * @param {string} key The path of a chat, or the prefix of a tenant's chats.
-     * @param {(signal: AbortSignal) => Promise<Response | undefined>} check Returns the response if there is news. It is
-     *   called at once, and after each commit or deletion.
+     * @param {(signal: AbortSignal) => Promise<Response | undefined>} check Returns the HTTP response if there is news.
+     *   It is called at once, and after each commit or deletion.
      * @param {unknown} [unchanged] As for `poll`.
      */
     pollIdle(context: UserContext, key: string, check: (signal: AbortSignal) => Promise<Response | undefined>, unchanged?: unknown): Promise<Response>;

@@ -59,7 +59,7 @@ export type Page = {
  * @property {string} version The metadata version of the marker. A recreated marker gets another one.
  */
 /**
- * One response of a read.
+ * One stream page, which is the result of one read.
  * @typedef {{items: any[], nextOffset: string, sizeBytes: number, isClosed: boolean, isUpToDate: boolean}} Page
  */
 /** Return 32 random hexadecimal digits. */
