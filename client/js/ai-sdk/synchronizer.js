@@ -285,7 +285,9 @@ export class Synchronizer {
    */
   finishResponse(error) {
     const delivery = /** @type {Delivery} */ (this.#delivery);
-    this.#recordQueue();
+    // An error or a Stop pauses the queue. If the user resumes it, its next message is a deliberate one.
+    if (error || this.#isStopped) this.#queuedIds = [];
+    else this.#recordQueue();
     if (error && delivery.state === "open") {
       // A callback or a schema of the application has failed, and would fail again in a replay.
       this.#failure = { error };

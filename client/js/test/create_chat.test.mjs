@@ -777,3 +777,19 @@ test("a queued question does not interrupt another member's run between two resp
   page.chat.regenerate();
   await page.beginAnswer("r2");
 });
+
+test("a message resumes the queue after another member's answer has failed", async () => {
+  const page = await new MemberPage({ experimental_queue: true }).follow();
+  page.chat.sendMessage({ text: "two" });
+  await advance();
+  if (HAS_QUEUE) {
+    const messageMetadata = { responseStatus: "failed" };
+    page.write({ type: "message-metadata", messageMetadata }, { type: "error", errorText: "failed" });
+  } else {
+    await page.refuse();
+  }
+  await page.show("failed");
+  page.chat.sendMessage({ text: "three" });
+  const { body } = await page.beginAnswer("r2");
+  assert.equal(textsOf(body.messages)[0], "two");
+});

@@ -794,6 +794,18 @@ for (const user of ["ann", "bob"]) {
   }
 }
 
+scenario("a message resumes a stopped queue after a deletion", LATEST, async (tabs) => {
+  const page = tabs.synced({ experimental_queue: true });
+  for (const text of ["text hangs 0", question(1)]) page.send(text);
+  await page.waitForFirstWords();
+  await page.chat.stop();
+  await page.waitUntilWatching();
+  await callBackend(`/api/chat/${tabs.id}`, { method: "DELETE" });
+  await eventually(() => assert.deepEqual(page.texts, []));
+  page.send(question(2));
+  await page.waitForTexts(turns(1, 2));
+});
+
 // Recovery
 
 /** Return a page that shows its answer as running, although the response has failed. */
