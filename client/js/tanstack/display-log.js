@@ -13,7 +13,6 @@ import { listShown, MESSAGE_START_TYPES } from "./events.js";
  * @property {number} shownAtMs
  * @property {string} responseId The latest response in it.
  * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
- * @property {Error} [queueError] Why a question from this view stays unsent. It also applies to the next queued question.
  */
 
 export class DisplayLog {
@@ -25,10 +24,6 @@ export class DisplayLog {
 
   get hasHistory() {
     return this.#snapshotAtMs > 0;
-  }
-
-  get latestView() {
-    return this.#views[this.#views.length - 1];
   }
 
   /** @param {string} messageId */
@@ -71,7 +66,7 @@ export class DisplayLog {
    */
   addRequest(messages, runId) {
     const nowMs = Date.now();
-    const collectedAtMs = Number(/^run-(\d+)-/.exec(runId)?.[1] ?? nowMs);
+    const collectedAtMs = parseCollectionTime(runId) ?? nowMs;
     /** @param {number} timeMs */
     const isEarlier = (timeMs) => collectedAtMs <= nowMs && (timeMs < collectedAtMs || timeMs > nowMs);
     const views = this.#views.filter(({ shownAtMs }) => isEarlier(shownAtMs) || shownAtMs === collectedAtMs);
@@ -90,4 +85,21 @@ export class DisplayLog {
     }
     return { view, removedIds, truncates };
   }
+}
+
+/**
+ * Return whether a time lies between now and the moment at which TanStack AI collected the messages of a request.
+ * @param {number} timeMs
+ * @param {string} runId
+ */
+export function isAfterCollection(timeMs, runId) {
+  const nowMs = Date.now();
+  const collectedAtMs = parseCollectionTime(runId) ?? nowMs;
+  return collectedAtMs < timeMs && timeMs <= nowMs;
+}
+
+/** @param {string} runId */
+function parseCollectionTime(runId) {
+  const match = /^run-(\d+)-/.exec(runId);
+  return match ? Number(match[1]) : undefined;
 }

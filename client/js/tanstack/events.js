@@ -1,6 +1,6 @@
 // The AG-UI events and the messages of TanStack AI, with the fields that a connection uses.
 
-/** @typedef {{type: string, id?: string, toolCallId?: string}} Part */
+/** @typedef {{type: string, id?: string, toolCallId?: string, content?: unknown}} Part */
 /** @typedef {{id: string, role: string, parts?: Part[], metadata?: unknown}} Message */
 /** @typedef {{metadata?: {kind?: string, "tanstack:interruptBinding"?: {interruptedRunId?: string}}}} Interrupt */
 
@@ -13,6 +13,7 @@
  * @property {string} [toolCallId]
  * @property {string} [role]
  * @property {string} [delta]
+ * @property {unknown} [content] The result of a tool call.
  * @property {unknown} [metadata]
  * @property {Message[]} [messages]
  * @property {string} [message] The text of an error.

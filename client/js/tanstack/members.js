@@ -2,6 +2,7 @@
 import { throwIfAborted } from "../connection/abort.js";
 import { ReadError } from "../durable-streams.js";
 import { isChatGone } from "./backend.js";
+import { isAfterCollection } from "./display-log.js";
 import { CANCELLED, customName, MESSAGES_REPLACED, RESPONSE_ENDED } from "./events.js";
 
 /** @import { Backend, History } from "./backend.js" */
@@ -16,6 +17,39 @@ const DELETED_TEXT = "The chat was deleted.";
 export class NotSentError extends Error {
   constructor(message = UNFINISHED_TEXT) {
     super(message);
+  }
+}
+
+/**
+ * The questions that TanStack AI has queued after one that stays unsent. They stay unsent too. A connection cannot see
+ * that queue, but TanStack AI collects its next question before the page shows the error.
+ */
+export class HeldQueue {
+  /** @type {NotSentError | undefined} */
+  #error;
+  /** @type {number | undefined} */
+  #reportedAtMs;
+
+  /** @param {NotSentError} error */
+  hold(error) {
+    this.#error = error;
+    this.#reportedAtMs = undefined;
+  }
+
+  /** Record that the page shows the error. */
+  markReported() {
+    this.#reportedAtMs ??= Date.now();
+  }
+
+  /**
+   * End the hold. Return its error if this request can have come from the queue.
+   * @param {string} runId
+   */
+  release(runId) {
+    const error = this.#error;
+    this.#error = undefined;
+    const wasQueued = this.#reportedAtMs === undefined || isAfterCollection(this.#reportedAtMs, runId);
+    return wasQueued ? error : undefined;
   }
 }
 

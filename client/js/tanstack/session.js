@@ -4,7 +4,7 @@ import { throwIfAborted } from "../connection/abort.js";
 import { ReadError } from "../durable-streams.js";
 import { isChatGone, isTemporary } from "./backend.js";
 import { ClientState } from "./client-state.js";
-import { DisplayLog } from "./display-log.js";
+import { DisplayLog, isAfterCollection } from "./display-log.js";
 import {
   bindInterrupts,
   CANCELLED,
@@ -17,13 +17,12 @@ import {
   TERMINAL_TYPES,
 } from "./events.js";
 import { FirstLoad } from "./first-load.js";
-import { ForeignStep, isChatBusy, NotSentError, waitForAnswer } from "./members.js";
+import { ForeignStep, HeldQueue, isChatBusy, NotSentError, waitForAnswer } from "./members.js";
 import { ShownQuestions } from "./shown-questions.js";
 import { StoredAnswers } from "./stored-answers.js";
 import { UnsentQuestions } from "./unsent.js";
 
 /** @import { Backend, History } from "./backend.js" */
-/** @import { View } from "./display-log.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
 
 /**
@@ -33,6 +32,8 @@ import { UnsentQuestions } from "./unsent.js";
  * @property {{interruptId: string}[]} [resume]
  * @property {Record<string, string>} [headers]
  */
+
+/** @typedef {ReturnType<DisplayLog["addRequest"]>} Proof */
 
 /**
  * The outcome of a request:
@@ -64,6 +65,7 @@ export class Session {
   /** @type {((messages: Message[]) => void) | undefined} */
   #onWait;
   #unsent = new UnsentQuestions();
+  #queue = new HeldQueue();
   #answers = new StoredAnswers();
   #questions = new ShownQuestions();
   /** @type {FirstLoad | undefined} */
@@ -82,6 +84,7 @@ export class Session {
   #foreignStep;
   /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
   #answeredId = "";
+  #stoppedAtMs = 0;
 
   /** @param {Backend} backend */
   constructor(backend) {
@@ -129,6 +132,8 @@ export class Session {
       this.#onWait = resolve;
     });
     this.#request = this.#submit(messages, data, run, this.#waiting.signal);
+    // A stop during `onResponse` could not reach this request.
+    if (isAfterCollection(this.#stoppedAtMs, run.runId)) this.stop().catch(console.warn);
     const outcome = await this.#request;
     if (!("error" in outcome)) return;
     // An exception would make TanStack AI discard its queue, so `#read` reports this error.
@@ -138,6 +143,7 @@ export class Session {
   }
 
   async stop() {
+    this.#stoppedAtMs = Date.now();
     const { requestId } = this.#client;
     // A stop that is meant for the page's request must not reach another member's answer.
     let responseId = this.#request && this.#foreignStep ? "" : this.#position.responseId;
@@ -182,8 +188,8 @@ export class Session {
       const skipped = await this.#skipIfAnswered(last.id, changesStored);
       if (skipped) return skipped;
     }
-    const queueError = newQuestion && !changesStored ? view.queueError : undefined;
-    view.queueError = undefined;
+    const heldError = this.#queue.release(run.runId);
+    const queueError = newQuestion && !changesStored ? heldError : undefined;
     if (queueError && !waitSignal.aborted) this.#onWait?.(messages);
     const error = queueError ?? loadError;
     /** @type {Outcome} */
@@ -244,12 +250,13 @@ export class Session {
    * @param {Message[]} messages
    * @param {object | undefined} data
    * @param {Run} run
-   * @param {{view: View, removedIds: string[]}} proof
+   * @param {Proof} proof
    * @param {AbortSignal} [waitSignal] Given if the request ends with a question that is not stored.
    * @param {string} [awaitedResponseId] After a wait, the response that must still be the latest one.
    * @returns {Promise<Outcome>}
    */
-  async #post(messages, data, run, { view, removedIds }, waitSignal, awaitedResponseId) {
+  async #post(messages, data, run, proof, waitSignal, awaitedResponseId) {
+    const { view, removedIds } = proof;
     const { runId, clientTools: tools, resume } = run;
     const last = messages.at(-1);
     const isQuestion = last?.role === "user";
@@ -260,6 +267,11 @@ export class Session {
       change = { messages: added, removedIds: [], lastResponseId: "" };
     }
     change.messages = change.messages.map((message) => this.#answers.omitStoredParts(message));
+    const canWait = waitSignal && !this.#changesStored(change.messages, change.removedIds);
+    // A late client tool releases TanStack AI's queue, even between two responses of another member's answer.
+    if (canWait && !awaitedResponseId && this.#foreignStep && this.#answers.hasLateResult(messages)) {
+      return this.#postAfterWait(messages, data, run, proof, waitSignal);
+    }
     // Without this load, the request would upload the turns that other pages have added.
     if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
     try {
@@ -267,13 +279,7 @@ export class Session {
       const history = await this.#backend.send(fields, run.headers);
       return { state: "accepted", history };
     } catch (error) {
-      if (isChatBusy(error) && waitSignal && !this.#changesStored(change.messages, change.removedIds)) {
-        if (!waitSignal.aborted) this.#onWait?.(messages);
-        return waitForAnswer(this.#backend, waitSignal).then(
-          (responseId) => this.#post(messages, data, run, { view, removedIds }, waitSignal, responseId),
-          (reason) => ({ state: "withheld", error: waitSignal.aborted ? new NotSentError() : reason }),
-        );
-      }
+      if (isChatBusy(error) && canWait) return this.#postAfterWait(messages, data, run, proof, waitSignal);
       if (isTemporary(error)) {
         const state = isQuestion && !showsRefusedChange ? "retryable" : "failed";
         return (await this.#recover(runId)) ?? { state, error };
@@ -284,6 +290,29 @@ export class Session {
       for (const { id } of messages) view.refusedIds.add(id);
       return { state: "failed", error };
     }
+  }
+
+  /**
+   * Send a question once another member's answer is complete.
+   * @param {Message[]} messages
+   * @param {object | undefined} data
+   * @param {Run} run
+   * @param {Proof} proof
+   * @param {AbortSignal} waitSignal
+   * @returns {Promise<Outcome>}
+   */
+  async #postAfterWait(messages, data, run, proof, waitSignal) {
+    if (!waitSignal.aborted) this.#onWait?.(messages);
+    let responseId;
+    try {
+      responseId = await waitForAnswer(this.#backend, waitSignal);
+    } catch (error) {
+      return { state: "withheld", error: waitSignal.aborted ? new NotSentError() : error };
+    }
+    const outcome = await this.#post(messages, data, run, proof, waitSignal, responseId);
+    if (outcome.state !== "retryable") return outcome;
+    // Any other error would discard the questions that were queued during the wait.
+    return { state: "failed", error: new NotSentError(/** @type {Error} */ (outcome.error).message) };
   }
 
   /**
@@ -359,10 +388,11 @@ export class Session {
     if (this.#request) yield* this.#showHistoryDuringWait(signal);
     const outcome = await this.#request;
     throwIfAborted(signal);
-    const notSent = outcome?.state === "withheld" && outcome.error instanceof NotSentError ? outcome.error : undefined;
+    const failure = outcome && "error" in outcome ? outcome.error : undefined;
+    const notSent = failure instanceof NotSentError ? failure : undefined;
     if (notSent) {
       // The request ends as a success, so that TanStack AI passes on its next queued question, which stays unsent too.
-      this.#display.latestView.queueError = notSent;
+      this.#queue.hold(notSent);
       yield* this.#client.reset();
     }
     const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
@@ -371,15 +401,18 @@ export class Session {
     const isUnchanged = this.#display.hasHistory && history.offset === this.#position.offset;
     const keepsPage = outcome?.state === "retryable" && isUnchanged;
     this.#request = undefined;
+    this.#queue.markReported();
     if (history.responseId !== this.#position.responseId) this.#foreignStep = undefined;
     if (history.isOwnResponse === false) this.#foreignStep ??= new ForeignStep();
     this.#position = { responseId: history.responseId, appliedId: history.lastResponseId, offset: "" };
     this.#client.reviewError(history.responseId, history.requestIds);
 
     const messages = this.#unsent.appendTo(history);
-    const shown = { ...history, messages, error: notSent?.message ?? history.error };
+    // If only the reply was lost, the history has the question.
+    const unsentError = this.#unsent.isEmpty ? undefined : notSent;
+    const shown = { ...history, messages, error: unsentError?.message ?? history.error };
     yield* keepsPage ? this.#client.reset() : this.#showHistory(shown, accepted !== undefined);
-    if (notSent) this.#client.error = { kind: "request" };
+    if (unsentError) this.#client.error = { kind: "request" };
 
     try {
       for await (const events of this.#readBatches(history, signal)) {

@@ -262,6 +262,22 @@ for (const method of ["stopResponse", "stop"]) {
   });
 }
 
+test("a stop during onResponse reaches the response of that request, and no later one", async (t) => {
+  const app = new Application(t);
+  const page = await app.open();
+  async function onResponse() {
+    const collectedAtMs = Date.now();
+    await eventually(() => assert.ok(Date.now() > collectedAtMs));
+    await page.stopResponse();
+  }
+  page.updateOptions({ onResponse });
+  page.sendMessage("text-hangs");
+  await eventually(async () => assert.ok(!(await app.list())[0].isGenerating && !page.getIsLoading()));
+  page.updateOptions({ onResponse() {} });
+  await page.sendMessage("text");
+  assert.equal(textOf(page.getMessages()).at(-1), "An answer");
+});
+
 test("a stop reaches a response whose reply was lost in an outage", async (t) => {
   const app = new Application(t);
   const network = new Network();
@@ -547,6 +563,56 @@ test("waiting and queued questions do not create a deleted chat again", async (t
   await bob.reload();
   await waitForText([bob], ["my text", "second text", "An answer"]);
 });
+
+test("queued questions stay unsent if the chat is deleted during onResponse", async (t) => {
+  const { app, bob, release, statuses } = await openWaitingTeam(t, "failure");
+  async function onResponse() {
+    bob.updateOptions({ onResponse() {} });
+    await eventually(() => assert.ok(bob.getError()));
+    await app.request("DELETE", "/chat");
+    await eventually(() => assert.equal(bob.getConnectionStatus(), "error"));
+  }
+  bob.updateOptions({ onResponse });
+  const queued = ["second text", "third text"];
+  for (const text of queued) bob.sendMessage(text);
+  release();
+  await waitForText([bob], ["my text", ...queued]);
+  assert.deepEqual([statuses, await app.list()], [[423], []]);
+});
+
+test("queued questions stay unsent if the request after a wait fails", async (t) => {
+  const team = await openWaitingTeam(t, "text");
+  const { ann, bob } = team;
+  bob.sendMessage("second text");
+  team.beforePost = () => Promise.reject(new TypeError("offline"));
+  team.release();
+  await waitForText([bob], ["text", "An answer", "my text", "second text"]);
+  assert.equal(bob.currentError().message, "offline");
+  team.beforePost = undefined;
+  await bob.reload();
+  await waitForText([ann, bob], ["text", "An answer", "my text", "second text", "An answer"]);
+});
+
+for (const behavior of ["server_approval", "client_approval"]) {
+  test(`a question that was queued behind a late tool does not cancel another member's ${behavior}`, async (t) => {
+    const { app, ann, bob, users, release } = await openTeam(t, 2);
+    let finishTool;
+    app.toolGate = new Promise((resolve) => (finishTool = resolve));
+    ann.sendMessage("client_tool");
+    await eventually(async () => assert.ok(app.executed.length > 0 && !(await app.list())[0].isGenerating));
+    bob.sendMessage(behavior);
+    await eventually(() => assert.ok(textOf(ann.getMessages()).includes(behavior) && ann.getSessionGenerating()));
+    ann.sendMessage("my text");
+    release();
+    await eventually(async () => assert.ok(!ann.getSessionGenerating() && !(await app.list())[0].isGenerating));
+    finishTool();
+    await waitForText([ann], ["client_tool", behavior, "my text"]);
+    assert.deepEqual([users, ann.currentError()?.message], [["ann", "bob"], NOT_SENT]);
+    await eventually(() => assert.ok(ann.getError()));
+    await ann.reload();
+    await waitForText([ann, bob], ["client_tool", behavior, "my text", "An answer"]);
+  });
+}
 
 test("an unsent question outlasts the deletion of its chat", async (t) => {
   const { app, bob, release } = await openWaitingTeam(t, "server_approval");
