@@ -69,7 +69,12 @@ export class ConnectionPool {
   #send(url, { method, headers, body, signal }) {
     return new Promise((resolve, reject) => {
       const request = this.#http.request(url, { agent: this.#agent, method, headers: Object.fromEntries(headers) });
-      if (!request.reusedSocket) this.#countHandshake(request);
+      if (!request.reusedSocket) {
+        this.#countHandshake(request);
+        // If an upload fails just after an early response, such as status 413, Node.js has already removed its own
+        // listener from the socket. The unhandled error would end the process.
+        request.once("socket", (/** @type {any} */ socket) => socket.on("error", ignoreError));
+      }
       if (body !== undefined) request.setHeader("content-length", Buffer.byteLength(body));
       signal.addEventListener("abort", () => request.destroy(signal.reason));
       request.on("error", reject);
@@ -99,3 +104,6 @@ export class ConnectionPool {
     this.#sendWaiting();
   }
 }
+
+/** Ignore the error of a socket. A request that is still in flight receives it too. */
+function ignoreError() {}

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import http from "node:http";
+import net from "node:net";
 import { test } from "node:test";
 import { ConnectionPool, hasNodeHttp, MAX_HANDSHAKES } from "../server/connection-pool.js";
 
@@ -47,4 +48,24 @@ test("refused and aborted handshakes do not block later requests", options, asyn
   controller.abort();
   await Promise.all(aborted);
   assert.equal((await get(pool, url)).status, 200);
+});
+
+test("survives the end of a connection whose upload the server has refused", options, async (t) => {
+  const server = net.createServer({ pauseOnConnect: true }).listen(0, "127.0.0.1");
+  t.after(() => server.close());
+  await once(server, "listening");
+  const url = new URL(`http://127.0.0.1:${server.address().port}/`);
+  const request = t.mock.method(http, "request");
+  // The body exceeds the buffers of both sockets.
+  const body = new Uint8Array(64 * 2 ** 20);
+  const init = { method: "POST", headers: new Headers(), body, signal: new AbortController().signal };
+  const reply = new ConnectionPool("http:").exchange(url, init);
+  const [serverSocket] = await once(server, "connection");
+  const { socket } = request.mock.calls[0].result;
+  const closed = new Promise((resolve) => socket.once("close", resolve));
+  await once(serverSocket, "readable");
+  serverSocket.write("HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n");
+  serverSocket.destroy();
+  assert.equal((await reply).status, 413);
+  await closed;
 });
