@@ -169,6 +169,7 @@ export function createChatHandler(options) {
     if (beforeSend) {
       const conversation = await apply(createId());
       const newMessages = toUIMessages(findNewMessages(log.transcript, conversation));
+      await meter.pause();
       const refusal = toRefusal(await beforeSend({ newMessages, tenant, user, chatId: chat.id, body, request }));
       if (refusal) return refusal;
     }

@@ -119,15 +119,17 @@ export function createChatHandler(options) {
   /**
    * Return a function that calls `beforeSend`. After a concurrent change, it calls it again only for unchecked messages.
    * @param {Omit<SendContext, "newMessages">} context
+   * @param {ChatContext["meter"]} meter
    * @returns {(messages: Message[]) => Promise<void>}
    */
-  function createCheck(context) {
+  function createCheck(context, meter) {
     /** @type {Map<string, Message> | undefined} */
     let checked;
     return async (messages) => {
       const unchecked = messages.filter((message) => !isSame(message, checked?.get(message.id)));
       if (checked && unchecked.length === 0) return;
       const newMessages = toUIMessages(copyJson(unchecked));
+      await meter.pause();
       const refusal = toRefusal(await options.beforeSend?.({ ...context, newMessages }));
       if (refusal) throw new Refusal(refusal);
       checked ??= new Map();
@@ -171,7 +173,7 @@ export function createChatHandler(options) {
     });
     const parsed = parseRequest(body);
     const log = await ChatLog.read(backend, chat);
-    const check = createCheck({ tenant, user, chatId: chat.id, body, request });
+    const check = createCheck({ tenant, user, chatId: chat.id, body, request }, meter);
     /** @type {RunAgentResumeItem[]} */
     let resume = [];
     async function plan() {

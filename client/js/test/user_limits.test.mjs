@@ -80,6 +80,26 @@ for (const { name, steps, delayMs } of suite.rate) {
   });
 }
 
+for (const [passMs, pauseMs] of [
+  [100, 5],
+  [1000, 500],
+]) {
+  test(`a very large request pauses for ${pauseMs} ms after a pass of ${passMs} ms`, async (t) => {
+    const advance = mockClock(t);
+    const request = await start(new UserLimits(), "eve", async (meter) => {
+      meter.addMemory(new Uint8Array(4 * 2 ** 20));
+      advance(10_000); // The upload is not a pass.
+      await meter.takeTurn();
+      advance(passMs);
+      await meter.pause();
+    });
+    await advance(pauseMs - 1);
+    assert.equal(request.state, "open");
+    await advance(1);
+    assert.equal(request.state, "done");
+  });
+}
+
 test("a large request keeps its turn until a read is slow, and neither stops nor other users wait", async (t) => {
   const advance = mockClock(t);
   const limits = new UserLimits();

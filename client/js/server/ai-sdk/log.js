@@ -87,6 +87,7 @@ export class ChatLog {
       const messages = await change(id);
       if (!response && isSame(messages, this.transcript.messages)) return { messages };
       const record = this.#encode(messages, { responseId: id, isUpdate: !response, ...author });
+      await this.#chat.meter?.pause();
       if (this.#tail === undefined) {
         await this.#store.create(this.#chat, titleOf(messages));
       } else if (this.isStreaming) {

@@ -52,6 +52,10 @@ const MAX_LARGE_REQUESTS = 4;
 const MAX_UNINTERRUPTED_BYTES = 8 * 2 ** 20;
 /** The pause between two such passes, in which the event loop runs the timers and the I/O of other requests. */
 const PAUSE_MS = 5;
+/** A longer pass leaves many heartbeats overdue. Passes over ordinary photos are shorter. */
+const LONG_PASS_MS = 250;
+/** The pause after such a pass, in which a heartbeat can back off, open a connection and receive its reply. */
+const LONG_PAUSE_MS = 500;
 
 /** One of these bytes precedes each nested JSON value, so counting them estimates the values without parsing. */
 const VALUE_STARTS = encodeUtf8(",[{");
@@ -165,6 +169,7 @@ export class RequestMeter {
   #limits;
   /** @type {Turn | undefined} The request's answer and the sending of its HTTP response need no queue turn. */
   #turn;
+  #passStartedAtMs = performance.now();
   #memoryBytes = 0;
   #isOpen = false;
   /** Status 429 tells the page that its request had no effect. */
@@ -235,12 +240,14 @@ export class RequestMeter {
   /** Wait until the request may compute. Its queue turn ends when it waits for anything but `load`. */
   async takeTurn() {
     await this.#turn?.takeThrough(this.#isLarge ? "largeRequest" : "compute");
+    this.#passStartedAtMs = performance.now();
   }
 
   /** Let the event loop renew the leases of other answers between two passes over very large JSON. */
   async pause() {
     if (this.#memoryBytes <= MAX_UNINTERRUPTED_BYTES) return;
-    await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
+    const wasLong = performance.now() - this.#passStartedAtMs > LONG_PASS_MS;
+    await sleep(wasLong ? LONG_PAUSE_MS : PAUSE_MS);
     await this.takeTurn();
   }
 

@@ -235,7 +235,9 @@ function resolveMessages(transcript, sent) {
     const newest = versions.get(message.id);
     const question = resolveQuestion(message, newest ? [newest, ...transcript.findRemoved(message.id)] : []);
     const isWithdrawn = override?.withdrawnParts.some(createMatcher(question.parts));
-    return toVersion(isWithdrawn && override?.replacement ? override.replacement : question, versions);
+    // These values are already JSON. Copying all questions of a large chat could block the event loop for seconds.
+    const version = pickStoredFields(isWithdrawn && override?.replacement ? override.replacement : question);
+    return newest && isSame(pickStoredFields(newest), version) ? newest : version;
   });
 }
 
@@ -405,10 +407,19 @@ function encodeResult({ toolCallId, state, error, content, metadata }) {
  * @param {Map<string, Message>} versions
  * @returns {Message}
  */
-function toVersion({ id, role, parts, name, metadata }, versions) {
-  const copy = copyJson({ id, role, parts, name: name ?? undefined, metadata: metadata ?? undefined });
-  const stored = versions.get(id);
+function toVersion(message, versions) {
+  const copy = copyJson(pickStoredFields(message));
+  const stored = versions.get(message.id);
   return stored && isSame(copyJson(stored), copy) ? stored : copy;
+}
+
+/** @param {Message} message */
+function pickStoredFields({ id, role, parts, name, metadata }) {
+  /** @type {Message} */
+  const message = { id, role, parts };
+  if (name !== undefined && name !== null) message.name = name;
+  if (metadata !== undefined && metadata !== null) message.metadata = metadata;
+  return message;
 }
 
 /**
