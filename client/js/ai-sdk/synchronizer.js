@@ -382,13 +382,15 @@ export class Synchronizer {
     const wasOwn = conversation.isLoaded && conversation.isOwnResponse;
     const wasDeleted = !wasCurrent && history.responseId === "";
     const request = this.#request;
-    if (!wasCurrent) this.#isDeleted = wasDeleted && !request;
+    const isWithdrawn = request !== undefined && this.#isWithdrawn(request);
+    if (!wasCurrent) this.#isDeleted = wasDeleted && (!request || isWithdrawn);
     const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
     // Another member has taken over deliberately, and the user's Stop was not meant for that response.
     if (!request && wasOwn && conversation.foreignAnswer) this.#stop.clear();
     if (!request) this.#finishLoad(history);
+    else if (isWithdrawn) this.#dropRequest(request);
     else if (wasDeleted && (request.wait || request.wasQueued)) this.#failRequest(request, new Error(DELETED_TEXT));
     else if (request.conflict && wasCurrent) this.#failWithResponse(request, request.conflict);
     else this.#revalidate(request, validity);
@@ -505,9 +507,9 @@ export class Synchronizer {
   /** @param {PendingRequest} request */
   async #send(request) {
     const chat = this.#chat;
-    // A load may have inserted messages while the request was waiting, and the user may have removed its question.
+    if (this.#isWithdrawn(request)) return this.#dropRequest(request);
+    // A load may have inserted messages while the request was waiting.
     const count = chat.messages.findIndex(({ id }) => id === request.lastId) + 1;
-    if (count === 0 && request.lastId) return this.#dropRequest(request);
     const messages = this.#page.slice(0, count);
     const { answerId } = request.delivery;
     /** @param {UIMessage | undefined} altered */
@@ -563,6 +565,14 @@ export class Synchronizer {
     }
     const isRefused = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
     this.#failRequest(request, error, { isRefused });
+  }
+
+  /**
+   * Return whether the user has removed the last message of a request that has not been sent.
+   * @param {PendingRequest} request
+   */
+  #isWithdrawn({ lastId }) {
+    return lastId !== undefined && !this.#chat.messages.some(({ id }) => id === lastId);
   }
 
   /** @param {PendingRequest} request */

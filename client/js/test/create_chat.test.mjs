@@ -92,6 +92,15 @@ test("sends an early message after the history, with the history's proof", async
   assert.deepEqual(page.states, ["loading", "connected"]);
 });
 
+test("reports no conflict for an early message that its user has removed", async () => {
+  const page = new Page();
+  page.chat.sendMessage({ text: "new" });
+  await advance();
+  page.chat.messages = [];
+  await page.respond("/api/chat/c", Response.json({ ...EMPTY_HISTORY, messages: [question("old")], responseId: "r0" }));
+  assert.deepEqual([textsOf(page.chat.messages), page.chat.status], [["old"], "ready"]);
+});
+
 test("passes the transport's options to every route", async () => {
   const page = new Page({ id: "a/b", api: "/x/?team=1", headers: async () => ({ key: "k" }), credentials: "include" });
   const { headers, credentials } = await page.respond("/x/a%2Fb?team=1", Response.json(EMPTY_HISTORY));
