@@ -250,6 +250,10 @@ class Tab {
   #reloaded = new Set();
   /** The IDs of the questions that the tab has reported as not sent. */
   #unsentIds = new Set();
+  /** The ID of a question that a history has taken off the page during `onResponse`, until the page shows it again. */
+  #displacedId;
+  /** The run IDs of the requests that were collected meanwhile. They lack that question, although nobody removed it. */
+  #incompleteRunIds = new Set();
   #isClosed = false;
   /** The functions that let the running client tools return. */
   #runningTools = [];
@@ -288,16 +292,24 @@ class Tab {
     };
     const onMessagesChange = (messages) => {
       for (const key of displayKeys(messages)) this.#displayed.add(key);
+      if (messages.some(({ id }) => id === this.#displacedId)) this.#displacedId = undefined;
       if (questionsOf(messages.slice(-1))[0]) this.finishTools();
     };
     const onResponse = () => {
       this.#displayedByRunId.set(this.client.getCurrentRunId(), new Set(this.#displayed));
-      if (this.waitsInOnResponse && !this.isLoaded) return eventually(() => assert.ok(this.isLoaded));
+      if (this.#displacedId) this.#incompleteRunIds.add(this.client.getCurrentRunId());
+      if (this.waitsInOnResponse && !this.isLoaded) return this.#waitUntilDisplaced();
     };
     const callbacks = { onChunk, onMessagesChange, onResponse };
     const tools = TOOLS.map((tool) => ({ ...tool, execute: this.#execute }));
     this.client = new ChatClient({ threadId: chat.path, tools, ...callbacks, ...options });
     this.client.attach();
+  }
+
+  async #waitUntilDisplaced() {
+    const { id } = this.client.getMessages().at(-1);
+    await eventually(() => assert.ok(this.isLoaded));
+    this.#displacedId = id;
   }
 
   /** Run a client tool. A late one returns when the next question appears, or when the tabs must agree. */
@@ -421,7 +433,8 @@ class Tab {
       const isAutomatic = !question && !resume;
       const { user, isPlain } = this;
       chat.requests.set(responseId, { previousResponseId, prompt, displayed, shownIds, isPlain, user, isAutomatic });
-      const hasSeenAll = isCurrent || (!this.isPlain && previousResponseId === lastResponseId);
+      const isComplete = !this.isPlain && !this.#incompleteRunIds.has(runId);
+      const hasSeenAll = isCurrent || (isComplete && previousResponseId === lastResponseId);
       count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page");
       // A page can show another user's answer below its unsent questions. They go only with its next question.
       const unsent = messages.filter(({ id }) => this.#unsentIds.has(id));

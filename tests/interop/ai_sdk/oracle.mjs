@@ -105,11 +105,15 @@ export function assertToolResultsAreStored(sent, stored) {
   }
 }
 
-/** Check that no text or tool call of an answer is lost or duplicated. */
-export function assertAnswers(answer, question) {
+/**
+ * Check that no text or tool call of an answer is lost or duplicated.
+ * `questions` has the question of each of its responses. They differ if the question was changed between two responses.
+ */
+export function assertAnswers(answer, questions) {
+  const question = questions.at(-1);
   const text = textOf(answer);
   const calls = callsOf(answer);
-  const maxCalls = question.startsWith("repeated_tool") ? 3 : 1;
+  const maxCalls = questions.some((asked) => asked.startsWith("repeated_tool")) ? 3 : 1;
   assert.ok(`Answer to ${question}`.startsWith(text) && calls.length <= maxCalls, JSON.stringify(answer));
   if (answer.metadata.responseStatus !== "finished") return;
   if (text || calls.length === 0) assert.equal(text, `Answer to ${question}`);

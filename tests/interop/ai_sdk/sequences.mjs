@@ -128,7 +128,9 @@ class Sequence {
   trace = [];
   /** @type {Tab[]} */
   tabs = [];
-  /** The question that the model has received for each response ID. */
+  /** @type {Tab[]} This includes closed pages, whose requests can still be on their way. */
+  allPages = [];
+  /** For each response ID, the questions that the model has received in the responses of that answer so far. */
   prompts = new Map();
   /** The texts of all questions that have been stored. */
   storedTexts = new Set();
@@ -243,9 +245,11 @@ class Sequence {
     assert.ok(!after.some((message) => this.moderated.has(versionOf(message))), "a moderated message has returned");
     assertPrompt({ prompt: JSON.parse(response.headers.get("x-prompt")), sent, after, isSynced: page.isSynced });
     this.#hangingAnswer = lastQuestion(after).includes("hangs") ? after.at(-1) : undefined;
-    this.prompts.set(after.at(-1).metadata.responseId, lastQuestion(after));
+    const previous = before.find(({ id }) => id === continued?.id) ?? continued;
+    const earlierQuestions = this.prompts.get(previous?.metadata?.responseId) ?? [];
+    this.prompts.set(answer.metadata.responseId, [...earlierQuestions, lastQuestion(after)]);
     for (const message of after.filter(isQuestion)) this.storedTexts.add(textOf(message));
-    for (const other of this.tabs) other.isStale ||= other !== page || lastQuestion(after).includes("dies");
+    for (const other of this.allPages) other.isStale ||= other !== page || lastQuestion(after).includes("dies");
     return response;
   }
 
@@ -309,6 +313,7 @@ class Sequence {
     this.note(`  ${preparation} requests`);
     this.note(`  ${page.metadataChange} metadata`);
     this.tabs[tab] = page;
+    this.allPages.push(page);
     page.network.deliver = (messages, forward) =>
       this.write((before) => this.deliver(page, tab, messages, forward, before));
     const start = this.pick(STARTS);
@@ -471,7 +476,7 @@ class Sequence {
       const replacement = this.pick([[], [withText(target, question(this.#draws))]]);
       this.moderated.add(versionOf(target));
       await updateMessages(id, (await storedMessages(id)).toSpliced(before.indexOf(target), 1, ...replacement));
-      for (const page of this.tabs) page.isStale = true;
+      for (const page of this.allPages) page.isStale = true;
     });
   }
 
