@@ -112,5 +112,7 @@ async def test_users_and_agent_converge_across_leader_failure(tmp_path: Path) ->
                 await tab.wait_until(" && ".join(map(shows_cursor, others)))
             if SCREENSHOTS is not None:
                 await asyncio.to_thread((SCREENSHOTS / "notes.png").write_bytes, await second.screenshot())
+            # Until its last edit is acknowledged, the page would block the navigation with a dialog.
+            await first.wait_until("document.body.className === 'synced'")
             await first.navigate("about:blank")
             await second.wait_until("!document.body.innerText.includes('Kyle')")
