@@ -252,7 +252,7 @@ class Tab {
   #unsentIds = new Set();
   /** The ID of a question that a history has taken off the page during `onResponse`, until the page shows it again. */
   #displacedId;
-  /** The run IDs of the requests that were collected meanwhile. They lack that question, although nobody removed it. */
+  /** The run IDs of the requests that were collected meanwhile. They lack that question without removing it. */
   #incompleteRunIds = new Set();
   #isClosed = false;
   /** The functions that let the running client tools return. */

@@ -474,7 +474,9 @@ class Sequence {
       if (!target) return;
       if (statusOf(before) === "streaming") await stopResponse(id, before.at(-1));
       const replacement = this.pick([[], [withText(target, question(this.#draws))]]);
-      this.moderated.add(versionOf(target));
+      // The backend's decision also applies to the versions from before an edit.
+      const earlierVersions = (await removedMessages(id)).filter((message) => message.id === target.id);
+      for (const message of [target, ...earlierVersions]) this.moderated.add(versionOf(message));
       await updateMessages(id, (await storedMessages(id)).toSpliced(before.indexOf(target), 1, ...replacement));
       for (const page of this.allPages) page.isStale = true;
     });
