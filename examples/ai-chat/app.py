@@ -5,6 +5,7 @@ import hashlib
 import os
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
@@ -34,6 +35,8 @@ SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
 RETRY_DELAY_S = int(os.environ.get("CHAT_RETRY_DELAY", "20"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "answer-jobs/", "wakes/"]
+# A purge must end before a login reopens the account. With several processes, give each new account a new ID instead.
+ACCOUNT_LOCKS: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
 
 def connect() -> Client:
@@ -44,11 +47,20 @@ def connect() -> Client:
     )
 
 
+async def purge(user: str) -> None:
+    client: Client = app.state.client
+    await client.stream(f"deleted/{tenant_prefix(user)}marker").create(ttl_s=24 * 3600)  # See purge_if_deleted().
+    await client.delete_prefix(f"logins/{tenant_prefix(user)}")
+    await client.revoke_tokens(f"user:{user}")
+    await client.delete_prefix(tenant_prefix(user))  # This also ends the user's tasks and responses in flight.
+
+
 async def purge_if_deleted(user: str) -> bool:
     """Return whether the account was deleted. If so, remove what a request in flight has stored since then."""
-    is_deleted = bool((await app.state.client.measure_prefix(f"deleted/{tenant_prefix(user)}")).streams)
-    if is_deleted:
-        await delete_account(user)
+    async with ACCOUNT_LOCKS[user]:
+        is_deleted = bool((await app.state.client.measure_prefix(f"deleted/{tenant_prefix(user)}")).streams)
+        if is_deleted:
+            await purge(user)
     return is_deleted
 
 
@@ -153,8 +165,9 @@ async def log_in(user: Field, password: Field, response: Response) -> None:
     if user not in PASSWORDS or not secrets.compare_digest(password.encode(), PASSWORDS[user].encode()):
         raise HTTPException(403, "The user name or the password is wrong.")
     session = f"{user}:{secrets.token_urlsafe()}"
-    await login_stream(session).create(metadata={"user": user}, ttl_s=24 * 3600)
-    await app.state.client.delete_prefix(f"deleted/{tenant_prefix(user)}")  # A login opens a new, empty account.
+    async with ACCOUNT_LOCKS[user]:
+        await login_stream(session).create(metadata={"user": user}, ttl_s=24 * 3600)
+        await app.state.client.delete_prefix(f"deleted/{tenant_prefix(user)}")  # A login opens a new, empty account.
     response.set_cookie("session", session, httponly=True, samesite="strict")
 
 
@@ -166,11 +179,8 @@ async def log_out(user: User, login: Annotated[Stream, Depends(login_stream)]) -
 
 @app.post("/api/delete-account")
 async def delete_account(user: User) -> None:
-    client: Client = app.state.client
-    await client.stream(f"deleted/{tenant_prefix(user)}marker").create(ttl_s=24 * 3600)  # See purge_if_deleted().
-    await client.delete_prefix(f"logins/{tenant_prefix(user)}")
-    await client.revoke_tokens(f"user:{user}")
-    await client.delete_prefix(tenant_prefix(user))  # This also ends the user's tasks and responses in flight.
+    async with ACCOUNT_LOCKS[user]:
+        await purge(user)
 
 
 @app.get("/api/session")
