@@ -222,8 +222,8 @@ export class Session {
   }
 
   /**
-   * Decide about a request that repeats a stored question and removes no answer, as a late client tool does.
-   * Return its outcome, or `undefined` to send it.
+   * Return the outcome of a request that a late client tool may have caused, or `undefined` to send it.
+   * Such a request repeats a stored question and removes no answer.
    *
    * | The question's answer | Without an edit or a removal | With one |
    * |-----------------------|------------------------------|----------|
@@ -432,7 +432,8 @@ export class Session {
 
   /**
    * Show the history and the page's question if another member's answer holds that question back, which can take
-   * minutes. The page lacks the history before its first load, and the question if a history arrived during `onResponse`.
+   * minutes. Before its first load, the page lacks the history. If a history has arrived during `onResponse`, the page
+   * lacks the question.
    * @param {AbortSignal} signal
    */
   async *#showHistoryDuringWait(signal) {
