@@ -12,19 +12,27 @@ END = b"data: [DONE]\n\n"
 
 def event(number: int) -> bytes:
     """Return one token event in OpenAI's format."""
+    return _encode_chunk({"content": f"t{number} "})
+
+
+def _encode_chunk(delta: Mapping[str, str], finish_reason: str | None = None) -> bytes:
     chunk = {
         "id": "chatcmpl-1",
         "object": "chat.completion.chunk",
         "created": 1,
         "model": "scripted",
-        "choices": [{"index": 0, "delta": {"content": f"t{number} "}, "finish_reason": None}],
+        "choices": [{"index": 0, "delta": delta, "finish_reason": finish_reason}],
     }
     return f"data: {json.dumps(chunk)}\n\n".encode()
 
 
+def _build_events(tokens: int) -> list[bytes]:
+    return [*map(event, range(tokens)), _encode_chunk({}, "stop"), END]
+
+
 def expected_body(tokens: int) -> bytes:
     """Return the complete response body for a request to ``/TOKENS/...``."""
-    return b"".join(event(number) for number in range(tokens)) + END
+    return b"".join(_build_events(tokens))
 
 
 def raw_response(status: int, headers: Sequence[tuple[str, str]], body: bytes = b"") -> bytes:
@@ -85,7 +93,7 @@ class FakeLlm:
     async def _stream_tokens(self, tokens: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         headers = b"content-type: text/event-stream\r\ntransfer-encoding: chunked"
         writer.write(b"HTTP/1.1 200 OK\r\n%b\r\n\r\n" % headers)
-        for chunk in (*map(event, range(tokens)), END):
+        for chunk in _build_events(tokens):
             if reader.at_eof():
                 self.client_disconnected.set()
                 raise EOFError

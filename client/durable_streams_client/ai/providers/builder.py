@@ -40,9 +40,9 @@ class ResponseBuilder:
         requires_finish_reason: Whether a stream that ends without a finish reason is truncated.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, requires_finish_reason: bool) -> None:
         self.finish_reason: FinishReason | None = None
-        self.requires_finish_reason = False
+        self.requires_finish_reason = requires_finish_reason
         self._events: list[Event] = []
         self._block: Block | None = None
         self._block_count = 0
@@ -187,7 +187,7 @@ class ResponseBuilder:
             ModelError: The stream is truncated.
         """
         if self.finish_reason is None and self.requires_finish_reason:
-            raise ModelError("the provider's stream ended before the response was complete")
+            raise ModelError("the provider's stream ended before the response was complete: it has no finish reason")
         reason = self.finish_reason or "other"
         if reason == "stop" and any(call.state != "ended" and not call.is_provider_executed for call in self._calls):
             reason = "tool-calls"

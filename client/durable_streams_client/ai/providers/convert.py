@@ -24,7 +24,7 @@ _SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
 """The fields in which stream helpers repeat the response so far. Copying them would take quadratic time."""
 
 
-def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
+def ui_message_chunks(source: ResponseSource, *, require_finish_reason: bool = False) -> AsyncIterator[Chunk]:
     """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``AiSdkChats``.
 
     Args:
@@ -32,6 +32,9 @@ def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
             the OpenAI or Anthropic client, mappings, or SSE text. Unknown and malformed events are skipped. Pass the
             result of ``create(stream=True)`` without awaiting it, so that a stop works before the first token. The
             stream is closed afterwards.
+        require_finish_reason: Whether to fail a Chat Completions stream, or an empty one, that ends without a finish
+            reason. Such a stream may be truncated. By default, it finishes normally and a warning is logged. Pass
+            True unless your server never sends a finish reason. The other formats always require one.
 
     Returns:
         The chunks of one message, from ``start`` to ``finish``.
@@ -41,16 +44,19 @@ def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
             has a supported format.
         TypeError: During iteration, if the source is not asynchronous.
     """
-    return _convert(source, UIMessageEncoder())
+    return _convert(source, UIMessageEncoder(), require_finish_reason=require_finish_reason)
 
 
-def ag_ui_events(source: ResponseSource, thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
+def ag_ui_events(
+    source: ResponseSource, thread_id: str, run_id: str | None = None, *, require_finish_reason: bool = False
+) -> AsyncIterator[Chunk]:
     """Convert provider events to the AG-UI events that TanStack AI uses, for ``TanStackChats``.
 
     Args:
         source: One streaming response, as for ``ui_message_chunks``.
         thread_id: The AG-UI thread ID, usually the chat ID.
         run_id: The AG-UI run ID. Defaults to a random ID.
+        require_finish_reason: Whether to fail a stream that ends without a finish reason, as for ``ui_message_chunks``.
 
     Returns:
         The events of one run, from ``RUN_STARTED`` to ``RUN_FINISHED``.
@@ -60,20 +66,21 @@ def ag_ui_events(source: ResponseSource, thread_id: str, run_id: str | None = No
             has a supported format.
         TypeError: During iteration, if the source is not asynchronous.
     """
-    return _convert(source, AgUiEncoder(thread_id, run_id or uuid4().hex))
+    encoder = AgUiEncoder(thread_id, run_id or uuid4().hex)
+    return _convert(source, encoder, require_finish_reason=require_finish_reason)
 
 
-async def _convert(source: ResponseSource, encoder: Encoder) -> AsyncIterator[Chunk]:
+async def _convert(source: ResponseSource, encoder: Encoder, *, require_finish_reason: bool) -> AsyncIterator[Chunk]:
     for chunk in encoder.start():
         yield chunk
-    async with aclosing(_read_events(source)) as events:
+    async with aclosing(_read_events(source, require_finish_reason=require_finish_reason)) as events:
         async for event in events:
             for chunk in encoder.encode(event):
                 yield chunk
 
 
-async def _read_events(source: ResponseSource) -> AsyncGenerator[Event]:
-    builder = ResponseBuilder()
+async def _read_events(source: ResponseSource, *, require_finish_reason: bool) -> AsyncGenerator[Event]:
+    builder = ResponseBuilder(requires_finish_reason=require_finish_reason)
     parser = _SourceParser(builder)
     async with open_source(source) as items:
         try:
@@ -88,6 +95,11 @@ async def _read_events(source: ResponseSource) -> AsyncGenerator[Event]:
             for event in builder.take_events():
                 yield event
             raise
+    if builder.finish_reason is None:
+        log.warning(
+            "provider stream ended without a finish reason, so the answer may be truncated; "
+            "pass require_finish_reason=True to fail such answers"
+        )
     for event in builder.take_events():
         yield event
 

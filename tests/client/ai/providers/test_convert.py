@@ -5,6 +5,7 @@ import copy
 import io
 import json
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,6 +19,22 @@ from tests.client.ai.corpus import STREAMS, ProviderStream
 from tests.client.ai.providers.pages import Part, build_ui_message, check_ag_ui_order, collect, iterate
 
 each_stream = pytest.mark.parametrize("stream", STREAMS, ids=lambda stream: stream.name)
+each_converter = pytest.mark.parametrize(
+    "convert", [ui_message_chunks, partial(ag_ui_events, thread_id="thread")], ids=["ui_message", "ag_ui"]
+)
+each_stream_without_finish_reason = pytest.mark.parametrize(
+    "items",
+    [
+        pytest.param([], id="empty"),
+        pytest.param([{"choices": [{"delta": {"content": "a"}, "finish_reason": None}]}], id="null"),
+        pytest.param([{"choices": [{"delta": {"content": "a"}, "finish_reason": ""}]}], id="blank"),
+        pytest.param([{"choices": [{"index": 1, "finish_reason": "stop"}]}], id="other_choice"),
+        pytest.param(['data: {"choices": []}\n\n', 'data: {"choices": [{"finish_reason": "st'], id="partial_event"),
+        pytest.param(['data: {"choices": []}\n\n', "data: [DONE]\n\n"], id="done"),
+    ],
+)
+FINISH_TYPES = ("finish", "RUN_FINISHED")
+MISSING_REASON_WARNING = "provider stream ended without a finish reason"
 BY_NAME = {stream.name: stream for stream in STREAMS}
 
 
@@ -158,6 +175,51 @@ async def test_source_failure_fails_open_calls_and_propagates() -> None:
     assert [part["error"] for part in build_ui_message(chunks)] == [True, True]
 
 
+@each_converter
+@each_stream_without_finish_reason
+async def test_warns_of_missing_finish_reason(convert: Any, items: list[Any], caplog: pytest.LogCaptureFixture) -> None:
+    chunks, error = await collect(convert(iterate(items)))
+    assert error is None
+    assert chunks[-1]["type"] in FINISH_TYPES
+    assert [record.levelname for record in caplog.records if MISSING_REASON_WARNING in record.message] == ["WARNING"]
+
+
+@each_converter
+@each_stream_without_finish_reason
+async def test_fails_without_required_finish_reason(convert: Any, items: list[Any]) -> None:
+    chunks, error = await collect(convert(iterate(items), require_finish_reason=True))
+    assert "no finish reason" in (error or "")
+    assert not [chunk for chunk in chunks if chunk["type"] in FINISH_TYPES]
+
+
+@each_converter
+@pytest.mark.parametrize("is_required", [False, True])
+@pytest.mark.parametrize("reason", ["stop", "length", "vendor_specific"])
+async def test_accepts_any_finish_reason_without_warning(
+    convert: Any, reason: str, caplog: pytest.LogCaptureFixture, *, is_required: bool
+) -> None:
+    events = [
+        {"choices": [{"delta": {"content": "a"}, "finish_reason": reason}]},
+        {"choices": [{"delta": {}, "finish_reason": None}], "usage": {"completion_tokens": 1}},
+    ]
+    chunks, _ = await collect(convert(iterate(events), require_finish_reason=is_required))
+    assert chunks[-1]["type"] in FINISH_TYPES
+    assert not caplog.records
+
+
+async def test_truncated_stream_keeps_text_and_runs_no_tool() -> None:
+    call = {"id": "c", "function": {"name": "pay", "arguments": '{"amount": 1}'}}
+    source = [{"choices": [{"delta": {"content": "Paying", "tool_calls": [call]}}]}]
+    chunks, _ = await collect(ui_message_chunks(iterate(source), require_finish_reason=True))
+    text, tool = build_ui_message(chunks)
+    assert text == {"text": "Paying"}
+    assert tool["error"]
+    events, _ = await collect(ag_ui_events(iterate(source), "thread", require_finish_reason=True))
+    check_ag_ui_order(events)
+    assert [event["delta"] for event in select(events, "TEXT_MESSAGE_CONTENT")] == ["Paying"]
+    assert not select(events, "CUSTOM")
+
+
 def find_slots(value: Any) -> Iterator[tuple[Any, Any]]:
     """Yield the container and the key of every value that is nested in a JSON value."""
     if isinstance(value, dict | list):
@@ -177,7 +239,7 @@ def test_damaged_stream_yields_well_ordered_chunks(name: str, data: st.DataObjec
     check_ag_ui_order(to_ag_ui(ProviderStream(name, "", events, [])))
 
 
-async def test_closes_stream_when_reader_leaves() -> None:
+async def test_closes_stream_when_reader_leaves(caplog: pytest.LogCaptureFixture) -> None:
     closed = asyncio.Event()
 
     async def stream() -> AsyncIterator[Any]:
@@ -191,3 +253,4 @@ async def test_closes_stream_when_reader_leaves() -> None:
             if chunk["type"] == "text-delta":
                 break
     assert closed.is_set()
+    assert MISSING_REASON_WARNING not in caplog.text
