@@ -3,8 +3,8 @@
 // Chunks wait for a flush tick that all writers share, so that the cluster commits their appends together. Two kinds of
 // chunk are appended at once, together with those that precede them:
 // - The answer's start chunk. Pages show the failure of a later append only if the answer has started.
-// - The first text of a part, because the user is waiting for it. This happens at most once between two ticks, so a
-//   source with many small parts can at most double the rate of appends.
+// - A chunk for which the user or the source waits: the first text of a part, or a chunk that needs a commit. This
+//   happens at most once between two ticks, so a source with many small parts can at most double the rate of appends.
 import { sleep } from "../connection/abort.js";
 import { ChunkBatch } from "./chunk-batch.js";
 import { ClusterError } from "./cluster.js";
@@ -40,6 +40,8 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
  *   source. It goes into one append.
+ * @property {(chunk: any) => boolean} [needsCommit] Receives each chunk of the source. If it returns true, the writer
+ *   reads no further chunk until this one is committed.
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
  * @property {AbortSignal} [shutdownSignal] Fails the answer, after the chunks that the writer has received are stored.
  * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
@@ -73,8 +75,8 @@ export class AnswerWriter {
   #hasStarted = false;
   /** Whether the queued chunks skip the tick. */
   #isUrgent = false;
-  /** The number of the last interval in which a first text has skipped the tick. */
-  #firstTextInterval = -1;
+  /** The number of the last interval in which `#expedite` has skipped the tick. */
+  #expeditedInterval = -1;
   /** @type {((value?: unknown) => void) | undefined} Ends the wait for the tick. */
   #wake;
   /** @type {Promise<void> | undefined} */
@@ -176,7 +178,8 @@ export class AnswerWriter {
         this.#enqueue(held.splice(0));
         if (chunk.type === this.#format.finishType) held.push(...stored);
         else this.#enqueue(stored);
-        if (this.#queue.length > MAX_QUEUED_LENGTH) await this.#flushing;
+        if (this.#format.needsCommit?.(chunk)) await this.#waitForCommit();
+        else if (this.#queue.length > MAX_QUEUED_LENGTH) await this.#flushing;
       }
     } catch (error) {
       // The caller gets only the error that has ended the answer, but this one may be a failure to save it.
@@ -198,17 +201,27 @@ export class AnswerWriter {
     this.#hasStarted = true;
     for (const chunk of chunks) {
       const isFirstText = this.#queue.add(chunk);
-      if (isFirstText) this.#expediteFirstText();
+      if (isFirstText) this.#expedite();
     }
     this.#flushing ??= this.#flush().catch((error) => this.#controller.abort(error));
   }
 
-  #expediteFirstText() {
+  #expedite() {
     const interval = Math.floor(Date.now() / this.#intervalMs);
-    if (interval === this.#firstTextInterval) return;
-    this.#firstTextInterval = interval;
+    if (interval === this.#expeditedInterval) return;
+    this.#expeditedInterval = interval;
     this.#isUrgent = true;
     this.#wake?.();
+  }
+
+  /** Wait until the queued chunks are committed, or until the model call is cancelled. */
+  async #waitForCommit() {
+    this.#expedite();
+    const { signal } = this.#sourceController;
+    const waiting = new AbortController();
+    const cancelled = new Promise((resolve) => signal.addEventListener("abort", resolve, { signal: waiting.signal }));
+    await Promise.race([this.#flushing, cancelled]);
+    waiting.abort();
   }
 
   async #flush() {

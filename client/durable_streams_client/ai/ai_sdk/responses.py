@@ -154,9 +154,10 @@ class UIMessageSink:
         self.meter = ResponseMeter()
         self._terminal: Chunk = {"type": "finish"}
         """The source's last chunk. It is written with the close, so that the lease's error cannot follow it."""
+        self._step_has_results = False
 
     async def append(self, chunk: Chunk) -> None:
-        """Write a chunk of the source."""
+        """Write a chunk of the source. If it ends a step with tool results, wait until they are committed."""
         kind = chunk.get("type")
         if kind == "done":  # pydantic-ai emits this for the SSE marker `[DONE]`.
             return
@@ -176,6 +177,8 @@ class UIMessageSink:
             self._terminal = {name: value for name, value in chunk.items() if name != "messageMetadata"}
         elif kind != "start":  # The stream already has a start chunk, with the ID of the stored message.
             await self._writer.write(chunk)
+            if not self._is_copy:
+                await self._commit_tool_results(chunk)
             return
         if metadata := chunk.get("messageMetadata"):
             await self._writer.write({"type": "message-metadata", "messageMetadata": metadata})
@@ -195,6 +198,23 @@ class UIMessageSink:
     def is_abort(self, chunk: Chunk) -> bool:
         """Return whether the application ends its response as stopped with this chunk."""
         return chunk.get("type") == "abort" and not self._is_copy
+
+    async def _commit_tool_results(self, chunk: Chunk) -> None:
+        """Wait for the commit if ``chunk`` ends a step with tool results.
+
+        A backend that is cut off from the cluster would otherwise run all remaining tools, while another backend
+        continues the answer and runs them too.
+        """
+        if chunk["type"].startswith("tool-output-"):
+            self._step_has_results = True
+        elif chunk["type"] == "finish-step" and self._step_has_results:
+            self._step_has_results = False
+            try:
+                await self.producer.flush()
+            except DurableStreamError:
+                # The writer cancels this task when the producer fails. An exception would start the source's cleanup
+                # first, and that cancellation would interrupt it.
+                await asyncio.Future()
 
     def _check_limits(self, chunk: Chunk) -> None:
         if chunk.keys() == {"type", "id", "delta"} and isinstance(delta := chunk["delta"], str):

@@ -63,6 +63,7 @@ export async function writeResponse(backend, path, { lease, meter, responseMeter
     endHeaders: CLOSE_HEADERS,
     finishType: END,
     toStored: (chunk) => (chunk.type === END ? endChunks(chunk.terminal) : [chunk]),
+    needsCommit: trackToolSteps(),
     storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
   });
   const source = writer.toSource(async (signal) => {
@@ -79,6 +80,23 @@ export async function writeResponse(backend, path, { lease, meter, responseMeter
     // The user has deleted the chat.
     if (!isMissing(error)) throw error;
   }
+}
+
+/**
+ * Return a function that receives each chunk, and returns whether it ends a step with tool results.
+ *
+ * The writer waits for the commit of such a step. A backend that is cut off from the cluster would otherwise run all
+ * remaining tools, while another backend continues the answer and runs them too.
+ * @returns {(chunk: Chunk) => boolean}
+ */
+function trackToolSteps() {
+  let hasResults = false;
+  return ({ type }) => {
+    if (type.startsWith("tool-output-")) hasResults = true;
+    if (type !== "finish-step" || !hasResults) return false;
+    hasResults = false;
+    return true;
+  };
 }
 
 /**

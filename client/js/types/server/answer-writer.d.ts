@@ -29,6 +29,11 @@ export type AnswerFormat = {
      */
     toStored: (chunk: any) => import("./chunk-batch.js").Chunk[];
     /**
+     * Receives each chunk of the source. If it returns true, the writer
+     * reads no further chunk until this one is committed.
+     */
+    needsCommit?: (chunk: any) => boolean;
+    /**
      * Ends the answer with an error.
      */
     storeFailure: () => Promise<void>;
@@ -61,6 +66,8 @@ export type AnswerFormat = {
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => import("./chunk-batch.js").Chunk[]} toStored Returns what to store for a chunk of the
  *   source. It goes into one append.
+ * @property {(chunk: any) => boolean} [needsCommit] Receives each chunk of the source. If it returns true, the writer
+ *   reads no further chunk until this one is committed.
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
  * @property {AbortSignal} [shutdownSignal] Fails the answer, after the chunks that the writer has received are stored.
  * @property {(texts: string[]) => {before?: string, after?: string}} [planFinalMessage] Receives the chunks of each
