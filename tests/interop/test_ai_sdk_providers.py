@@ -16,3 +16,9 @@ def test_chat_continues_after_every_interruption() -> None:
     arguments = [sys.executable, str(PROJECT / "build_prompts.py")]
     imports = [PROJECT / "providers.mjs"]
     print(npm.run_script(PROJECT / "interruptions.test.mjs", arguments, project=PROJECT, imports=imports))
+
+
+def test_later_prompts_repeat_continued_answers() -> None:
+    arguments = [sys.executable, str(PROJECT / "convert_conversations.py")]
+    imports = [PROJECT / "providers.mjs"]
+    print(npm.run_script(PROJECT / "continuations.test.mjs", arguments, project=PROJECT, imports=imports))

@@ -53,6 +53,13 @@ for (const { name, chunks, end, promptParts } of VECTORS.answers) {
   });
 }
 
+for (const { name, conversation, prompt } of VECTORS.continuations) {
+  test(name, () => {
+    const toMessage = ([id, role, names]) => ({ id, role, parts: names.split(" ").map((key) => VECTORS.parts[key]) });
+    assert.deepEqual(toPrompt(conversation.map(toMessage)), prompt.map(toMessage));
+  });
+}
+
 for (const { name, chunk, maxMiB } of VECTORS.limits) {
   test(name, () => {
     const meter = new ResponseMeter();

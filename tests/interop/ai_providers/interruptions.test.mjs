@@ -6,7 +6,7 @@ import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 import { convertToModelMessages, jsonSchema, readUIMessageStream, stepCountIs, streamText } from "ai";
 import { repairUIMessages } from "durable-streams-cluster/server";
-import { SCRIPTS } from "./providers.mjs";
+import { SCRIPTS, toEventStream } from "./providers.mjs";
 
 const importInternal = (path) =>
   import(new URL(`server/${path}`, import.meta.resolve("durable-streams-cluster/server")));
@@ -39,8 +39,7 @@ async function callModel(script, messages, responses) {
     const events = responses[requests.length];
     requests.push(JSON.parse(body));
     if (!events) return new Response("end of script", { status: 400 });
-    const text = events.map((event) => `data: ${JSON.stringify(event)}\n\n`).join("");
-    return new Response(text, { headers: { "content-type": "text/event-stream" } });
+    return toEventStream(events);
   }
   const result = streamText({
     model: script.createModel(fetch),
@@ -147,6 +146,7 @@ for (const [scriptName, script] of Object.entries(SCRIPTS)) {
         protectAnswer: await promptOfProtectedAnswer(interruption),
       };
       assert.deepEqual(prompts.AiSdkChats, prompts.createChatHandler);
+      assert.deepEqual(nextQuestion, repairUIMessages(conversationWith(answer)), "only a continuation adds a message");
       if (interruption.terminal.type !== "finish") {
         prompts.continuation = toPrompt([question("first"), answer]);
         assert.deepEqual(continuation, prompts.continuation);

@@ -8,6 +8,11 @@ const USAGE = { input_tokens: 1, output_tokens: 1 };
 const INPUT_PIECES = ['{"city":', '"Oslo"}'];
 const textPieces = (step) => [`Step ${step}`, " says this."];
 
+export function toEventStream(events) {
+  const text = events.map((event) => `data: ${JSON.stringify(event)}\n\n`).join("");
+  return new Response(text, { headers: { "content-type": "text/event-stream" } });
+}
+
 function openaiResponse(step, toolName) {
   const events = [{ type: "response.created", response: { id: `resp_state${step}`, created_at: 1, model: "m" } }];
   let itemCount = 0;
@@ -39,7 +44,8 @@ function openaiResponse(step, toolName) {
   return [...events, { type: "response.completed", response: { usage: USAGE } }];
 }
 
-function anthropicResponse(step, toolName) {
+/** Return the events of a response. Without a tool, it ends with its text. */
+export function anthropicResponse(step, toolName) {
   const events = [
     { type: "message_start", message: { id: `msg_${step}`, model: "m", role: "assistant", usage: USAGE } },
   ];
@@ -64,10 +70,12 @@ function anthropicResponse(step, toolName) {
     { type: "text", text: "" },
     textPieces(step).map((text) => ({ type: "text_delta", text })),
   );
-  addBlock({ type: "tool_use", id: `call_${step}`, name: toolName, input: {} }, inputDeltas(INPUT_PIECES));
+  if (toolName) {
+    addBlock({ type: "tool_use", id: `call_${step}`, name: toolName, input: {} }, inputDeltas(INPUT_PIECES));
+  }
   return [
     ...events,
-    { type: "message_delta", delta: { stop_reason: "tool_use" }, usage: USAGE },
+    { type: "message_delta", delta: { stop_reason: toolName ? "tool_use" : "end_turn" }, usage: USAGE },
     { type: "message_stop" },
   ];
 }

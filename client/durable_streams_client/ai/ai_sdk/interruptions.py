@@ -6,6 +6,7 @@ application that has no result ends with an error.
 """
 
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 from durable_streams_client.ai.chats.chunks import Chunk
@@ -72,22 +73,60 @@ def repair_messages(messages: list[Message]) -> list[Message]:
     return repaired
 
 
-def prompt_to_continue(prompt: list[Message]) -> list[Message]:
-    """Add a user message to a prompt that ends with an interrupted answer, unless a tool's result ends that answer.
+def add_continuation_requests(messages: list[Message]) -> list[Message]:
+    """Add a user message wherever the model continues, or has continued, its own interrupted output.
 
-    Some providers reject a prompt that ends with the assistant's own output.
+    Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
+    because Anthropic rejects any change before a signed thinking block.
     """
-    if not prompt:
-        return prompt
-    last = prompt[-1]
-    # An empty step follows the end of an interrupted response.
-    if last["parts"][-1]["type"] != "step-start":
-        return prompt
-    output = [part for part in last["parts"] if _is_model_output(part)]
-    if not output or (is_tool(output[-1]) and not output[-1].get("providerExecuted")):
-        return prompt
-    request = {"id": f"{last['id']}-continue", "role": "user", "parts": [{"type": "text", "text": _CONTINUE_TEXT}]}
-    return [*prompt, request]
+    prompt = [piece for message in messages for piece in _split_answer(message)]
+    if messages and _needs_request(messages[-1]["parts"]):
+        prompt.append(_create_request(messages[-1]))
+    return prompt
+
+
+def _split_answer(message: Message) -> Iterator[Message]:
+    """Yield the pieces of a message, with the requests between them. The last piece keeps the stored ID."""
+    parts = message["parts"]
+    start = 0
+    for number, end in enumerate(_find_continuations(parts), start=1):
+        piece = {**message, "id": f"{message['id']}-piece-{number}", "parts": parts[start:end]}
+        yield piece
+        yield _create_request(piece)
+        start = end
+    yield {**message, "parts": parts[start:]}
+
+
+def _find_continuations(parts: list[Part]) -> Iterator[int]:
+    """Yield the index of the first part of each continuation that has received a request and produced output."""
+    step_start = 0
+    for step, next_step in pairwise(_split_steps(parts)):
+        # The empty step after an interruption receives any data that the continuation sends before its own first step.
+        is_resumed = not any(map(_is_model_output, step)) and any(map(_is_nonblank_output, next_step))
+        if is_resumed and _needs_request(parts[: step_start + 1]):
+            yield step_start + 1
+        step_start += len(step)
+
+
+def _needs_request(parts: list[Part]) -> bool:
+    """Return whether an answer was interrupted after the model's own output, and not after a tool's result."""
+    # An empty step follows the end of an interrupted response. A prompt omits an answer without content.
+    if parts[-1]["type"] != "step-start" or not any(map(_has_content, parts)):
+        return False
+    output = next(filter(_is_model_output, reversed(parts)), None)
+    if output is None:
+        return False
+    return not is_tool(output) or bool(output.get("providerExecuted"))
+
+
+def _create_request(answer: Message) -> Message:
+    return {"id": f"{answer['id']}-continue", "role": "user", "parts": [{"type": "text", "text": _CONTINUE_TEXT}]}
+
+
+def _is_nonblank_output(part: Part) -> bool:
+    if part["type"] == "text":
+        return bool(part["text"].strip())
+    return _is_model_output(part)
 
 
 def _is_model_output(part: Part) -> bool:
@@ -105,7 +144,7 @@ def _repair_steps(parts: list[Part]) -> Iterator[Part]:
     # A hosted call can span steps, which refer to it. An empty step follows the end of an interrupted response.
     is_in_hosted_call = False
     for step in _split_steps(parts):
-        if all(part["type"] == "step-start" for part in step):
+        if not any(map(_is_model_output, step)):
             is_in_hosted_call = False
         if any(_is_interrupted_tool(part) and part.get("providerExecuted") for part in step):
             is_in_hosted_call = True

@@ -17,9 +17,9 @@ from durable_streams_client.ai.ai_sdk.interruptions import (
     INTERRUPTED_TOOL_TEXT,
     Message,
     Part,
+    add_continuation_requests,
     is_pending_tool,
     is_tool,
-    prompt_to_continue,
     repair_messages,
 )
 from durable_streams_client.ai.ai_sdk.messages import TERMINAL_STATUSES, pick, tool_name
@@ -420,7 +420,7 @@ def model_messages(messages: list[Message]) -> list[Message]:
     for message in copies:
         for call in filter(is_tool, message["parts"]):
             _label_reason(call)
-    return prompt_to_continue(repair_messages(copies))
+    return add_continuation_requests(repair_messages(copies))
 
 
 def _label_reason(call: Part) -> None:

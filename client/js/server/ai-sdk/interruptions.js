@@ -84,7 +84,7 @@ function repairSteps(parts) {
   // A hosted call can span steps, which refer to it. An empty step follows the end of an interrupted response.
   let isInHostedCall = false;
   return splitSteps(parts).flatMap((step) => {
-    if (step.every((part) => part.type === "step-start")) isInHostedCall = false;
+    if (!step.some(isModelOutput)) isInHostedCall = false;
     if (step.some((part) => isInterruptedTool(part) && part.providerExecuted)) isInHostedCall = true;
     if (!isInHostedCall && !step.some(showsInterruption)) return step;
     return step.filter(isPortable).map((part) => omit(part, PROVIDER_FIELDS));
@@ -151,18 +151,77 @@ function omit(part, names) {
 }
 
 /**
- * Add a user message to a prompt that ends with an interrupted answer, unless a tool's result ends that answer. Some
- * providers reject a prompt that ends with the assistant's own output.
- * @param {Message[]} prompt
+ * Add a user message wherever the model continues, or has continued, its own interrupted output.
+ *
+ * Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
+ * because Anthropic rejects any change before a signed thinking block.
+ * @param {Message[]} messages
  * @returns {Message[]}
  */
-export function promptToContinue(prompt) {
-  const last = prompt.at(-1);
-  // An empty step follows the end of an interrupted response.
-  if (last?.parts.at(-1)?.type !== "step-start") return prompt;
-  const output = last.parts.filter(isModelOutput).at(-1);
-  if (!output || (isTool(output) && !output.providerExecuted)) return prompt;
-  return [...prompt, { id: `${last.id}-continue`, role: "user", parts: [{ type: "text", text: CONTINUE_TEXT }] }];
+export function addContinuationRequests(messages) {
+  const prompt = messages.flatMap(splitAnswer);
+  const last = messages.at(-1);
+  if (last && needsRequest(last.parts)) prompt.push(createRequest(last));
+  return prompt;
+}
+
+/**
+ * Return the pieces of a message, with the requests between them. The last piece keeps the stored ID.
+ * @param {Message} message
+ * @returns {Message[]}
+ */
+function splitAnswer(message) {
+  const earlier = [];
+  let start = 0;
+  for (const [index, end] of findContinuations(message.parts).entries()) {
+    const piece = { ...message, id: `${message.id}-piece-${index + 1}`, parts: message.parts.slice(start, end) };
+    earlier.push(piece, createRequest(piece));
+    start = end;
+  }
+  return [...earlier, { ...message, parts: message.parts.slice(start) }];
+}
+
+/**
+ * Return the index of the first part of each continuation that has received a request and produced output.
+ * @param {Part[]} parts
+ */
+function findContinuations(parts) {
+  const starts = [];
+  const steps = splitSteps(parts);
+  let stepStart = 0;
+  for (const [index, step] of steps.entries()) {
+    // The empty step after an interruption receives any data that the continuation sends before its own first step.
+    const isResumed = !step.some(isModelOutput) && steps[index + 1]?.some(isNonblankOutput);
+    if (isResumed && needsRequest(parts.slice(0, stepStart + 1))) starts.push(stepStart + 1);
+    stepStart += step.length;
+  }
+  return starts;
+}
+
+/**
+ * Return whether an answer was interrupted after the model's own output, and not after a tool's result.
+ * @param {Part[]} parts
+ */
+function needsRequest(parts) {
+  // An empty step follows the end of an interrupted response. A prompt omits an answer without content.
+  if (parts.at(-1)?.type !== "step-start" || !parts.some(hasContent)) return false;
+  const output = parts.filter(isModelOutput).at(-1);
+  if (!output) return false;
+  return !isTool(output) || Boolean(output.providerExecuted);
+}
+
+/**
+ * @param {Message} answer
+ * @returns {Message}
+ */
+function createRequest(answer) {
+  return { id: `${answer.id}-continue`, role: "user", parts: [{ type: "text", text: CONTINUE_TEXT }] };
+}
+
+/** @param {Part} part */
+function isNonblankOutput(part) {
+  if (part.type === "text") return part.text.trim() !== "";
+  return isModelOutput(part);
 }
 
 /** @param {Part} part */

@@ -26,7 +26,13 @@ import {
 import { ForeignAnswerError } from "../chats/members.js";
 import { resolveReferences, validateChange } from "../chats/references.js";
 import { createId } from "../chats/store.js";
-import { INTERRUPTED_TOOL_TEXT, isPendingTool, isTool, promptToContinue, repairUIMessages } from "./interruptions.js";
+import {
+  addContinuationRequests,
+  INTERRUPTED_TOOL_TEXT,
+  isPendingTool,
+  isTool,
+  repairUIMessages,
+} from "./interruptions.js";
 import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
 /** @import { Change } from "../chats/references.js" */
@@ -454,7 +460,7 @@ function isReplayable(part) {
 export function toPrompt(conversation) {
   const copies = replaceLoneSurrogates(conversation);
   for (const call of copies.flatMap(({ parts }) => parts.filter(isTool))) labelReason(call);
-  return promptToContinue(repairUIMessages(copies));
+  return addContinuationRequests(repairUIMessages(copies));
 }
 
 /**

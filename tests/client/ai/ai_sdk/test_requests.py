@@ -68,6 +68,17 @@ def test_answer(case: dict[str, Any]) -> None:
     assert answer["parts"] == case["promptParts"]
 
 
+@pytest.mark.parametrize("case", VECTORS["continuations"], ids=itemgetter("name"))
+def test_continuation(case: dict[str, Any]) -> None:
+    def build_messages(rows: list[list[str]]) -> list[Any]:
+        return [
+            {"id": message_id, "role": role, "parts": [VECTORS["parts"][name] for name in names.split()]}
+            for message_id, role, names in rows
+        ]
+
+    assert model_messages(build_messages(case["conversation"])) == build_messages(case["prompt"])
+
+
 @pytest.mark.parametrize("case", VECTORS["limits"], ids=itemgetter("name"))
 def test_limit(case: dict[str, Any]) -> None:
     meter = ResponseMeter()

@@ -36,9 +36,11 @@ export declare function repairUIMessages<T extends {
     parts: object[];
 }>(messages: T[]): T[];
 /**
- * Add a user message to a prompt that ends with an interrupted answer, unless a tool's result ends that answer. Some
- * providers reject a prompt that ends with the assistant's own output.
- * @param {Message[]} prompt
+ * Add a user message wherever the model continues, or has continued, its own interrupted output.
+ *
+ * Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
+ * because Anthropic rejects any change before a signed thinking block.
+ * @param {Message[]} messages
  * @returns {Message[]}
  */
-export declare function promptToContinue(prompt: Message[]): Message[];
+export declare function addContinuationRequests(messages: Message[]): Message[];
