@@ -6,8 +6,8 @@ import os
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,13 +17,11 @@ from openai import AsyncOpenAI
 
 from durable_streams_client import (
     Client,
-    DurableStreamError,
     RetryPolicy,
     Stream,
     StreamNotFoundError,
     Tls,
     WorkItem,
-    WriterLease,
     tenant_prefix,
     tokens,
 )
@@ -64,60 +62,27 @@ async def purge_if_deleted(user: str) -> bool:
     return is_deleted
 
 
-async def call_model(context: GenerateContext) -> AsyncGenerator[Any, None]:
+async def generate(context: GenerateContext) -> AsyncIterator[Any]:
+    if await purge_if_deleted(context.user):
+        return
     model: AsyncOpenAI = app.state.model
     call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(context.messages), stream=True)
-    async for chunk in ui_message_chunks(call):
+    async for chunk in ui_message_chunks(call, require_finish_reason=True):
         yield chunk
 
 
-async def create_job_stream(job: dict[str, str], lease_s: int) -> Stream:
-    """Create a stream to which the cluster appends the job when the lease expires."""
-    stream: Stream = app.state.client.stream(f"answer-jobs/{secrets.token_hex(16)}", content_type="application/json")
-    await stream.create(ttl_s=24 * 3600, lease=WriterLease(duration_s=lease_s, final_message=job))
-    return stream
-
-
-async def generate(context: GenerateContext) -> AsyncIterator[Any]:
-    """Answer a page, and leave a job that continues the answer if it fails. See docs/guides/long-running-agents.md."""
-    if await purge_if_deleted(context.user):
-        return
-    job = {"chatId": context.chat_id, "questionId": context.question_id, "user": context.user}
-    stream = await create_job_stream(job, lease_s=8)
-    heartbeats = stream.producer()
-    try:
-        async with aclosing(call_model(context)) as chunks:
-            async for chunk in chunks:
-                yield chunk
-    finally:
-        heartbeats.abort()
-        with suppress(DurableStreamError):  # If this fails, the lease expires and appends the job.
-            await stream.append(job, close=True, timeout_s=1)
-
-
-async def complete_answer(work: WorkItem) -> None:
-    """Start or continue an answer. After a failure or a crash, the subscription delivers the job again."""
-    (job,) = work.json()
-    user = job["user"]
+async def run_task(work: WorkItem) -> None:
+    """Answer a task. A user's tasks run in order. After a failure or a crash, the subscription repeats the call."""
+    (task,) = work.json()
+    user = task["user"]
     if not await purge_if_deleted(user):
-        await app.state.chats.complete_answer(job["chatId"], job["questionId"], call_model, tenant=user, user=user)
+        await app.state.chats.complete_answer(task["chatId"], task["questionId"], generate, tenant=user, user=user)
 
 
-async def run_job(work: WorkItem) -> None:
-    if work.subscription != "answers":  # A user's tasks run in order, so each waits for its answer.
-        await complete_answer(work)
-        return
-    try:
-        await asyncio.wait_for(complete_answer(work), 5)  # All users share this subscription.
-    except TimeoutError:  # The answer keeps running, and a later job checks it again.
-        await create_job_stream(work.json()[0], lease_s=RETRY_DELAY_S)
-    await app.state.client.stream(work.path).delete()
-
-
-async def run_worker(wake_stream: str) -> None:
+async def run_worker() -> None:
     retry = RetryPolicy(max_attempts=10, delay_s=RETRY_DELAY_S, timeout_s=3600)
-    async with app.state.client.worker(wake_stream, retry=retry) as worker:
-        await worker.run(run_job, concurrency=100)
+    async with app.state.client.worker("wakes/agents", retry=retry) as worker:
+        await worker.run(run_task)
 
 
 @asynccontextmanager
@@ -133,10 +98,9 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         app.state.chats = chats
         for user in PASSWORDS:  # With a subscription for each user, a slow task occupies only one agent.
             await client.subscription(user).create(f"{tenant_prefix(user)}tasks", wake_stream="wakes/agents", lease_s=5)
-        await client.subscription("answers").create("answer-jobs/*", wake_stream="wakes/answers", lease_s=5)
-        workers = [group.create_task(run_worker("wakes/agents")) for _ in range(4)]
-        workers.append(group.create_task(run_worker("wakes/answers")))
-        yield
+        workers = [group.create_task(run_worker()) for _ in range(4)]
+        async with chats.recover(generate, retry_delay_s=RETRY_DELAY_S):
+            yield
         for worker in workers:
             worker.cancel()
 

@@ -67,14 +67,15 @@ function onFinish(context) {
 function getHandler(frontend, request) {
   const key = `${frontend} ${request.headers.get("x-cluster")}`;
   if (!handlers.has(key)) {
-    const { url, timeoutSeconds } = JSON.parse(request.headers.get("x-cluster"));
+    const { url, timeoutSeconds, prefix, token = process.env.TOKEN } = JSON.parse(request.headers.get("x-cluster"));
     class ClusterWithTimeout extends Cluster {
       send(method, target, options) {
         return super.send(method, target, { ...options, timeoutMs: options?.timeoutMs ?? 1000 * timeoutSeconds });
       }
     }
     const handler = MODULES[frontend].createChatHandler({
-      cluster: new ClusterWithTimeout({ url, token: process.env.TOKEN }),
+      cluster: new ClusterWithTimeout({ url, token }),
+      prefix,
       api: `/${frontend}/chat`,
       authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
       clientTools: ["locate"],
@@ -92,6 +93,7 @@ function getHandler(frontend, request) {
 async function callMethod(handler, call) {
   let args = call.arguments;
   if (call.method === "updateMessages") args = [args[0], () => call.arguments[1]];
+  if (call.options.onExhausted) call.options.onExhausted = (job) => record("onExhausted", job);
   return Response.json((await handler[call.method](...args, call.options)) ?? null);
 }
 

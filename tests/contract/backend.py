@@ -85,12 +85,24 @@ def on_finish(context: Any) -> None:
         raise RuntimeError("the hook failed")
 
 
+async def recover(chats: AiSdkChats, options: dict[str, Any]) -> None:
+    settings: dict[str, Any] = {"retry_delay_s": options["retryDelaySeconds"]}
+    if "maxAttempts" in options:
+        settings["max_attempts"] = options["maxAttempts"]
+    if options.get("onExhausted"):
+        settings["on_exhausted"] = lambda job: record("onExhausted", vars(job))
+    await resources.enter_async_context(chats.recover(generate, on_finish=on_finish, **settings))
+
+
 async def get_handler(request: Request) -> Any:
     key = (request.path_params["frontend"], request.headers["x-cluster"])
     if key not in handlers:
         cluster = json.loads(key[1])
-        client = Client(cluster["grpc"], token=os.environ["TOKEN"], timeout_s=cluster["timeoutSeconds"])
-        handlers[key] = CLASSES[key[0]](client, drain_timeout_s=cluster.get("drainSeconds", 20))
+        token = cluster.get("token", os.environ["TOKEN"])
+        client = Client(cluster["grpc"], token=token, timeout_s=cluster["timeoutSeconds"])
+        handlers[key] = CLASSES[key[0]](
+            client, prefix=cluster.get("prefix"), drain_timeout_s=cluster.get("drainSeconds", 20)
+        )
         await resources.enter_async_context(client)
         await resources.enter_async_context(handlers[key])
     return handlers[key]
@@ -115,6 +127,9 @@ async def call_method(request: Request) -> Response:
     chats = await get_handler(request)
     if call["method"] == "close":
         return JSONResponse(await chats.__aexit__(None, None, None))
+    if call["method"] == "recover":
+        await recover(chats, call["options"])
+        return JSONResponse(None)
     options = {to_snake(name): value for name, value in call["options"].items()}
     if call["method"] == "completeAnswer":
         completion = await chats.complete_answer(*arguments, generate, on_finish=on_finish, **options)

@@ -401,10 +401,10 @@ async def test_page_continues_answer_that_has_used_its_attempts(example: Example
     async with logged_in(example.url, "alice", tmp_path) as (_, tab):
         await send_message(tab, "Please fail halfway")
         shown = f"[{RUN_STATUSES}, {texts('.reasoning')}.length, {ERRORS}.length, {texts('.continue')}]"
-        await expect(tab, shown, [["failed"] * 4, 4, 1, ["Continue"]])
+        await expect(tab, shown, [["failed"] * 6, 6, 1, ["Continue"]])
         await save_screenshot(tab, "continue")
         await click(tab, ".continue")
-        await expect(tab, shown, [["failed"] * 5, 5, 1, ["Continue"]])
+        await expect(tab, shown, [["failed"] * 7, 7, 1, ["Continue"]])
 
 
 async def test_agent_runs_tasks_in_order_without_blocking_other_user(example: Example, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ Requires the ``[ai]`` extra.
 
 from durable_streams_client.ai.ai_sdk.backend import AiSdkChats, AiSdkFinishContext
 from durable_streams_client.ai.ai_sdk.completion import Completion
+from durable_streams_client.ai.ai_sdk.recovery import AnswerJob
 from durable_streams_client.ai.chats.hooks import GenerateContext, SendContext
 from durable_streams_client.ai.chats.store import ChatSummary
 from durable_streams_client.ai.chats.user_limits import ChatLimits
@@ -26,6 +27,7 @@ from durable_streams_client.paths import tenant_prefix
 __all__ = [
     "AiSdkChats",
     "AiSdkFinishContext",
+    "AnswerJob",
     "ChatLimits",
     "ChatSummary",
     "Completion",

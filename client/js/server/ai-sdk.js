@@ -2,11 +2,12 @@
 // SPDX-License-Identifier: Apache-2.0
 import { ChangeChecker } from "./ai-sdk/changes.js";
 import { compactResponse } from "./ai-sdk/compaction.js";
-import { findAnswerState } from "./ai-sdk/completion.js";
+import { findAnswerState, MAX_DIRECT_ATTEMPTS } from "./ai-sdk/completion.js";
 import { isPendingTool } from "./ai-sdk/interruptions.js";
 import { ChatLog } from "./ai-sdk/log.js";
 import { ERROR_CHUNK, replayChunks } from "./ai-sdk/messages.js";
 import { ResponseMeter } from "./ai-sdk/progress.js";
+import { AnswerRecovery } from "./ai-sdk/recovery.js";
 import {
   appendQuestion,
   applyAttempt,
@@ -29,6 +30,7 @@ import { encodePath } from "./paths.js";
 export { ChatBusyError } from "./chats/members.js";
 
 /** @import { UIMessage, UIMessageChunk } from "ai" */
+/** @import { AnswerStatus } from "./ai-sdk/completion.js" */
 /** @import { Chunk, Message } from "./ai-sdk/messages.js" */
 /** @import { ChatContext, UserContext } from "./chats/backend.js" */
 /** @import { Chat } from "./chats/store.js" */
@@ -47,12 +49,12 @@ export { ChatBusyError } from "./chats/members.js";
  * @property {AbortSignal} signal Pass it to the model call as `abortSignal`, so that a stop cancels the call. A
  *   disconnect of the page does not abort it.
  * @property {string} tenant The owner of the chat.
- * @property {string} user The user who has sent the request, or on whose behalf `completeAnswer` runs.
+ * @property {string} user The user who has sent the request, or on whose behalf the backend answers.
  * @property {string} chatId
  * @property {string} questionId The ID of the last stored user message, for `completeAnswer`.
  * @property {Record<string, any>} body The request's JSON, with any fields that the page has added. Do not trust it.
- * @property {Request} [request] The request, whose body has been read. With `completeAnswer`, there is none, and `body`
- *   is empty.
+ * @property {Request} [request] The request, whose body has been read. If `recover` or `completeAnswer` has started
+ *   the response, there is none, and `body` is empty.
  */
 
 /**
@@ -123,11 +125,46 @@ export { ChatBusyError } from "./chats/members.js";
  * @property {UIMessage} [message] The stored answer, if the status is `finished` or `stopped`.
  */
 
-/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods} ChatHandler */
+/**
+ * An answer to recover. `onExhausted` receives it.
+ * @typedef {object} AnswerJob
+ * @property {string} chatId
+ * @property {string} questionId
+ * @property {string} tenant The owner of the chat.
+ * @property {string} user The user on whose behalf the answer runs.
+ */
+
+/**
+ * The options of `recover`.
+ * @typedef {object} RecoveryOptions
+ * @property {number} [maxAttempts] The number of responses that the workers may start for one answer. Progress does not
+ *   reset the count. The default is 5, because one rolling deployment can use two attempts.
+ * @property {number} [retryDelaySeconds] The interval at which the worker checks an attempt, and starts the next one if
+ *   it has failed. It is from 1 to 3,600. The default is 20.
+ * @property {(job: AnswerJob) => unknown} [onExhausted] Receives an answer that has failed and has no attempt left. It
+ *   may run more than once for an answer. By default, `onError` receives an error.
+ */
+
+/**
+ * The methods with which answers survive their process. They need a long-lived process, so they work neither in a
+ * serverless function nor in a Next.js route module.
+ * @typedef {object} RecoveryMethods
+ * @property {(options?: RecoveryOptions) => Promise<void>} recover Starts a worker that continues the answers that a
+ *   deployment, a crash or an error interrupts. Call it once in every process; `close` stops the worker. All handlers
+ *   with the same `prefix` continue each other's answers, so each agent, application and environment needs its own
+ *   prefix. It throws if an option is invalid, or if the token lacks a scope on `answer-jobs/` or `wakes/`. Later
+ *   errors and outages go to `onError`, and the worker starts again.
+ * @property {(chatId: string, text: string, options: {tenant: string, user: string, messageId?: string}) =>
+ *   Promise<string>} ask Stores a question like `addQuestion`, lets the worker answer it, and returns the question's ID
+ *   without waiting for the answer. It throws unless `recover` has been called. After an error of the cluster, the
+ *   question may still be stored and answered.
+ */
+
+/** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods & RecoveryMethods} ChatHandler */
 
 /** The signal that ends a commit because the answer must not get another response. */
 class NotStartableError extends Error {
-  /** @param {Completion["status"] | "streaming"} state */
+  /** @param {AnswerStatus} state */
   constructor(state) {
     super(state);
     this.state = state;
@@ -146,6 +183,8 @@ export function createChatHandler(options) {
   const { store, clientTools, leaseSeconds } = backend;
   const { cluster, generate, beforeSend, onFinish, readUrl } = options;
   const changeChecker = new ChangeChecker(store);
+  /** @type {AnswerRecovery | undefined} */
+  let recovery;
 
   /** @param {UserContext} context */
   async function send({ request, tenant, user, meter }) {
@@ -213,7 +252,16 @@ export function createChatHandler(options) {
       responseMeter,
       shutdownSignal: shutdown.signal,
     };
-    const writing = writeResponse(backend, path, resources, (signal) => generate({ ...context, signal }));
+    /** @param {Promise<void>} [creatingJob] */
+    function write(creatingJob) {
+      return writeResponse(backend, path, resources, async (signal) => {
+        await creatingJob;
+        signal.throwIfAborted();
+        return generate({ ...context, signal });
+      });
+    }
+    const job = { chatId: chat.id, questionId, tenant, user };
+    const writing = recovery && origin.request ? recovery.holdDuring(job, write) : write();
     meter?.startAnswer(writing);
     const finishing = writing.catch(backend.onError).then(() => finish(chat, user, answer, responseMeter));
     const retained = log.transcript.retainedIds.map((id) => childPath(chat, id));
@@ -227,6 +275,47 @@ export function createChatHandler(options) {
   }
 
   /**
+   * Start a response without a request.
+   * @param {Chat} chat
+   * @param {ChatLog} log
+   * @param {{questionId: string, user: string, maxAttempts: number, signal?: AbortSignal}} attempt
+   * @throws {NotStartableError} The answer must not get another response.
+   */
+  function startAttempt(chat, log, { questionId, user, maxAttempts, signal }) {
+    /** @param {string} responseId */
+    async function change(responseId) {
+      const state = findAnswerState(log.transcript, questionId, user, maxAttempts);
+      if (state !== "startable") throw new NotStartableError(state);
+      signal?.throwIfAborted();
+      backend.requireOpen();
+      return applyAttempt(log.transcript, responseId, user);
+    }
+    const starting = startResponse(chat, log, change, { user, body: {} });
+    // A shutdown must also wait for a call that is about to start a response. The caller receives its error.
+    backend.track(starting.catch(() => {}));
+    return starting;
+  }
+
+  /**
+   * Act like `completeAnswer`, but return as soon as the answer is running.
+   * @param {AnswerJob} job
+   * @param {number} maxAttempts
+   * @param {AbortSignal} signal
+   * @returns {Promise<AnswerStatus>}
+   */
+  async function recoverAnswer({ chatId, questionId, tenant, user }, maxAttempts, signal) {
+    const chat = store.open(tenant, chatId);
+    const log = await ChatLog.read(store, chat);
+    try {
+      await startAttempt(chat, log, { questionId, user, maxAttempts, signal });
+      return "streaming";
+    } catch (error) {
+      if (!(error instanceof NotStartableError)) throw error;
+      return error.state;
+    }
+  }
+
+  /**
    * @param {Chat} chat
    * @param {string} questionId
    * @param {string} user
@@ -236,19 +325,9 @@ export function createChatHandler(options) {
   async function completeAnswer(chat, questionId, user, signal) {
     const log = await ChatLog.read(store, chat);
     const { transcript } = log;
-    /** @param {string} responseId */
-    async function change(responseId) {
-      const state = findAnswerState(transcript, questionId, user);
-      if (state !== "startable") throw new NotStartableError(state);
-      signal?.throwIfAborted();
-      backend.requireOpen();
-      return applyAttempt(transcript, responseId, user);
-    }
-    const starting = startResponse(chat, log, change, { user, body: {} });
-    // A shutdown must also wait for a call that is about to start a response. The caller receives its error.
-    backend.track(starting.catch(() => {}));
+    const attempt = { questionId, user, maxAttempts: MAX_DIRECT_ATTEMPTS, signal };
     try {
-      const { answer, ending } = await starting;
+      const { answer, ending } = await startAttempt(chat, log, attempt);
       return await waitForAnswer(chat, answer, signal, ending);
     } catch (error) {
       if (!(error instanceof NotStartableError)) throw error;
@@ -367,8 +446,30 @@ export function createChatHandler(options) {
     return backend.pollIdle(context, chat.path, check, { responseId: after });
   }
 
-  /** @type {MessageMethods} */
+  /** @type {MessageMethods & RecoveryMethods} */
   const methods = {
+    async recover(recoveryOptions = {}) {
+      if (recovery || backend.closeSignal.aborted) {
+        throw new Error("cannot start recovery: it is already on, or the chat handler is closed");
+      }
+      recovery = new AnswerRecovery(backend, recoverAnswer, recoveryOptions);
+      try {
+        await recovery.start();
+      } catch (error) {
+        recovery = undefined;
+        throw error;
+      }
+    },
+    async ask(chatId, text, { tenant, user, messageId }) {
+      if (!recovery) throw new Error("ask needs recovery; call `await handler.recover()` first");
+      // A job with invalid IDs would fail in every delivery.
+      validateUser(user);
+      const chat = store.open(tenant, chatId);
+      const questionId = messageId || createId();
+      const job = { chatId: chat.id, questionId, tenant, user };
+      await recovery.queueAfter(job, () => methods.addQuestion(chatId, text, { tenant, user, messageId: questionId }));
+      return questionId;
+    },
     async messages(chatId, { tenant }) {
       const { transcript } = await ChatLog.read(store, store.open(tenant, chatId));
       return toUIMessages(transcript.messages);

@@ -441,3 +441,40 @@ describe("createChatHandler with progress updates", { timeout: 240_000 }, () => 
     await assertLogHasAnswer(app);
   });
 });
+
+describe("recovery", () => {
+  /** Start a handler with recovery. `sendJob` then sends each request that creates a job. */
+  async function startApplication(t, sendJob) {
+    function send(target, init) {
+      const isJob = String(target).includes("/answer-jobs/") && new Headers(init.headers).has("stream-lease-duration");
+      return isJob ? sendJob(target, init) : fetch(target, init);
+    }
+    const app = new Application({
+      cluster: new Cluster({ url, signingKey, fetch: send }),
+      prefix: crypto.randomUUID(),
+    });
+    t.after(() => app.handler.close());
+    await app.handler.recover();
+    return app;
+  }
+
+  it("fails ask, but answers a page, if the job is refused", async (t) => {
+    const app = await startApplication(t, async () => new Response(null, { status: 413 }));
+    await assert.rejects(app.handler.ask("c", "Hi", { tenant: app.user, user: app.user }), { status: 413 });
+    assert.deepEqual(await app.messages("c"), []);
+    assert.match(await app.send("c"), /Hello/);
+    assert.match(String(app.errors), /cannot create the job of an answer/);
+  });
+
+  it("replaces a job that was deleted before its question was stored", async (t) => {
+    let jobCount = 0;
+    const app = await startApplication(t, async (target, init) => {
+      const response = await fetch(target, init);
+      jobCount++;
+      if (jobCount === 1) await cluster.request("DELETE", new URL(target));
+      return response;
+    });
+    await app.handler.ask("c", "Hi", { tenant: app.user, user: app.user });
+    await eventually(async () => assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", "Hello"]));
+  });
+});

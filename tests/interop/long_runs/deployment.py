@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -34,9 +33,10 @@ PROJECT = HERE.parent / "failover" / "node_tutorial"
 USER = "Michał"
 """A header cannot carry this name as text, so the lease's final message must be encoded."""
 QUESTION = "Send ten invoices."
-ASK_ARGUMENTS = f"{QUESTION!r}, {USER!r}, {USER!r}"
-PYTHON_ASK_ROUTE = f"@app.post('/ask/{{chat}}')\nasync def ask_route(chat):\n    await ask(chat, {ASK_ARGUMENTS})\n"
-JAVASCRIPT_ASK_ROUTE = f"app.post('/ask/:id', (c) => ask(c.req.param('id'), {ASK_ARGUMENTS}).then(() => c.json(0)))\n"
+PYTHON_ASK_ROUTE = f"@app.post('/ask/{{chat}}')\nasync def ask(chat):\n    await start_invoicing(chat, {USER!r})\n"
+JAVASCRIPT_ASK_ROUTE = (
+    f"app.post('/ask/:id', (c) => startInvoicing(c.req.param('id'), {USER!r}).then(() => c.json(0)))\n"
+)
 
 
 class Deployment:
@@ -105,6 +105,14 @@ class Deployment:
         os.kill(backend.pid, number)
         return backend
 
+    @contextlib.contextmanager
+    def pause_node(self) -> Iterator[None]:
+        os.kill(self._node.pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(self._node.pid, signal.SIGCONT)
+
     def wait_for_end_of_jobs(self) -> None:
         """Wait until no job or dead letter remains. Nothing can start a response after that."""
         with sync.Client(self._node.url, token=self._token) as client:
@@ -130,11 +138,15 @@ def _read_backend(language: str) -> str:
     # The lint of code blocks recognizes only literal names.
     if language == "python":
         blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "python")
+        call = ".recover(run_agent"
+        setting = ", retry_delay_s=1"
     else:
         blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "javascript")
-    code, count = re.subn(r"RETRY_DELAY_S = \d+", "RETRY_DELAY_S = 1", "".join(block.code for block in blocks))
-    assert count == 1
-    return code
+        call = ".recover("
+        setting = "{ retryDelaySeconds: 1 }"
+    code = "".join(block.code for block in blocks)
+    assert code.count(call) == 1
+    return code.replace(call, call + setting)
 
 
 @contextlib.contextmanager

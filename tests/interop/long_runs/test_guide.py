@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -20,8 +21,9 @@ EARLIER_STEPS = list(range(1, FAULTY_STEP))
 ONE_REPETITION = sorted([*ALL_STEPS, FAULTY_STEP])
 LONG_STEP_COUNT = 25
 """More steps than the AI SDK's agent runs by default."""
-MAX_RESPONSES = 4
-"""The page's response and three attempts."""
+MAX_RESPONSES = 6
+"""The page's response and five attempts."""
+OUTAGE_S = 30
 
 
 def list_contents(message: Any) -> list[str]:
@@ -72,6 +74,13 @@ def kill_without_page(deployment: Deployment) -> None:
     deployment.send_signal(port, signal.SIGKILL)
     deployment.wait_for_end_of_jobs()
     deployment.open_page()
+
+
+def kill_during_outage(deployment: Deployment) -> None:
+    port = wait_for_hang(deployment)
+    with deployment.pause_node():
+        deployment.send_signal(port, signal.SIGKILL)
+        time.sleep(OUTAGE_S)
 
 
 def kill_every_run(deployment: Deployment) -> None:
@@ -126,6 +135,8 @@ ROWS = {
     "sigstop-in-text": Row(["text"], [ask, pause], ["finished"], ALL_STEPS),
     "sigstop-in-tool": Row(["tool"], [ask, pause], ["finished"], ONE_REPETITION),
     "no-page": Row(["text"], [ask, kill_without_page], ["finished"], ALL_STEPS),
+    "outage": Row(["text"], [ask, kill_during_outage], ["finished"], ALL_STEPS),
+    "outage-in-attempt": Row(["text"], [ask_from_backend, kill_during_outage], ["finished"], ALL_STEPS),
     "model-error": Row(["error"], [ask], ["finished"], ALL_STEPS),
     "truncated-stream": Row(["eof"], [ask], ["finished"], ALL_STEPS),
     "non-fatal-error": Row(["junk"], [ask], ["finished"], ALL_STEPS),

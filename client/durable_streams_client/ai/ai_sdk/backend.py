@@ -2,7 +2,8 @@
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
 from http import HTTPStatus
@@ -16,12 +17,13 @@ from starlette.responses import JSONResponse, Response
 from durable_streams_client._internal.tasks import discard_exception, wait_shielded
 from durable_streams_client.ai.ai_sdk.changes import ChangePoller
 from durable_streams_client.ai.ai_sdk.compaction import Compactor
-from durable_streams_client.ai.ai_sdk.completion import Completion, CompletionStatus, find_answer_state
+from durable_streams_client.ai.ai_sdk.completion import MAX_DIRECT_ATTEMPTS, AnswerStatus, Completion, find_answer_state
 from durable_streams_client.ai.ai_sdk.direct_reads import location_response, start_copy, store_replay
 from durable_streams_client.ai.ai_sdk.interruptions import Message, is_pending_tool
 from durable_streams_client.ai.ai_sdk.log import MAX_COPIED_BYTES, Change, ChatLog
 from durable_streams_client.ai.ai_sdk.messages import error_chunk, pick, replay_chunks
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
+from durable_streams_client.ai.ai_sdk.recovery import AnswerJob, AnswerRecovery
 from durable_streams_client.ai.ai_sdk.requests import (
     append_question,
     apply_attempt,
@@ -42,7 +44,7 @@ from durable_streams_client.ai.ai_sdk.responses import (
     read_to_end,
     stop_response,
 )
-from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT, resolve
+from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT, OpenSource, resolve
 from durable_streams_client.ai.chats.backend import ChatBackend, OwnTenant
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, to_refusal
@@ -90,7 +92,7 @@ class AiSdkFinishContext:
 class _NotStartableError(Exception):
     """The signal that ends a commit because the answer must not get another response."""
 
-    def __init__(self, state: CompletionStatus | Literal["streaming"]) -> None:
+    def __init__(self, state: AnswerStatus) -> None:
         self.state = state
 
 
@@ -105,6 +107,7 @@ class AiSdkChats(ChatBackend):
     """
 
     _default_prefix = "chats"
+    _recovery: AnswerRecovery | None = None
 
     @cached_property
     def _compactor(self) -> Compactor:
@@ -117,6 +120,8 @@ class AiSdkChats(ChatBackend):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if self._recovery is not None:
+            await self._recovery.stop()
         await super().__aexit__(exc_type, exc, traceback)
         await self._compactor.close()
 
@@ -162,17 +167,111 @@ class AiSdkChats(ChatBackend):
 
         Raises:
             TypeError: The route has no parameter ``path``, or ``tenant`` is given but empty.
+            ValueError: ``recover`` is active with a different ``generate``.
             DurableStreamError: The cluster has refused the backend, for example because its token lacks a scope.
         """
+        if self._recovery is not None:
+            self._recovery.require_same_agent(generate)
         hooks = Hooks(generate, client_tools, before_send, on_finish)
         routes: Routes = {
-            "POST /": partial(self._send, hooks, read_url),
+            "POST /": partial(self._send, hooks, read_url, self._recovery),
             "GET /:id": self._load_history,
             "GET /:id/stream": partial(self._resume, read_url, sdk_version),
             "POST /:id/stop": self._stop,
             "GET /:id/changes": self._serve_changes,
         }
         return await self._dispatch(request, routes, user, tenant)
+
+    @asynccontextmanager
+    async def recover(
+        self,
+        generate: Generate,
+        *,
+        max_attempts: int = 5,
+        retry_delay_s: float = 20.0,
+        on_finish: Callable[[AiSdkFinishContext], object] | None = None,
+        on_exhausted: Callable[[AnswerJob], object] | None = None,
+    ) -> AsyncIterator[None]:
+        """Continue the answers that a deployment, a crash or an error interrupts, even if no page is open.
+
+        Enter the context in the lifespan of every process::
+
+            async with AiSdkChats(client) as chats, chats.recover(run_agent):
+                yield
+
+        All backends with the same ``prefix`` continue each other's answers, so each agent, application and environment
+        needs its own prefix. After the start, errors of the worker are logged, and the worker starts again.
+
+        Args:
+            generate: The function that you pass to ``dispatch_request``. In an attempt, its context has no request.
+            max_attempts: The number of responses that the workers may start for one answer. Progress does not reset
+                the count. One rolling deployment can use two attempts.
+            retry_delay_s: The interval at which the worker checks an attempt, and starts the next one if it has failed.
+                It is from 1 to 3,600 seconds.
+            on_finish: As for ``dispatch_request``. It is called only for the responses that the worker starts.
+            on_exhausted: A function that takes an ``AnswerJob`` whose answer has failed and has no attempt left. It may
+                be asynchronous, and may run more than once for an answer. By default, an error is logged.
+
+        Returns:
+            An async context manager. Its exit stops the worker, but not the answers in flight.
+
+        Raises:
+            PermissionDeniedError: The token lacks a scope on ``answer-jobs/`` or ``wakes/``.
+            DurableStreamError: The cluster has refused the subscription. An outage is only logged.
+            ValueError: An argument is out of range, or the prefix contains ``*``, ``%`` or ``~``.
+            RuntimeError: Recovery is already on, or the backend is closed.
+        """
+        if self._recovery is not None or self._writer.is_shutting_down:
+            raise RuntimeError("cannot start recovery: it is already on, or the chat backend is closed")
+        if not (isinstance(max_attempts, int) and max_attempts > 0):
+            raise ValueError(f"max_attempts must be a positive integer, got {max_attempts!r}")
+        self._recovery = AnswerRecovery(
+            self._client,
+            generate,
+            partial(self._recover_answer, Hooks(generate, on_finish=on_finish), max_attempts),
+            prefix=self._prefix,
+            answer_lease_s=self._writer.lease_duration_s,
+            retry_delay_s=retry_delay_s,
+            on_exhausted=on_exhausted,
+        )
+        try:
+            await self._recovery.start()
+            yield
+        finally:
+            await self._recovery.stop()
+            self._recovery = None
+
+    async def ask(self, chat_id: str, text: str, *, tenant: str, user: str, message_id: str | None = None) -> str:
+        """Store a user's question, and let the worker of ``recover`` answer it. The call does not wait for the answer.
+
+        Like a page's question, it stops the same user's response in flight.
+
+        Args:
+            chat_id: The chat ID. The chat is created if it does not exist, even if its user has deleted it.
+            text: The text of the question.
+            tenant: The owner of the chat.
+            user: The user who owns the question and its answer.
+            message_id: The ID of the question. With the same ID and text, the call is safe to repeat while the chat
+                exists. Defaults to a random ID.
+
+        Returns:
+            The ID of the question.
+
+        Raises:
+            ChatBusyError: Another member's answer is in progress.
+            ValueError: An argument is invalid, the chat is full, or another message has this ID.
+            DurableStreamError: A request to the cluster has failed. The question may still be stored and answered.
+            RuntimeError: The call is outside the context of ``recover``.
+        """
+        if self._recovery is None:
+            raise RuntimeError("ask needs recovery; call it inside `async with chats.recover(generate)`")
+        # A job with invalid IDs would fail in every delivery.
+        _validate_user(user)
+        chat = self._store.open(tenant, chat_id)
+        job = AnswerJob(chat_id=chat.id, question_id=message_id or uuid4().hex, tenant=tenant, user=user)
+        async with self._recovery.queue_after(job):
+            await self.add_question(chat_id, text, tenant=tenant, user=user, message_id=job.question_id)
+        return job.question_id
 
     async def add_question(
         self, chat_id: str, text: str, *, tenant: str, user: str, message_id: str | None = None
@@ -245,9 +344,9 @@ class AiSdkChats(ChatBackend):
         """
         _validate_user(user)
         chat = self._store.open(tenant, chat_id)
-        origin = Origin(chat_id=chat_id, tenant=tenant, user=user, body={}, request=None)
+        job = AnswerJob(chat_id=chat_id, question_id=question_id, tenant=tenant, user=user)
         try:
-            return await self._complete_answer(chat, question_id, Hooks(generate, on_finish=on_finish), origin)
+            return await self._complete_answer(chat, job, Hooks(generate, on_finish=on_finish))
         except (StreamNotFoundError, RetentionGoneError):
             # The stream of an old response is deleted even though its chat remains.
             log = await self._read_log(chat)
@@ -316,7 +415,13 @@ class AiSdkChats(ChatBackend):
 
         await log.update(change)
 
-    async def _send(self, hooks: Hooks[AiSdkFinishContext], read_url: str | None, context: RouteContext) -> Response:
+    async def _send(
+        self,
+        hooks: Hooks[AiSdkFinishContext],
+        read_url: str | None,
+        recovery: AnswerRecovery | None,
+        context: RouteContext,
+    ) -> Response:
         meter = context.meter
         self._require_open()
         meter.reserve_answer()
@@ -342,7 +447,7 @@ class AiSdkChats(ChatBackend):
             refusal = to_refusal(await resolve(hooks.before_send(SendContext(new_messages=new_messages, **origin))))
             if refusal is not None:
                 return refusal
-        message, _ = await self._start_response(log, change, hooks, origin)
+        message, _ = await self._start_response(log, change, hooks, origin, recovery)
         if read_url is not None:
             return location_response(read_url, chat.child(message["metadata"]["responseId"]))
         return EventStreamResponse(meter, follow_response(self._writer, self._compactor, chat, message))
@@ -390,24 +495,10 @@ class AiSdkChats(ChatBackend):
             newest_id = await self._poller.wait_for_change(self._open_chat(context), newest_id, context.meter)
         return JSONResponse({"responseId": newest_id}, headers=NO_STORE)
 
-    async def _complete_answer(
-        self, chat: Chat, question_id: str, hooks: Hooks[AiSdkFinishContext], origin: Origin
-    ) -> Completion:
+    async def _complete_answer(self, chat: Chat, job: AnswerJob, hooks: Hooks[AiSdkFinishContext]) -> Completion:
         log = await self._read_log(chat)
-
-        async def change(response_id: str) -> list[Message]:
-            state = find_answer_state(log.transcript, question_id, origin["user"])
-            if state != "startable":
-                raise _NotStartableError(state)
-            if self._writer.is_shutting_down:
-                raise UnavailableError("cannot start a response: the chat backend is shutting down")
-            return await asyncio.to_thread(apply_attempt, log.transcript, response_id, origin["user"])
-
-        # A cancellation during the commit would use up an attempt, and leave its response without a writer.
-        starting = self._writer.run_in_background(self._start_response(log, change, hooks, origin), "chat attempt")
-        starting.add_done_callback(discard_exception)
         try:
-            message, writing = await wait_shielded(starting)
+            message, writing = await self._start_attempt(log, job, hooks, MAX_DIRECT_ATTEMPTS)
         except _NotStartableError as refusal:
             state = refusal.state
         else:
@@ -420,15 +511,53 @@ class AiSdkChats(ChatBackend):
             return Completion(state, repair_surrogates(log.transcript.messages[-1]))
         return Completion(state)
 
+    async def _recover_answer(
+        self, hooks: Hooks[AiSdkFinishContext], max_attempts: int, job: AnswerJob
+    ) -> AnswerStatus:
+        """Act like ``complete_answer``, but return as soon as the answer is running."""
+        log = await self._read_log(self._store.open(job.tenant, job.chat_id))
+        try:
+            await self._start_attempt(log, job, hooks, max_attempts)
+        except _NotStartableError as refusal:
+            return refusal.state
+        return "streaming"
+
+    async def _start_attempt(
+        self, log: ChatLog, job: AnswerJob, hooks: Hooks[AiSdkFinishContext], max_attempts: int
+    ) -> tuple[Message, "asyncio.Task[None]"]:
+        """Start a response without a request. Raise ``_NotStartableError`` if the answer must not get one."""
+
+        async def change(response_id: str) -> list[Message]:
+            state = find_answer_state(log.transcript, job.question_id, job.user, max_attempts)
+            if state != "startable":
+                raise _NotStartableError(state)
+            if self._writer.is_shutting_down:
+                raise UnavailableError("cannot start a response: the chat backend is shutting down")
+            return await asyncio.to_thread(apply_attempt, log.transcript, response_id, job.user)
+
+        origin = Origin(chat_id=job.chat_id, tenant=job.tenant, user=job.user, body={}, request=None)
+        # A cancellation during the commit would use up an attempt, and leave its response without a writer.
+        starting = self._writer.run_in_background(self._start_response(log, change, hooks, origin), "chat attempt")
+        starting.add_done_callback(discard_exception)
+        return await wait_shielded(starting)
+
     async def _read_log(self, chat: Chat) -> ChatLog:
         log = ChatLog(chat, self._writer, self._compactor)
         await log.refresh()
         return log
 
     async def _start_response(
-        self, log: ChatLog, change: Change, hooks: Hooks[AiSdkFinishContext], origin: Origin
+        self,
+        log: ChatLog,
+        change: Change,
+        hooks: Hooks[AiSdkFinishContext],
+        origin: Origin,
+        recovery: AnswerRecovery | None = None,
     ) -> tuple[Message, "asyncio.Task[None]"]:
-        """Store a request. Return the message that its response extends, and the task that writes the response."""
+        """Store a request. Return the message that its response extends, and the task that writes the response.
+
+        With ``recovery``, the response leaves a job.
+        """
         chat = log.chat
         prompt: list[Message] = []
 
@@ -443,12 +572,21 @@ class AiSdkChats(ChatBackend):
         response_id = message["metadata"]["responseId"]
         path = chat.child(response_id).path
         question_id = next((stored["id"] for stored in reversed(messages) if stored["role"] == "user"), "")
-        call_model = partial(hooks.generate, GenerateContext(messages=prompt, question_id=question_id, **origin))
+        context = GenerateContext(messages=prompt, question_id=question_id, **origin)
+        call_model: OpenSource = partial(hooks.generate, context)
         sink = UIMessageSink(producer, partial(self._writer.report_failure, path))
         finalize = partial(
             self._finalize, self._store.open(origin["tenant"], chat.id), message, sink.meter, hooks.on_finish, origin
         )
-        writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
+        if recovery is None:
+            writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
+        else:
+            job = AnswerJob(chat_id=chat.id, question_id=question_id, tenant=origin["tenant"], user=origin["user"])
+            leased = recovery.prepare_job(job)
+            call_model = partial(leased.hold_before, call_model)
+            finalize = partial(leased.append_before, finalize)
+            writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
+            writing.add_done_callback(lambda _: leased.stop_heartbeats())  # A cancelled task does not finalize.
         chat.meter.start_answer(writing)
         if ttl_s:
             _renew_while_writing(log, ttl_s, writing)

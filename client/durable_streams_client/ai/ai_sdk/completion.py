@@ -8,11 +8,12 @@ from typing import Any, Literal, cast
 
 from durable_streams_client.ai.ai_sdk.transcript import Transcript
 
-MAX_ATTEMPTS = 3
-"""The number of responses that the backend may start for one answer. It is small, because each calls the model."""
+MAX_DIRECT_ATTEMPTS = 3
+"""The bound on an answer's attempts for ``complete_answer``. It is small, because each attempt calls the model."""
 
 CompletionStatus = Literal["finished", "stopped", "missing", "removed", "superseded", "foreign", "exhausted"]
-AnswerState = CompletionStatus | Literal["startable", "streaming"]
+AnswerStatus = CompletionStatus | Literal["streaming"]
+AnswerState = AnswerStatus | Literal["startable"]
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class Completion:
     message: dict[str, Any] | None = None
 
 
-def find_answer_state(transcript: Transcript, question_id: str, user: str) -> AnswerState:
+def find_answer_state(transcript: Transcript, question_id: str, user: str, max_attempts: int) -> AnswerState:
     """Return the state of a question's answer. It is ``startable`` if the backend may start or continue it."""
     question = transcript.find(question_id)
     if question is None or question["role"] != "user":
@@ -49,5 +50,5 @@ def find_answer_state(transcript: Transcript, question_id: str, user: str) -> An
         return "removed" if transcript.has_had_successor(question) else "startable"
     status = answer["metadata"]["responseStatus"]
     if status == "failed":
-        return "startable" if transcript.count_attempts(answer) < MAX_ATTEMPTS else "exhausted"
+        return "startable" if transcript.count_attempts(answer) < max_attempts else "exhausted"
     return cast("AnswerState", status)

@@ -78,7 +78,9 @@ class ChatBackend:
                 source yields an error event, the function receives its text as a ``ModelError``.
         """
         self._writer = ResponseWriter(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
-        self._store = ChatStore(client, prefix or self._default_prefix, ttl_s)
+        self._client = client
+        self._prefix = prefix or self._default_prefix
+        self._store = ChatStore(client, self._prefix, ttl_s)
         self._ttl_s = ttl_s
         self._limits = UserLimits(limits or ChatLimits())
         self._watcher = ChatWatcher(client)

@@ -21,9 +21,10 @@ class GenerateContext:
         messages: The stored conversation, in the frontend's ``UIMessage`` format.
         chat_id: The chat ID.
         tenant: The owner of the chat.
-        user: The user who has sent the request, or on whose behalf ``AiSdkChats.complete_answer`` runs.
+        user: The user who has sent the request, or on whose behalf the backend answers.
         body: The request's JSON, with any fields that the page has added. Do not trust it.
-        request: The request, whose body has been read. With ``complete_answer``, it is None, and ``body`` is empty.
+        request: The request, whose body has been read. If ``recover`` or ``complete_answer`` has started the
+            response, it is None, and ``body`` is empty.
         question_id: The ID of the last stored user message, for ``complete_answer``. Only ``AiSdkChats`` sets it.
     """
 

@@ -5,17 +5,20 @@
 /** @import { Completion } from "../ai-sdk.js" */
 /** @import { Transcript } from "./transcript.js" */
 
-/** The number of responses that the backend may start for one answer. It is small, because each calls the model. */
-const MAX_ATTEMPTS = 3;
+/** @typedef {Completion["status"] | "streaming"} AnswerStatus */
+
+/** The bound on an answer's attempts for `completeAnswer`. It is small, because each attempt calls the model. */
+export const MAX_DIRECT_ATTEMPTS = 3;
 
 /**
  * Return the state of a question's answer. It is `startable` if the backend may start or continue it.
  * @param {Transcript} transcript
  * @param {string} questionId
  * @param {string} user
- * @returns {Completion["status"] | "startable" | "streaming"}
+ * @param {number} maxAttempts
+ * @returns {AnswerStatus | "startable"}
  */
-export function findAnswerState(transcript, questionId, user) {
+export function findAnswerState(transcript, questionId, user, maxAttempts) {
   const question = transcript.find(questionId);
   if (question?.role !== "user") return "missing";
   const { messages, lastAnswer: answer } = transcript;
@@ -25,6 +28,6 @@ export function findAnswerState(transcript, questionId, user) {
   if (!transcript.belongsTo(answer ?? question, user)) return "foreign";
   if (!answer) return transcript.hasHadSuccessor(question) ? "removed" : "startable";
   const status = answer.metadata.responseStatus;
-  if (status === "failed") return transcript.countAttempts(answer) < MAX_ATTEMPTS ? "startable" : "exhausted";
+  if (status === "failed") return transcript.countAttempts(answer) < maxAttempts ? "startable" : "exhausted";
   return status;
 }

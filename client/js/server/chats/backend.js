@@ -98,7 +98,7 @@ export class ChatBackend {
   #watcher;
   #listings;
   #chatPollTimeoutMs;
-  #isClosing = false;
+  #closing = new AbortController();
   /** @type {Map<Promise<unknown>, AbortController | undefined>} The work in flight, and how to end it. */
   #tasks = new Map();
   /** @type {Set<AbortController>} */
@@ -137,6 +137,9 @@ export class ChatBackend {
       keepAlive: (work) => this.#keepAlive(work),
     });
     this.#chatPollTimeoutMs = Math.min(POLL_TIMEOUT_MS, ((options.ttlSeconds ?? Infinity) * 1000) / POLLS_PER_TTL);
+    /** Aborted as the first step of `close`. */
+    this.closeSignal = this.#closing.signal;
+    this.prefix = prefix;
     this.clientTools = clientTools;
     this.leaseSeconds = leaseSeconds;
     this.onError = options.onError ?? console.error;
@@ -203,12 +206,12 @@ export class ChatBackend {
   /** Return a function that tells whether a shutdown has begun, either with `close` or with SIGTERM. */
   watchShutdown() {
     const termination = watchTermination();
-    return () => this.#isClosing || termination.hasBegun;
+    return () => this.closeSignal.aborted || termination.hasBegun;
   }
 
   /** Throw a `RequestError` if a shutdown has begun. */
   requireOpen() {
-    if (this.#isClosing) throw new RequestError("The server is shutting down. Try again.", 503);
+    if (this.closeSignal.aborted) throw new RequestError("The server is shutting down. Try again.", 503);
   }
 
   /**
@@ -360,7 +363,7 @@ export class ChatBackend {
 
   /** @param {number} timeoutMs */
   async #close(timeoutMs) {
-    this.#isClosing = true;
+    this.#closing.abort();
     this.#endPolls();
     this.#watcher.close();
     await this.#waitForTasks(timeoutMs);

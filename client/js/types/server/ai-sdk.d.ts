@@ -20,7 +20,7 @@ export type GenerateContext = {
      */
     tenant: string;
     /**
-     * The user who has sent the request, or on whose behalf `completeAnswer` runs.
+     * The user who has sent the request, or on whose behalf the backend answers.
      */
     user: string;
     chatId: string;
@@ -33,8 +33,8 @@ export type GenerateContext = {
      */
     body: Record<string, any>;
     /**
-     * The request, whose body has been read. With `completeAnswer`, there is none, and `body`
-     * is empty.
+     * The request, whose body has been read. If `recover` or `completeAnswer` has started
+     * the response, there is none, and `body` is empty.
      */
     request?: Request;
 };
@@ -158,7 +158,56 @@ export type Completion = {
      */
     message?: UIMessage;
 };
-export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods;
+export type AnswerJob = {
+    chatId: string;
+    questionId: string;
+    /**
+     * The owner of the chat.
+     */
+    tenant: string;
+    /**
+     * The user on whose behalf the answer runs.
+     */
+    user: string;
+};
+export type RecoveryOptions = {
+    /**
+     * The number of responses that the workers may start for one answer. Progress does not
+     * reset the count. The default is 5, because one rolling deployment can use two attempts.
+     */
+    maxAttempts?: number;
+    /**
+     * The interval at which the worker checks an attempt, and starts the next one if
+     * it has failed. It is from 1 to 3,600. The default is 20.
+     */
+    retryDelaySeconds?: number;
+    /**
+     * Receives an answer that has failed and has no attempt left. It
+     * may run more than once for an answer. By default, `onError` receives an error.
+     */
+    onExhausted?: (job: AnswerJob) => unknown;
+};
+export type RecoveryMethods = {
+    /**
+     * Starts a worker that continues the answers that a
+     * deployment, a crash or an error interrupts. Call it once in every process; `close` stops the worker. All handlers
+     * with the same `prefix` continue each other's answers, so each agent, application and environment needs its own
+     * prefix. It throws if an option is invalid, or if the token lacks a scope on `answer-jobs/` or `wakes/`. Later
+     * errors and outages go to `onError`, and the worker starts again.
+     */
+    recover: (options?: RecoveryOptions) => Promise<void>;
+    /**
+     * Stores a question like `addQuestion`, lets the worker answer it, and returns the question's ID
+     * without waiting for the answer. It throws unless `recover` has been called. After an error of the cluster, the
+     * question may still be stored and answered.
+     */
+    ask: (chatId: string, text: string, options: {
+        tenant: string;
+        user: string;
+        messageId?: string;
+    }) => Promise<string>;
+};
+export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethods & MessageMethods & RecoveryMethods;
 /**
  * Create the backend of the AI SDK's `useChat`, versions 6 and 7. Route all `GET`, `POST` and `DELETE` requests under
  * `/api/chat` to it.

@@ -158,6 +158,9 @@ export type RouteTable = {
 export declare class ChatBackend {
     #private;
     store: ChatStore;
+    /** Aborted as the first step of `close`. */
+    closeSignal: AbortSignal;
+    prefix: string;
     clientTools: string[];
     leaseSeconds: number;
     onError: (...data: any[]) => void;

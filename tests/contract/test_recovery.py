@@ -1,0 +1,237 @@
+"""The AI SDK: the jobs and the worker of ``recover``. ``tests/interop/long_runs`` kills their processes."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from durable_streams_client import sync, tokens
+from tests.contract.harness import KEY, Backend, Json, Page, new_id
+from tests.support.server_process import LOOPBACK, Server, free_ports, wait_until
+
+pytestmark = pytest.mark.integration
+
+SCOPES = ("create", "append", "read", "delete", "subscribe")
+THROW = {"throw": "overloaded"}
+OpenPage = Callable[..., Page]
+
+
+@pytest.fixture
+def client(node: Server) -> Iterator[sync.Client]:
+    with sync.Client(node.url, token=tokens.mint(KEY, all=["answer-jobs/", "wakes/"], subject="backend")) as client:
+        yield client
+
+
+@pytest.fixture
+def open_page(backend: Backend) -> Iterator[OpenPage]:
+    """Return a function that opens a page of a new handler, by default with a new prefix."""
+    pages = []
+
+    def open_page(backend: Backend = backend, **cluster: Any) -> Page:
+        token = tokens.mint(KEY, all=["tenants/", "answer-jobs/", "wakes/"], subject="backend")
+        pages.append(Page(backend, "ai-sdk", cluster={"prefix": new_id(), "token": token, "id": new_id(), **cluster}))
+        return pages[-1]
+
+    yield open_page
+    for page in pages:
+        page.call("close")
+
+
+@pytest.fixture
+def page(open_page: OpenPage) -> Page:
+    return open_page()
+
+
+def recover(page: Page, **options: Any) -> None:
+    page.call("recover", **{"retryDelaySeconds": 1, **options})
+
+
+def list_jobs(client: sync.Client, page: Page) -> list[str]:
+    return [listed.path for listed in client.list(f"answer-jobs/{page.cluster['prefix']}/")]
+
+
+def wait_for_end_of_jobs(client: sync.Client, page: Page) -> None:
+    wait_until(lambda: not list_jobs(client, page), lambda: f"a job remains: {page.errors()}")
+
+
+def send_failing_question(page: Page) -> None:
+    page.complete("c", [page.question("Pay", "q")], script=[*page.tool_chunks("paid"), THROW])
+
+
+def read_answer(page: Page) -> Json:
+    _, answer = page.call("messages", "c")
+    return dict(answer)
+
+
+def read_status(page: Page) -> str:
+    return str(read_answer(page)["metadata"]["responseStatus"])
+
+
+def test_job_precedes_model_call_and_ends_with_answer(page: Page, client: sync.Client) -> None:
+    recover(page)
+    gate = new_id()
+    page.start("c", [page.question("Pay")], script=page.answer("Done", gate=gate))
+    assert len(list_jobs(client, page)) == 1
+    page.backend.open_gate(gate)
+    wait_for_end_of_jobs(client, page)
+    assert len(page.calls("generate")) == 1
+    assert page.errors() == []
+
+
+def test_first_attempt_does_not_wait_for_retry_delay(page: Page) -> None:
+    recover(page, retryDelaySeconds=3600)
+    page.set_script(page.answer("Done"))
+    send_failing_question(page)
+    assert sorted(call["status"] for call in page.wait_for("onFinish", 2)) == ["failed", "finished"]
+    parts = read_answer(page)["parts"]
+    assert parts[0]["output"] == "paid"
+    assert parts[-1]["text"] == "Done"
+
+
+def test_progress_does_not_reset_default_bound(page: Page, client: sync.Client) -> None:
+    recover(page)
+    page.set_script([*page.text_chunks("More"), THROW])
+    send_failing_question(page)
+    wait_for_end_of_jobs(client, page)
+    assert len(page.calls("generate")) == 1 + 5
+    assert page.errors()[-1] == "an answer has failed and has no attempt left"
+
+
+def test_reports_exhausted_answer_to_hook(page: Page, client: sync.Client) -> None:
+    recover(page, maxAttempts=1, onExhausted=True)
+    page.set_script([THROW])
+    send_failing_question(page)
+    wait_for_end_of_jobs(client, page)
+    assert len(page.calls("generate")) == 1 + 1
+    assert page.calls("onExhausted") == [{"chatId": "c", "questionId": "q", "tenant": page.tenant, "user": "ann"}]
+
+
+def test_delivery_replaces_its_job_while_answer_runs(page: Page, client: sync.Client) -> None:
+    recover(page)
+    gate = new_id()
+    page.set_script(page.answer("Done", gate=gate))
+    page.call("ask", "c", "Pay", user="ann")
+    seen: set[str] = set()
+
+    def has_seen_three_jobs() -> bool:
+        jobs = list_jobs(client, page)
+        assert jobs != []
+        seen.update(jobs)
+        return len(seen) >= 3
+
+    wait_until(has_seen_three_jobs, "a delivery waits for the answer")
+    page.backend.open_gate(gate)
+    wait_for_end_of_jobs(client, page)
+    assert len(page.calls("generate")) == 1
+
+
+def test_repeated_ask_answers_once(page: Page, client: sync.Client) -> None:
+    recover(page)
+    page.set_script(page.answer("Done"))
+    for _ in range(2):
+        assert page.call("ask", "c", "Pay", user="Michał", messageId="q") == "q"
+    wait_for_end_of_jobs(client, page)
+    assert [call["user"] for call in page.calls("generate")] == ["Michał"]
+    assert read_status(page) == "finished"
+
+
+def test_direct_calls_and_invalid_questions_leave_no_job(page: Page, client: sync.Client) -> None:
+    recover(page)
+    page.set_script([THROW])
+    page.call("addQuestion", "c", "Pay", user="ann", messageId="q")
+    with pytest.raises(RuntimeError, match="the response failed"):
+        page.call("completeAnswer", "c", "q", user="ann")
+    with pytest.raises(RuntimeError, match="the chat ID must be"):
+        page.call("ask", "", "Pay", user="ann")
+    with pytest.raises(RuntimeError, match="the user must be"):
+        page.call("ask", "c", "Pay", user="")
+    assert list_jobs(client, page) == []
+
+
+def test_backend_without_recovery_creates_no_job(page: Page, client: sync.Client) -> None:
+    with pytest.raises(RuntimeError, match="ask needs recovery"):
+        page.call("ask", "c", "Pay", user="ann")
+    assert page.call("messages", "c") == []
+    send_failing_question(page)
+    assert list_jobs(client, page) == []
+
+
+def test_each_prefix_continues_only_its_own_answers(
+    page: Page, open_page: OpenPage, backends: dict[str, Backend], client: sync.Client
+) -> None:
+    [other_backend] = [backend for backend in backends.values() if backend is not page.backend]
+    other = replace(open_page(other_backend, prefix=f"{page.cluster['prefix']}/staging"), login=page.login)
+    for agent in (page, other):
+        recover(agent)
+        agent.set_script(agent.answer(agent.cluster["prefix"]))
+    for agent in (page, other):
+        send_failing_question(agent)
+    for agent in (page, other):
+        wait_for_end_of_jobs(client, agent)
+        assert read_answer(agent)["parts"][-1]["text"] == agent.cluster["prefix"]
+
+
+def test_other_language_continues_answer_of_closed_backend(
+    open_page: OpenPage, backends: dict[str, Backend], client: sync.Client
+) -> None:
+    page = open_page(drainSeconds=0)
+    recover(page)
+    page.start("c", [page.question("Pay")], script=[{"wait": new_id()}])
+    page.call("close", timeoutMs=0)
+    assert read_status(page) == "failed"
+
+    [other_backend] = [backend for backend in backends.values() if backend is not page.backend]
+    other = replace(open_page(other_backend, prefix=page.cluster["prefix"]), login=page.login)
+    other.set_script(other.answer("Done"))
+    recover(other, maxAttempts=1)
+    wait_for_end_of_jobs(client, other)
+    assert read_status(other) == "finished"
+    assert len(page.calls("generate")) == 1
+
+
+def test_worker_starts_again_after_fatal_error(page: Page, client: sync.Client) -> None:
+    recover(page)
+    page.set_script(page.answer("Done"))
+    page.call("ask", "first", "Pay", user="ann")
+    wait_for_end_of_jobs(client, page)
+    name = f"answers-{page.cluster['prefix']}"
+    client.subscription(name).delete()
+    client.stream(f"wakes/{name}").delete()  # Otherwise, an idle worker notices nothing until its next poll.
+    page.wait_for_errors()
+    wait_until(lambda: name in [info.id for info in client.subscriptions()], "the subscription is missing")
+    send_failing_question(page)
+    wait_for_end_of_jobs(client, page)
+    assert read_status(page) == "finished"
+
+
+@pytest.mark.parametrize(
+    ("prefix", "missing"), [*(("answer-jobs/", scope) for scope in SCOPES), ("wakes/", "create"), ("wakes/", "read")]
+)
+def test_missing_permission_fails_start_and_names_prefix(open_page: OpenPage, prefix: str, missing: str) -> None:
+    scopes: Json = {scope: ["answer-jobs/", "wakes/"] for scope in SCOPES}
+    scopes[missing].remove(prefix)
+    page = open_page(token=tokens.mint(KEY, all="tenants/", **scopes))
+    with pytest.raises(RuntimeError, match=f"cannot recover answers: .*{prefix}"):
+        recover(page)
+    assert page.complete("c", [page.question("Pay")], script=page.answer("Done"))["status"] == "finished"
+    assert page.errors() == []
+
+
+def test_outage_fails_neither_start_nor_close(open_page: OpenPage) -> None:
+    address = f"{LOOPBACK}:{free_ports(1)[0]}"
+    page = open_page(url=f"http://{address}", grpc=address, timeoutSeconds=0.1)
+    recover(page)
+    assert page.errors() != []
+
+
+def test_rejects_invalid_settings_and_second_start(page: Page, open_page: OpenPage) -> None:
+    with pytest.raises(RuntimeError, match="must be a positive integer, got 0"):
+        recover(page, maxAttempts=0)
+    with pytest.raises(RuntimeError, match="must be from 1 to 3600, got 0"):
+        recover(page, retryDelaySeconds=0)
+    with pytest.raises(RuntimeError, match="needs a prefix without"):
+        recover(open_page(prefix="*"))
+    recover(page)
+    with pytest.raises(RuntimeError, match="already on"):
+        recover(page)
