@@ -466,6 +466,28 @@ describe("recovery", () => {
     assert.match(String(app.errors), /cannot create the job of an answer/);
   });
 
+  it("retries a failed hook, and reports its error even to an onError that throws", async (t) => {
+    t.mock.method(console, "error", () => {});
+    const errors = [];
+    const app = new Application({
+      prefix: crypto.randomUUID(),
+      async *generate() {
+        yield { type: "error", errorText: "overloaded" };
+      },
+      onError(error) {
+        errors.push(error);
+        throw new Error("the logger failed");
+      },
+    });
+    t.after(() => app.handler.close());
+    const onExhausted = t.mock.fn(() => {});
+    onExhausted.mock.mockImplementationOnce(() => Promise.reject(new Error("the hook failed")));
+    await app.handler.recover({ maxAttempts: 1, retryDelaySeconds: 1, onExhausted });
+    await app.handler.ask("c", "Hi", { tenant: app.user, user: app.user });
+    await eventually(() => assert.equal(onExhausted.mock.callCount(), 2));
+    assert.equal(errors[0].cause.error.message, "the hook failed");
+  });
+
   it("replaces a job that was deleted before its question was stored", async (t) => {
     let jobCount = 0;
     const app = await startApplication(t, async (target, init) => {

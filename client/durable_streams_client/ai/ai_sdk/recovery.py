@@ -4,7 +4,7 @@ An answer has a job until a worker has seen that it needs no further attempt. A 
 stream, so the cluster appends it even if its process dies. A subscription delivers it to a worker, which starts an
 attempt if the answer has failed, and leaves the next job if the answer is then running.
 
-A job has only IDs. The chat's log decides what it does, so a duplicate or outdated job is harmless.
+A job has only IDs. The chat's log decides what it does, so a duplicate job can only start an attempt early.
 """
 
 import asyncio
@@ -47,6 +47,8 @@ WORKER_LEASE_S = 10
 """The time for which jobs wait after a crash of the worker. An existing subscription refuses a different value."""
 MAX_FAILED_DELIVERIES = 10
 """The number of failures after which a job is dead-lettered. With the default delay, they take about an hour."""
+DELIVERY_TIMEOUT_S = 30.0
+"""After a crash, one delivery whose hook hangs delays all others for this long."""
 CONCURRENT_DELIVERIES = 100
 MIN_RESTART_DELAY_S = 1.0
 MAX_RESTART_DELAY_S = 30.0
@@ -220,7 +222,9 @@ class AnswerRecovery:
         await probe.delete()
 
     async def _supervise_worker(self) -> None:
-        retry = RetryPolicy(max_attempts=MAX_FAILED_DELIVERIES, delay_s=self._retry_delay_s)
+        retry = RetryPolicy(
+            max_attempts=MAX_FAILED_DELIVERIES, delay_s=self._retry_delay_s, timeout_s=DELIVERY_TIMEOUT_S
+        )
         delay_s = MIN_RESTART_DELAY_S
         while True:
             started_at_s = loop_time()

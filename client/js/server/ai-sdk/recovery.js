@@ -4,7 +4,7 @@
 // stream, so the cluster appends it even if its process dies. A subscription delivers it to a worker, which starts an
 // attempt if the answer has failed, and leaves the next job if the answer is then running.
 //
-// A job has only IDs. The chat's log decides what it does, so a duplicate or outdated job is harmless.
+// A job has only IDs. The chat's log decides what it does, so a duplicate job can only start an attempt early.
 import { sleep } from "../../connection/abort.js";
 import { ignoreMissing } from "../chats/errors.js";
 import { createId } from "../chats/store.js";
@@ -38,6 +38,8 @@ const RELEASE_TIMEOUTS = { timeoutMs: 0, attemptTimeoutMs: 1500 };
 const WORKER_LEASE_MS = 10_000;
 /** The number of failures after which a job is dead-lettered. With the default delay, they take about an hour. */
 const MAX_FAILED_DELIVERIES = 10;
+/** After a crash, one delivery whose hook hangs delays all others for this long. */
+const DELIVERY_TIMEOUT_MS = 30_000;
 const CONCURRENT_DELIVERIES = 100;
 const MIN_RESTART_DELAY_MS = 1000;
 const MAX_RESTART_DELAY_MS = 30_000;
@@ -108,7 +110,7 @@ export class AnswerRecovery {
       if (!error.isTemporary) throw error;
       this.#report(WORKER_FAILURE, error);
     }
-    this.#backend.track(this.#superviseWorker(this.#backend.closeSignal));
+    this.#superviseWorker(this.#backend.closeSignal);
   }
 
   /**
@@ -207,12 +209,7 @@ export class AnswerRecovery {
       const startedAtMs = performance.now();
       try {
         await this.#subscribe();
-        await runWorker(this.#cluster, this.#subscription, (work) => this.#deliver(work), {
-          maxAttempts: MAX_FAILED_DELIVERIES,
-          delayMs: Math.round(1000 * this.#retryDelaySeconds),
-          concurrency: CONCURRENT_DELIVERIES,
-          signal,
-        });
+        await this.#runWorker(signal);
       } catch (error) {
         this.#report(WORKER_FAILURE, error);
       }
@@ -220,6 +217,21 @@ export class AnswerRecovery {
       await sleep(delayMs, signal).catch(() => {});
       delayMs = Math.min(2 * delayMs, MAX_RESTART_DELAY_MS);
     }
+  }
+
+  /** @param {AbortSignal} signal */
+  #runWorker(signal) {
+    const running = runWorker(this.#cluster, this.#subscription, (work) => this.#deliver(work), {
+      maxAttempts: MAX_FAILED_DELIVERIES,
+      delayMs: Math.round(1000 * this.#retryDelaySeconds),
+      timeoutMs: DELIVERY_TIMEOUT_MS,
+      concurrency: CONCURRENT_DELIVERIES,
+      onWarning: (message, fields) => this.#report(`recovery: ${message}`, fields),
+      signal,
+    });
+    // A shutdown waits until the worker has released its lease. The caller receives its error.
+    this.#backend.track(running.catch(() => {}));
+    return running;
   }
 
   /**
@@ -252,7 +264,12 @@ export class AnswerRecovery {
    * @param {string} message
    * @param {unknown} cause
    */
-  #report(message, cause) {
-    this.#backend.onError(new Error(message, { cause }));
+  async #report(message, cause) {
+    try {
+      await this.#backend.onError(new Error(message, { cause }));
+    } catch (error) {
+      // A failure of the application's logger must end neither the worker nor the process.
+      console.error(message, cause, error);
+    }
   }
 }
