@@ -107,11 +107,11 @@ class Deployment:
 
     @contextlib.contextmanager
     def pause_node(self) -> Iterator[None]:
-        os.kill(self._node.pid, signal.SIGSTOP)
+        os.kill(self._node.process.pid, signal.SIGSTOP)
         try:
             yield
         finally:
-            os.kill(self._node.pid, signal.SIGCONT)
+            os.kill(self._node.process.pid, signal.SIGCONT)
 
     def wait_for_end_of_jobs(self) -> None:
         """Wait until no job or dead letter remains. Nothing can start a response after that."""
