@@ -339,6 +339,9 @@ bench-chat-isolation: node ## Measure the time to first token next to 2,000 idle
 bench-chat-ordinary-use: node ## Measure the latencies and refused requests of ordinary chat users (ARGS="--baseline ../other")
 	$(BIN)/python -m benchmarks.chat_backends.ordinary_use $(ARGS)
 
+bench-chat-recovery: node ## Measure how fast 100 agents' answers resume after a deploy and a crash (ARGS="--languages python")
+	$(BIN)/python -m benchmarks.chat_backends.recovery $(ARGS)
+
 bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; ARGS="--scenario tenants" for 10,000 tenants
 	@$(REQUIRE) $(POSTGRES)
 	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)

@@ -1,1 +1,1 @@
-"""Benchmarks of the chat backends: their cost per token, and the isolation of their users."""
+"""Benchmarks of the chat backends: their cost per token, the isolation of their users, and their recovery."""

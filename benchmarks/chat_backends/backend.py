@@ -3,7 +3,9 @@
 import argparse
 import asyncio
 import os
+import signal
 import socket
+import time
 import uuid
 from collections.abc import AsyncIterator
 
@@ -15,13 +17,19 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from durable_streams_client import Client, Tls, tokens
-from durable_streams_client.ai import AiSdkChats, TanStackChats
+from durable_streams_client.ai import AiSdkChats, GenerateContext, TanStackChats
+from durable_streams_client.ai.chats.hooks import Generate
 from tests.support.server_process import LOOPBACK
 
 LONG_ANSWER_TOKENS = 1000
 TOKEN_INTERVAL_S = 0.02
 KEEP_ALIVE_S = 3600
 TOKEN_TTL_S = 24 * 3600
+GRACEFUL_SHUTDOWN_S = 2
+STEP_COUNT = 10
+TOOL_DURATION_S = 0.5
+STEPS_PER_RESPONSE = 4
+"""The next tool hangs until it is interrupted, so an answer needs three processes on a machine of any speed."""
 
 
 async def generate_tokens(chat_id: str) -> AsyncIterator[str]:
@@ -53,18 +61,35 @@ async def generate_events(chat_id: str) -> AsyncIterator[dict[str, str]]:
     yield {"type": "RUN_FINISHED", **run}
 
 
-async def serve(chats: AiSdkChats | TanStackChats, port: int) -> None:
-    generate = generate_chunks if isinstance(chats, AiSdkChats) else generate_events
+async def run_agent(context: GenerateContext) -> AsyncIterator[dict[str, object]]:
+    """Run the steps that have no result in the prompt, and print each tool run for ``recovery.py``."""
+    parts = [part for message in context.messages for part in message["parts"]]
+    result_count = sum(part.get("state") == "output-available" for part in parts)
+    for step in range(result_count, STEP_COUNT):
+        call_id = uuid.uuid4().hex
+        yield {"type": "start-step"}
+        yield {"type": "tool-input-available", "toolCallId": call_id, "toolName": "work", "input": {"step": step}}
+        print("tool", context.chat_id, step, call_id, time.time(), flush=True)
+        if step == result_count + STEPS_PER_RESPONSE:
+            await asyncio.Future()
+        await asyncio.sleep(TOOL_DURATION_S)
+        yield {"type": "tool-output-available", "toolCallId": call_id, "output": "done"}
+        yield {"type": "finish-step"}
+    yield {"type": "finish"}
 
+
+async def serve(chats: AiSdkChats | TanStackChats, generate: Generate, port: int) -> None:
     async def dispatch(request: Request) -> Response:
         user = request.headers.get("user")
         tenant = request.headers.get("tenant", user or "")
-        return await chats.dispatch_request(
-            request, lambda context: generate(context.chat_id), user=user, tenant=tenant
-        )
+        return await chats.dispatch_request(request, generate, user=user, tenant=tenant)
 
     app = Starlette(routes=[Route("/api/chat{path:path}", dispatch, methods=["GET", "POST"])])
-    config = uvicorn.Config(app, log_level="warning", timeout_keep_alive=KEEP_ALIVE_S)
+    config = uvicorn.Config(
+        app, log_level="warning", timeout_keep_alive=KEEP_ALIVE_S, timeout_graceful_shutdown=GRACEFUL_SHUTDOWN_S
+    )
+    # After its shutdown, uvicorn raises the signal again. That would end the process before the backend has closed.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with socket.create_server((LOOPBACK, port)) as listener:
         print("ready to serve", flush=True)
         await uvicorn.Server(config).serve([listener])
@@ -72,7 +97,7 @@ async def serve(chats: AiSdkChats | TanStackChats, port: int) -> None:
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("frontend", choices=["ai-sdk", "tanstack"])
+    parser.add_argument("frontend", choices=["ai-sdk", "tanstack", "agent"])
     parser.add_argument("port", type=int)
     parser.add_argument("grpc_target")
     parser.add_argument("ca_file")
@@ -80,9 +105,15 @@ async def main() -> None:
     token = tokens.mint(os.environ["SIGNING_KEY"], all="*", subject="backend", ttl_s=TOKEN_TTL_S)
     tls = Tls(options.ca_file)
     async with Client(options.grpc_target, token=token, tls=tls) as client:
-        chats = AiSdkChats(client) if options.frontend == "ai-sdk" else TanStackChats(client)
-        async with chats:
-            await serve(chats, options.port)
+        if options.frontend == "agent":
+            async with AiSdkChats(client) as chats, chats.recover(run_agent):
+                await serve(chats, run_agent, options.port)
+        elif options.frontend == "ai-sdk":
+            async with AiSdkChats(client) as chats:
+                await serve(chats, lambda context: generate_chunks(context.chat_id), options.port)
+        else:
+            async with TanStackChats(client) as tanstack_chats:
+                await serve(tanstack_chats, lambda context: generate_events(context.chat_id), options.port)
 
 
 if __name__ == "__main__":

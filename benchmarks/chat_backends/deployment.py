@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from durable_streams_client import tokens
@@ -34,6 +34,18 @@ class Deployment:
     node: Server
     secure_dir: Path
     workspace: Path
+    checkout: Path
+
+    @contextlib.contextmanager
+    def running_successor(self) -> Iterator["Deployment"]:
+        """Run another process of the backend, with the same node and log file."""
+        port = free_ports(1)[0]
+        backend = _launch_backend(self.name, port, self.node, self.secure_dir, self.checkout, self.workspace)
+        try:
+            backend.wait_ready()
+            yield replace(self, port=port, backend=backend)
+        finally:
+            backend.kill()
 
     @contextlib.contextmanager
     def running_load(self, script: str, settings: Mapping[str, object]) -> Iterator[Process]:
@@ -81,7 +93,7 @@ def running_deployment(name: str, checkout: Path) -> Iterator[Deployment]:
         stack.callback(_print_log, backend)
         stack.callback(backend.kill)
         backend.wait_ready()
-        yield Deployment(name, port, backend, node, secure_dir, workspace)
+        yield Deployment(name, port, backend, node, secure_dir, workspace, checkout)
 
 
 def _install_checkout(checkout: Path, workspace: Path) -> None:
