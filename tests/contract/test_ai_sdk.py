@@ -1,5 +1,7 @@
 """The AI SDK: what reaches pages and prompts."""
 
+import contextlib
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -7,6 +9,7 @@ import pytest
 
 from durable_streams_client.ai import chat_completions_prompt
 from tests.contract.harness import Backend, Json, Page, assert_error, new_id, parse_events
+from tests.contract.streams import request_stream
 
 pytestmark = pytest.mark.integration
 
@@ -256,3 +259,16 @@ def test_stop_requires_response_id(page: Page) -> None:
 def test_update_rejects_invalid_message(page: Page, fields: Json, text: str) -> None:
     with pytest.raises(RuntimeError, match=f"^{text}$"):
         page.call("updateMessages", "c", [{"id": "a", "role": "assistant", "parts": [], **fields}])
+
+
+def test_reload_receives_stored_deltas_merged_while_answer_runs(page: Page) -> None:
+    page.start("c", [page.question("Hi")], script=[{"wait": new_id()}])
+    response_id = page.request("GET", "/c").json()["responseId"]
+    for letter in "Hello":
+        request_stream(
+            page, "POST", f"chats/c/-/{response_id}", json={"type": "text-delta", "id": "t", "delta": letter}
+        )
+    with contextlib.closing(page.request("GET", "/c/stream", stream=True)) as replay:
+        first_delta = next(line for line in replay.iter_lines() if "text-delta" in line)
+    page.stop("c")
+    assert json.loads(first_delta.removeprefix("data: "))["delta"] == "Hello"

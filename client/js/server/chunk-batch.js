@@ -1,4 +1,4 @@
-// The chunks of one append, with adjacent deltas merged.
+// The chunks of one append or of one write to a page, with adjacent deltas merged.
 
 /** @typedef {Record<string, unknown>} Chunk */
 

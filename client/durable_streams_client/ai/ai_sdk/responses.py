@@ -14,6 +14,7 @@ from durable_streams_client.ai.ai_sdk.compaction import Compactor
 from durable_streams_client.ai.ai_sdk.interruptions import Message
 from durable_streams_client.ai.ai_sdk.messages import (
     ABORT_CHUNK,
+    MAX_REPLAY_DELTA_CHARACTERS,
     TERMINAL_STATUSES,
     UIMessageBuilder,
     end_chunks,
@@ -23,7 +24,7 @@ from durable_streams_client.ai.ai_sdk.messages import (
 )
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
 from durable_streams_client.ai.chats.answer_writer import ResponseEndedError, ResponseWriter
-from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
+from durable_streams_client.ai.chats.chunk_writer import ChunkWriter, merge_deltas
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.download import send_in_parts
 from durable_streams_client.ai.chats.json import MAX_DEPTH, exceeds_depth
@@ -119,7 +120,8 @@ async def follow_response(
                 if builder.terminal is not None:
                     # This precedes the last chunk, so that the page's next load reads no progress updates.
                     await asyncio.shield(compactor.compact(chat, builder))
-                yield encode_events(chunks)
+                # A page of AI SDK 6 renders after each chunk.
+                yield encode_events(merge_deltas(chunks, MAX_REPLAY_DELTA_CHARACTERS))
     except DurableStreamError as error:
         yield encode_events([error_chunk(writer.format_error(error))])
     yield DONE_EVENT

@@ -86,6 +86,25 @@ class ChunkWriter:
                 self._started_parts.add(part)
 
 
+def merge_deltas(chunks: list[Chunk], max_characters: int) -> list[Chunk]:
+    """Merge adjacent deltas by the rule of ``ChunkWriter``, unless their text would exceed ``max_characters``."""
+    merged: list[Chunk] = []
+    previous_key: Chunk | None = None
+    for chunk in chunks:
+        text_field = TEXT_FIELDS.get(str(chunk.get("type")))
+        if text_field is None or not isinstance(text := chunk.get(text_field), str):
+            merged.append(chunk)
+            previous_key = None
+            continue
+        key = _get_merge_key(chunk, text_field)
+        if key == previous_key and len(merged[-1][text_field]) + len(text) <= max_characters:
+            merged[-1] = {**merged[-1], text_field: merged[-1][text_field] + text}
+        else:
+            merged.append(chunk)
+        previous_key = key
+    return merged
+
+
 def _get_merge_key(delta: Chunk, text_field: str) -> Chunk:
     """Return the fields that must be equal for two deltas to be merged.
 

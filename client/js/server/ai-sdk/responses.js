@@ -3,6 +3,7 @@ import { AnswerWriter, hasEnded, SHUTDOWN_MESSAGE } from "../answer-writer.js";
 import { isMissing } from "../chats/errors.js";
 import { exceedsDepth, isObject, MAX_DEPTH } from "../chats/json.js";
 import { childPath } from "../chats/store.js";
+import { ChunkBatch } from "../chunk-batch.js";
 import { ClusterError } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
 import { compactResponse } from "./compaction.js";
@@ -275,11 +276,15 @@ export function followResponse({ store, onError }, chat, message, replay) {
 }
 
 /**
- * Encode the chunks that the reader of a chat may receive.
+ * Encode the chunks that the reader of a chat may receive. Adjacent deltas are merged, because a page of AI SDK 6
+ * renders after each chunk.
  * @param {Chat} chat
  * @param {Chunk[]} chunks
  */
 function encodeEvents(chat, chunks) {
   const visible = chat.isShared ? toVisitorChunks(chunks) : chunks;
-  return visible.map((chunk) => `data: ${JSON.stringify(chunk)}\n\n`).join("");
+  const batch = new ChunkBatch();
+  for (const chunk of visible) batch.add(chunk);
+  const events = batch.take().map((json) => `data: ${json}\n\n`);
+  return events.join("");
 }

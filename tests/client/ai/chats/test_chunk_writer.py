@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client import ProducerConfig
-from durable_streams_client.ai.chats.chunk_writer import MAX_MERGED_BYTES, TEXT_FIELDS, ChunkWriter
+from durable_streams_client.ai.chats.chunk_writer import MAX_MERGED_BYTES, TEXT_FIELDS, ChunkWriter, merge_deltas
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, Chunk
 from tests.client.fake_transport import FakeTransport, make_client, settle
 
@@ -129,3 +129,13 @@ async def test_merges_halves_of_surrogate_pair() -> None:
     response = Response()
     await response.write(delta("a"), delta("\ud83d"), delta("\ude00"))
     assert await response.tick() == [delta("\U0001f600")]
+
+
+@pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
+def test_merges_stored_deltas_by_same_rule(vector: dict[str, Any]) -> None:
+    assert merge_deltas(vector["chunks"], max_characters=100) == vector.get("stored", vector["chunks"])
+
+
+def test_bounds_text_of_merged_stored_deltas() -> None:
+    chunks: list[Chunk] = [{"type": "text-delta", "id": "1", "delta": text} for text in ("a", "b", "c", "def", "g")]
+    assert [chunk["delta"] for chunk in merge_deltas(chunks, max_characters=2)] == ["ab", "c", "def", "g"]
