@@ -263,9 +263,22 @@ export class Conversation {
 
     const stored = this.#stored.find(({ id }) => id === last.id);
     const approvals = last.parts.filter(isToolUIPart).filter(({ state }) => state === "approval-responded");
-    const areStored = approvals.every((call) => findCall(stored, call)?.approval?.approved === call.approval?.approved);
-    return areStored ? "obsolete" : "conflicting";
+    return approvals.every((call) => hasDecision(stored, call)) ? "obsolete" : "conflicting";
   }
+}
+
+/**
+ * Return whether a stored answer has the page's decision on a call.
+ *
+ * The history omits the running calls of an answer in flight, so a call that is missing there counts as approved.
+ * A denial needs proof, because its user must learn that the tool may be running.
+ * @param {UIMessage | undefined} stored
+ * @param {{approval?: {id: string, approved?: boolean}}} call
+ */
+function hasDecision(stored, call) {
+  const storedCall = findCall(stored, call);
+  if (!storedCall && isStreaming(stored)) return call.approval?.approved === true;
+  return storedCall?.approval?.approved === call.approval?.approved;
 }
 
 /**

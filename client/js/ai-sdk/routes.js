@@ -112,7 +112,11 @@ export class ChatRoutes {
 
   /** @param {string} responseId */
   async stop(responseId) {
-    await this.#request("/stop", { response_id: responseId }, { method: "POST", keepalive: true });
+    const httpResponse = await this.#request("/stop", { response_id: responseId }, { method: "POST", keepalive: true });
+    if (httpResponse.status === 204) return;
+    // A redirect to a login page ends with status 200, although the backend has not received the Stop.
+    await httpResponse.body?.cancel();
+    throw new Error(`cannot stop the answer: expected status 204, got ${httpResponse.status}`);
   }
 
   /**

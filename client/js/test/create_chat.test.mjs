@@ -358,6 +358,16 @@ test("delivers a stop after a failure, even if the page has disconnected", async
   await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
 });
 
+test("repeats a stop that was redirected to a login page", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  await page.beginAnswer();
+  await page.chat.stop();
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response("<h1>Log in</h1>"));
+  await advance(1000);
+  await page.respond("/api/chat/c/stop?response_id=r1", new Response(null, { status: 204 }));
+});
+
 test("keeps a greeting when an empty chat loads", async () => {
   const { chat } = await new Page({ messages: [{ ...question("Hello"), role: "assistant" }] }).load();
   assert.deepEqual(textsOf(chat.messages), ["Hello"]);
@@ -549,6 +559,21 @@ for (const approved of [true, false]) {
   });
 }
 
+test("runs each client tool of another member's step once", async () => {
+  const callIds = [];
+  const onToolCall = ({ toolCall }) => callIds.push(toolCall.toolCallId);
+  const sendAutomaticallyWhen = lastAssistantMessageIsCompleteWithApprovalResponses;
+  const page = new MemberPage({ onToolCall, sendAutomaticallyWhen });
+  await page.show("finished", [APPROVAL_PART, CLIENT_PART, { ...CLIENT_PART, toolCallId: "slow" }]);
+  page.chat.addToolApprovalResponse({ id: "p", approved: false });
+  for (const toolCallId of ["other", "slow"]) {
+    await advance();
+    page.chat.addToolOutput({ toolCallId, output: 1 });
+  }
+  await page.beginAnswer("r2");
+  assert.deepEqual(callIds, ["other", "slow"]);
+});
+
 test("follows the member who has decided the same approval first", async () => {
   const page = await new MemberPage({ sendAutomaticallyWhen: () => true }).show("finished", [APPROVAL_PART]);
   page.chat.addToolApprovalResponse({ id: "p", approved: true });
@@ -559,6 +584,22 @@ test("follows the member who has decided the same approval first", async () => {
   await page.notify("r2", "r2");
   assert.equal(page.chat.error, undefined);
 });
+
+for (const [approved, responseStatus, isConflict] of [
+  [true, "streaming", false],
+  [false, "streaming", true],
+  [true, "finished", true],
+]) {
+  const outcome = isConflict ? "a conflict" : "no conflict";
+  test(`reports ${outcome} for the decision ${approved} if a ${responseStatus} answer omits its call`, async () => {
+    const page = await new MemberPage({ sendAutomaticallyWhen: () => true }).show("finished", [APPROVAL_PART]);
+    page.chat.addToolApprovalResponse({ id: "p", approved });
+    await page.refuse();
+    await page.show(responseStatus, [], "r2");
+    if (isConflict) assert.match(page.chat.error.message, /changed in another tab/);
+    else assert.equal(page.chat.error, undefined);
+  });
+}
 
 test("continues another member's failed answer only on request", async () => {
   const page = await new MemberPage({ sendAutomaticallyWhen: () => true }).show("failed");

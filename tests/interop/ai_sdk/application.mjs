@@ -68,9 +68,13 @@ async function generate({ messages: received, signal, request, user }) {
       return { stream: ReadableStream.from(parts) };
     },
   };
+  async function runApprovedTool({ city }) {
+    if (ending === "hangs_in_tool") await applyEnding("hangs", signal);
+    return city;
+  }
   const tools = {
     client_tool: tool({ inputSchema }),
-    approved_tool: tool({ inputSchema, needsApproval: true, execute: ({ city }) => city }),
+    approved_tool: tool({ inputSchema, needsApproval: true, execute: runApprovedTool }),
     server_tool: tool({ inputSchema, execute: ({ city }) => applyEnding(ending, signal).then(() => city) }),
   };
   const prompt = await convertToModelMessages(received, { tools });

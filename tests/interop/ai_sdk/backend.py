@@ -83,6 +83,8 @@ async def generate_scripted(messages: list[Any]) -> AsyncIterator[Any]:
     kind, ending, deltas = plan(messages)
     for part in messages[-1]["parts"]:
         if part.get("state") == "approval-responded":
+            if ending == "hangs_in_tool":
+                await asyncio.Event().wait()
             is_approved = part["approval"]["approved"]
             result = {"type": "tool-output-available", "output": 1} if is_approved else {"type": "tool-output-denied"}
             yield {**result, "toolCallId": part["toolCallId"]}

@@ -760,6 +760,54 @@ for (const user of ["ann", "bob"]) {
   });
 }
 
+/** Wait until a page follows the response that runs an approved tool. Then stop that response. */
+async function followAndStopTool(tabs, page) {
+  await tabs.waitForStatus("streaming");
+  await eventually(() =>
+    assert.deepEqual([statusOf(page.chat.messages), page.chat.status], ["streaming", "streaming"]),
+  );
+  await page.chat.stop();
+  await tabs.waitForStatus("stopped");
+  await page.waitForTexts(["approved_tool hangs_in_tool 0", ""]);
+}
+
+scenario("a page follows its running tool after the response to the approval was lost", VERSIONS, async (tabs) => {
+  const page = tabs.synced();
+  await page.send("approved_tool hangs_in_tool 0");
+  await page.waitUntilWatching();
+  page.network.loseNext("response");
+  await page.approve();
+  await followAndStopTool(tabs, page);
+  assert.deepEqual(page.errors, [NETWORK_ERROR]);
+});
+
+/** Return a page whose decision reaches the backend while the tool runs that Ann has approved in another page. */
+async function decideSecond(tabs, user, approved) {
+  const first = tabs.synced();
+  await first.send("approved_tool hangs_in_tool 0");
+  const second = await tabs.synced({ user }).waitUntilWatching();
+  const send = second.network.holdRequests("send");
+  await second.approve(approved);
+  await send.reached;
+  await first.approve();
+  await tabs.waitForStatus("streaming");
+  send.release();
+  return second;
+}
+
+for (const user of ["ann", "bob"]) {
+  scenario(`a second approval by ${user} follows the running tool`, VERSIONS, async (tabs) => {
+    const page = await decideSecond(tabs, user, true);
+    await followAndStopTool(tabs, page);
+    assert.deepEqual(page.errors, []);
+  });
+
+  scenario(`a denial of a running tool by ${user} fails`, VERSIONS, async (tabs) => {
+    const page = await decideSecond(tabs, user, false);
+    await eventually(() => assert.match(page.chat.error.message, /changed in another tab/));
+  });
+}
+
 scenario("a question waits for another member's answer", VERSIONS, async (tabs) => {
   const ann = tabs.synced();
   const bob = tabs.synced({ user: "bob" });
