@@ -20,6 +20,8 @@ pytestmark = pytest.mark.integration
 PROJECT = Path(__file__).parent / "ai_sdk"
 SCRIPTS = list(PROJECT.glob("*.mjs"))
 ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
+REACT_PROJECTS = {6: PROJECT / "react_6", 7: ASSISTANT_UI}
+"""The projects that have React, by their version of the AI SDK."""
 SHARED_MODULES = [PROJECT / "support.mjs", PROJECT / "network.mjs"]
 SMOKE_SEQUENCE_COUNT = 10
 SEQUENCE_COUNT = 500
@@ -115,6 +117,16 @@ def test_documented_hook_works_in_react(application: dict[str, Any], tmp_path: P
     documented.write_text(block.code)
     imports = [documented, *SHARED_MODULES]
     npm.run_script(ASSISTANT_UI / "react.mjs", [json.dumps(application)], project=ASSISTANT_UI, imports=imports)
+
+
+@pytest.mark.parametrize("version", REACT_PROJECTS)
+def test_documented_hook_keeps_waiting_question(application: dict[str, Any], tmp_path: Path, version: int) -> None:
+    (block,) = doc_blocks.read_inputs("docs/reference/ai-sdk.md", "kept-chat")
+    documented = tmp_path / "documented.mjs"
+    documented.write_text(block.code)
+    imports = [documented, *SHARED_MODULES]
+    config = json.dumps(application | {"version": version})
+    npm.run_script(PROJECT / "kept_chat.mjs", [config], project=REACT_PROJECTS[version], imports=imports)
 
 
 def test_assistant_ui_edits_reloads_and_switches_branches(application: dict[str, Any]) -> None:
