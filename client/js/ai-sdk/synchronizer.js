@@ -6,6 +6,7 @@ import { sleep, throwIfAborted } from "../connection/abort.js";
 import { ConnectionStatus } from "./connection-status.js";
 import { Conversation, isFinal, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
+import { HiddenQuestions } from "./hidden-questions.js";
 import { PendingStop } from "./pending-stop.js";
 import { statusCodeOf } from "./routes.js";
 import { Takeover } from "./takeover.js";
@@ -83,6 +84,7 @@ export class Synchronizer {
   #connection = new ConnectionStatus();
   #stop = new PendingStop();
   #takeover = new Takeover();
+  #hiddenQuestions = new HiddenQuestions();
   /** @type {string[]} The IDs of the messages that the AI SDK's queue may send without an action of the user. */
   #queuedIds = [];
   /** @type {"delayed" | "loading" | "resuming" | "watching"} The state when the page has nothing to send or receive. */
@@ -95,8 +97,6 @@ export class Synchronizer {
   #delivery;
   /** @type {Failure | undefined} */
   #failure;
-  /** @type {{questions: UIMessage[], failure?: Failure} | undefined} The unsent questions during a continuation. */
-  #hidden;
   /** Whether the user has decided an approval since the last request for a new answer. */
   #hasNewDecision = false;
   /** The ID of the last response whose end the page has reported since its last request. */
@@ -202,8 +202,7 @@ export class Synchronizer {
     const questions = messages.slice(this.#continuationLength);
     if (questions.length === 0) return true;
     if (this.#request) return false;
-    this.#hidden ??= { questions: [], failure: this.#failure };
-    this.#hidden.questions.push(...questions);
+    this.#hiddenQuestions.add(questions, this.#failure);
     this.#chat.messages = messages.slice(0, -questions.length);
     this.#backgroundState = "loading";
     this.#wake();
@@ -212,15 +211,10 @@ export class Synchronizer {
 
   /** Put the hidden questions back. Their failure returns too, unless there is a newer one. */
   #restoreQuestions() {
-    const { questions = [], failure } = this.#hidden ?? {};
-    this.#hidden = undefined;
-    const { messages } = this.#chat;
-    const shownIds = new Set(messages.map(({ id }) => id));
-    const missing = questions.filter(({ id }) => !shownIds.has(id) && !this.#conversation.hasStored(id));
-    if (missing.length === 0) return;
-    const newer = this.#conversation.findUnsentQuestions(messages);
-    this.#chat.messages = [...messages.slice(0, messages.length - newer.length), ...missing, ...newer];
-    this.#failure ??= failure;
+    const restored = this.#hiddenQuestions.restore(this.#chat.messages, this.#conversation);
+    if (!restored) return;
+    this.#chat.messages = restored.messages;
+    this.#failure ??= restored.failure;
   }
 
   /**
@@ -309,7 +303,8 @@ export class Synchronizer {
   #chooseState() {
     const request = this.#request;
     const isReceiving = this.isReceiving || isBusy(this.#chat.status);
-    const needsUpdates = this.#connection.isObserved || (this.#hidden && !this.#connection.isReleased);
+    const needsUpdates =
+      this.#connection.isObserved || (!this.#hiddenQuestions.isEmpty && !this.#connection.isReleased);
     if (!request && !isReceiving && !this.#stop.isPending && !needsUpdates) return "idle";
     if (this.#backgroundState === "delayed") return "delayed";
     // A request stops only its user's own answer, so the Stop of another member's answer has to precede it.
@@ -400,7 +395,7 @@ export class Synchronizer {
 
   /** Show the hidden questions with their error, or send a decision that a question's wait has held back. */
   async #reviewUnsent() {
-    if (this.#hidden) {
+    if (!this.#hiddenQuestions.isEmpty) {
       this.#restoreQuestions();
       const error = this.#failure?.error;
       if (error && error !== this.#chat.error) this.#callbacks.showError(error);
