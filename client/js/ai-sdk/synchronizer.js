@@ -8,6 +8,7 @@ import { Conversation, isFinal, isPendingCall, isStreaming, metadataOf } from ".
 import { Delivery } from "./delivery.js";
 import { HiddenQuestions } from "./hidden-questions.js";
 import { PendingStop } from "./pending-stop.js";
+import { QueueTracker } from "./queue-tracker.js";
 import { statusCodeOf } from "./routes.js";
 import { Takeover } from "./takeover.js";
 
@@ -85,8 +86,7 @@ export class Synchronizer {
   #stop = new PendingStop();
   #takeover = new Takeover();
   #hiddenQuestions = new HiddenQuestions();
-  /** @type {string[]} The IDs of the messages that the AI SDK's queue may send without an action of the user. */
-  #queuedIds = [];
+  #queue = new QueueTracker();
   /** @type {"delayed" | "loading" | "resuming" | "watching"} The state when the page has nothing to send or receive. */
   #backgroundState = "loading";
   /** @type {{state: State, controller: AbortController} | undefined} The current step, while the loop runs. */
@@ -105,8 +105,6 @@ export class Synchronizer {
   #interruptedId = "";
   /** Whether the user has clicked Stop since the last request. */
   #isStopped = false;
-  /** Whether the chat is deleted, and no request has learned of that. A queued question must not create it again. */
-  #isDeleted = false;
 
   /**
    * @param {AbstractChat<UIMessage>} chat
@@ -239,11 +237,10 @@ export class Synchronizer {
     delivery.abortOn(options.abortSignal);
     this.#delivery?.cancel();
     this.#delivery = delivery;
-    const wasQueued = this.#queuedIds.some((id) => id === last?.id);
+    const { wasQueued, followsDeletion } = this.#queue.recordRequest(last?.id);
     this.#request = { options, lastId: last?.id, delivery, failureCount: 0, wasQueued };
-    if (wasQueued && this.#isDeleted) this.#failRequest(this.#request, new Error(DELETED_TEXT));
+    if (wasQueued && followsDeletion) this.#failRequest(this.#request, new Error(DELETED_TEXT));
     else if (wasQueued && !this.isOwnResponse) this.#request.wait = "active";
-    this.#isDeleted = false;
     this.#stop.recordRequest(delivery.answerId);
     this.#backgroundState = "loading";
     this.#wake();
@@ -279,9 +276,8 @@ export class Synchronizer {
    */
   finishResponse(error) {
     const delivery = /** @type {Delivery} */ (this.#delivery);
-    // An error or a Stop pauses the queue. If the user resumes it, its next message is a deliberate one.
-    if (error || this.#isStopped) this.#queuedIds = [];
-    else this.#recordQueue();
+    if (error || this.#isStopped) this.#queue.recordPause();
+    else this.#queue.recordMessages(this.#chat.experimental_queuedMessages);
     if (error && delivery.state === "open") {
       // A callback or a schema of the application has failed, and would fail again in a replay.
       this.#failure = { error };
@@ -293,10 +289,6 @@ export class Synchronizer {
     if (delivery.state === "broken") this.#connection.report("reconnecting");
     this.#backgroundState = delivery.state === "broken" ? "delayed" : "loading";
     this.#wake();
-  }
-
-  #recordQueue() {
-    this.#queuedIds = this.#chat.experimental_queuedMessages?.map(({ id }) => id) ?? [];
   }
 
   /** @returns {State} */
@@ -378,7 +370,7 @@ export class Synchronizer {
     const wasDeleted = !wasCurrent && history.responseId === "";
     const request = this.#request;
     const isWithdrawn = request !== undefined && this.#isWithdrawn(request);
-    if (!wasCurrent) this.#isDeleted = wasDeleted && (!request || isWithdrawn);
+    if (!wasCurrent) this.#queue.recordChange({ isUnreportedDeletion: wasDeleted && (!request || isWithdrawn) });
     const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
@@ -461,8 +453,8 @@ export class Synchronizer {
     // Sending a queued message begins with a Stop. The AI SDK also holds its queue while a call is pending.
     const { foreignAnswer } = this.#conversation;
     if (isStreaming(foreignAnswer) || foreignAnswer?.parts.some(isPendingCall)) return;
-    this.#recordQueue();
-    const [nextId] = this.#queuedIds;
+    this.#queue.recordMessages(this.#chat.experimental_queuedMessages);
+    const { nextId } = this.#queue;
     if (nextId) this.#chat.experimental_sendQueuedMessageNow(nextId);
   }
 
