@@ -97,8 +97,6 @@ export class Synchronizer {
   #delivery;
   /** @type {Failure | undefined} */
   #failure;
-  /** Whether the user has decided an approval since the last request for a new answer. */
-  #hasNewDecision = false;
   /** The ID of the last response whose end the page has reported since its last request. */
   #reportedId = "";
   /** The ID of an answer whose delivery has ended early, until the page has recovered it or sent a request. */
@@ -161,12 +159,11 @@ export class Synchronizer {
   /** @param {string} approvalId An approval that the user is deciding in this page. */
   recordDecision(approvalId) {
     this.#takeover.recordDecision(this.#continuedMessage, approvalId);
-    this.#hasNewDecision = true;
   }
 
   /** Make `sendMessage()` without arguments send a decision that is newer than the unsent questions. */
   prepareManualContinuation() {
-    if (this.#hasNewDecision && this.#takeover.hasDecided(this.#continuedMessage)) this.#hideQuestions();
+    if (this.#takeover.hasNewDecision(this.#continuedMessage)) this.#hideQuestions();
   }
 
   /**
@@ -232,7 +229,7 @@ export class Synchronizer {
 
     const last = chat.lastMessage;
     const isContinuation = last?.role === "assistant" && options.trigger === "submit-message";
-    if (!isContinuation) this.#hasNewDecision = false;
+    if (!isContinuation) this.#takeover.recordNewAnswerRequest();
     const delivery = new Delivery(isContinuation ? last.id : chat.generateId(), this.#conversation);
     delivery.abortOn(options.abortSignal);
     this.#delivery?.cancel();

@@ -13,17 +13,25 @@ export class Takeover {
   #decision;
   /** @type {Set<string>} The calls of that response that the page has started. */
   #startedCallIds = new Set();
+  /** Whether the user has decided an approval since the last request for a new answer. */
+  #hasNewDecision = false;
 
   /**
-   * Record a decision before the page applies it. Ignore it unless the last message waits for it.
+   * Record a decision before the page applies it. It starts a takeover only if the last message waits for it.
    * @param {UIMessage | undefined} last The last message of the page, apart from unsent questions.
    * @param {string} approvalId
    */
   recordDecision(last, approvalId) {
+    this.#hasNewDecision = true;
     const decision = { responseId: metadataOf(last).responseId, approval: { id: approvalId } };
     if (findCall(last, decision)?.state !== "approval-requested") return;
     if (decision.responseId !== this.#decision?.responseId) this.#startedCallIds.clear();
     this.#decision = decision;
+  }
+
+  /** Record that the page has requested a new answer, instead of a continuation. */
+  recordNewAnswerRequest() {
+    this.#hasNewDecision = false;
   }
 
   /**
@@ -33,6 +41,14 @@ export class Takeover {
   hasDecided(last) {
     if (!this.#decision || this.#decision.responseId !== metadataOf(last).responseId) return false;
     return findCall(last, this.#decision)?.approval?.approved !== undefined;
+  }
+
+  /**
+   * Return whether a message has an unsent decision that is newer than the last request for a new answer.
+   * @param {UIMessage | undefined} last
+   */
+  hasNewDecision(last) {
+    return this.#hasNewDecision && this.hasDecided(last);
   }
 
   /**
