@@ -4,7 +4,7 @@
 
 /** @import { UIMessage } from "ai" */
 /** @import { Conversation } from "./conversation.js" */
-/** @import { Failure } from "./synchronizer.js" */
+/** @import { Failure } from "./failure.js" */
 
 /** The hidden questions, and the failure that has left them unsent. */
 export class HiddenQuestions {

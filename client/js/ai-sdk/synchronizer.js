@@ -6,6 +6,7 @@ import { sleep, throwIfAborted } from "../connection/abort.js";
 import { ConnectionStatus } from "./connection-status.js";
 import { Conversation, isFinal, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
+import { createFailure } from "./failure.js";
 import { HiddenQuestions } from "./hidden-questions.js";
 import { PendingStop } from "./pending-stop.js";
 import { QueueTracker } from "./queue-tracker.js";
@@ -15,6 +16,7 @@ import { Takeover } from "./takeover.js";
 /** @import { AbstractChat, ChatStatus, UIMessage } from "ai" */
 /** @import { ConnectionState } from "../ai-sdk.js" */
 /** @import { RequestValidity } from "./conversation.js" */
+/** @import { Failure } from "./failure.js" */
 /** @import { ChatRoutes, History, SendOptions } from "./routes.js" */
 
 const RETRY_DELAY_MS = 1000;
@@ -26,9 +28,6 @@ const TEMPORARY_STATUS_CODES = [401, 408, 429];
 const CONFLICT_STATUS_CODE = 409;
 /** Another member's response is in flight. */
 const BUSY_STATUS_CODE = 423;
-const UNSENT_TEXT = "Your message was not sent, because another member's answer had not finished. Send it again.";
-const DELETED_TEXT = "The chat was deleted.";
-const CONFLICT_TEXT = "The chat was changed in another tab. Check the new messages and try again.";
 const FAILED_ANSWER_TEXT = "The answer was interrupted.";
 
 /**
@@ -53,14 +52,6 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @property {boolean} wasQueued Whether the AI SDK's queue has sent it, without an action of the user.
  * @property {Error} [conflict] The backend's refusal with status 409 or 423, until the page has loaded the change.
  * @property {"active" | "ended"} [wait] The state of a question's wait for another member's answer, if it has had one.
- */
-
-/**
- * An error that a reconnection does not resolve.
- * @typedef {object} Failure
- * @property {Error} error
- * @property {string} [newAnswerId] The ID of the message that the failed request would have added.
- * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it.
  */
 
 /**
@@ -236,7 +227,7 @@ export class Synchronizer {
     this.#delivery = delivery;
     const { wasQueued, followsDeletion } = this.#queue.recordRequest(last?.id);
     this.#request = { options, lastId: last?.id, delivery, failureCount: 0, wasQueued };
-    if (wasQueued && followsDeletion) this.#failRequest(this.#request, new Error(DELETED_TEXT));
+    if (wasQueued && followsDeletion) this.#failRequest(this.#request, createFailure("deleted"));
     else if (wasQueued && !this.isOwnResponse) this.#request.wait = "active";
     this.#stop.recordRequest(delivery.answerId);
     this.#backgroundState = "loading";
@@ -375,7 +366,7 @@ export class Synchronizer {
     if (!request && wasOwn && conversation.foreignAnswer) this.#stop.clear();
     if (!request) this.#finishLoad(history);
     else if (isWithdrawn) this.#dropRequest(request);
-    else if (wasDeleted && (request.wait || request.wasQueued)) this.#failRequest(request, new Error(DELETED_TEXT));
+    else if (wasDeleted && (request.wait || request.wasQueued)) this.#failRequest(request, createFailure("deleted"));
     else if (request.conflict && wasCurrent) this.#failWithResponse(request, request.conflict);
     else this.#revalidate(request, validity);
     if (!request && this.#backgroundState !== "resuming") this.#reviewUnsent().catch(this.#callbacks.showError);
@@ -388,7 +379,7 @@ export class Synchronizer {
       this.#restoreQuestions();
       const error = this.#failure?.error;
       if (error && error !== this.#chat.error) this.#callbacks.showError(error);
-    } else if (this.#failure?.error.message === UNSENT_TEXT && this.#takeover.hasDecided(this.#continuedMessage)) {
+    } else if (this.#failure?.kind === "unsent" && this.#takeover.hasDecided(this.#continuedMessage)) {
       if (await this.prepareContinuation()) await this.#chat.sendMessage();
     }
   }
@@ -399,11 +390,11 @@ export class Synchronizer {
    */
   #reviewFailure(validity) {
     if (!this.#failure || this.#conversation.findUnsentQuestions(this.#page).length > 0) return;
-    const { error, newAnswerId = "" } = this.#failure;
+    const { kind, newAnswerId = "" } = this.#failure;
     this.#failure = undefined;
-    if (validity !== "conflicting" || error.message === CONFLICT_TEXT) return;
+    if (validity !== "conflicting" || kind === "conflict") return;
     if (this.#conversation.hasStored(newAnswerId)) return;
-    this.#failure = { error: new Error(CONFLICT_TEXT) };
+    this.#failure = createFailure("conflict");
     this.#callbacks.showError(this.#failure.error);
   }
 
@@ -461,7 +452,7 @@ export class Synchronizer {
    */
   #revalidate(request, validity) {
     request.conflict = undefined;
-    if (validity === "conflicting") this.#failRequest(request, new Error(CONFLICT_TEXT));
+    if (validity === "conflicting") this.#failRequest(request, createFailure("conflict"));
     if (validity === "applicable" && request.wait) this.#reviewWait(request);
     if (validity !== "obsolete") return;
     // The stored answer takes the place of the requested one, so a Stop from before the request does not apply to it.
@@ -476,7 +467,7 @@ export class Synchronizer {
   #reviewWait(request) {
     const { foreignAnswer } = this.#conversation;
     if (this.#isStopped) {
-      this.#failRequest(request, new Error(UNSENT_TEXT));
+      this.#failRequest(request, createFailure("unsent"));
     } else if (isStreaming(foreignAnswer)) {
       request.wait = "active";
       request.failureCount = 0;
@@ -484,7 +475,7 @@ export class Synchronizer {
     } else if (!foreignAnswer || isFinal(foreignAnswer)) {
       request.wait = "ended";
     } else {
-      this.#failRequest(request, new Error(UNSENT_TEXT));
+      this.#failRequest(request, createFailure("unsent"));
     }
   }
 
@@ -525,7 +516,8 @@ export class Synchronizer {
     if (!isChatBusy && statusCode !== CONFLICT_STATUS_CODE) {
       this.#failWithResponse(request, error);
     } else if (request.failureCount >= MAX_REQUEST_FAILURES) {
-      this.#failWithResponse(request, isChatBusy ? error : new Error(CONFLICT_TEXT));
+      if (isChatBusy) this.#failWithResponse(request, error);
+      else this.#failRequest(request, createFailure("conflict"));
     } else if (isChatBusy && this.#conversation.onlyAddsQuestions(this.#page)) {
       request.wait = "active";
     } else {
@@ -544,11 +536,11 @@ export class Synchronizer {
     if (statusCode === BUSY_STATUS_CODE && !conversation.hasStored(request.lastId ?? "")) {
       // A removal must not stay with the question, because it would later apply to an answer that the user has not seen.
       this.#chat.messages = conversation.revertChanges(this.#page);
-      this.#failRequest(request, isStreaming(conversation.foreignAnswer) ? new Error(UNSENT_TEXT) : error);
+      this.#failRequest(request, isStreaming(conversation.foreignAnswer) ? createFailure("unsent") : { error });
       return;
     }
     const isRefused = statusCode >= 400 && statusCode < 500 && !TEMPORARY_STATUS_CODES.includes(statusCode);
-    this.#failRequest(request, error, { isRefused });
+    this.#failRequest(request, { error }, { isRefused });
   }
 
   /**
@@ -568,12 +560,12 @@ export class Synchronizer {
   /**
    * Show the error of a request. Its messages stay on the page, so that `regenerate()` can send them again.
    * @param {PendingRequest} request
-   * @param {Error} error
+   * @param {Pick<Failure, "error" | "kind">} failure
    */
-  #failRequest({ delivery, lastId }, error, { isRefused = false } = {}) {
+  #failRequest({ delivery, lastId }, { error, kind }, { isRefused = false } = {}) {
     this.#request = undefined;
     const newAnswerId = delivery.answerId === lastId ? undefined : delivery.answerId;
-    this.#failure = { error, newAnswerId, refusedId: isRefused ? lastId : undefined };
+    this.#failure = { error, kind, newAnswerId, refusedId: isRefused ? lastId : undefined };
     if (delivery.state === "open") delivery.cancel(error);
     else this.#callbacks.showError(error);
   }
@@ -624,7 +616,7 @@ export class Synchronizer {
     }
     if (request) {
       request.failureCount++;
-      if (isDenied || request.failureCount >= MAX_REQUEST_FAILURES) this.#failRequest(request, error);
+      if (isDenied || request.failureCount >= MAX_REQUEST_FAILURES) this.#failRequest(request, { error });
     } else if (!isLoaded && this.#chat.status === "ready") {
       // Without an error, the page would look like an empty chat.
       this.#callbacks.showError(error);
