@@ -74,6 +74,8 @@ async def call_agent_model(messages: list[Any], _info: object) -> AsyncIterator[
     if parts[-1].part_kind == "user-prompt":
         content = parts[-1].content
         behavior = (content if isinstance(content, str) else content[0]).split()[-1]
+    elif "failing" in str(getattr(parts[0], "content", "")):
+        behavior = "failure"  # The first question asks for a failure after its tool.
     async for kind, text in play(behavior):
         yield {
             "content": text,

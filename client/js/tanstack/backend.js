@@ -84,7 +84,11 @@ export class Backend {
 
   /** @param {string} responseId */
   async stop(responseId) {
-    await this.#call(`${this.#api}/stop/${responseId}`, { method: "POST" });
+    const httpResponse = await this.#call(`${this.#api}/stop/${responseId}`, { method: "POST" });
+    if (httpResponse.status === 204) return;
+    // The reply is not the backend's. For example, the request was redirected to a login page.
+    await httpResponse.body?.cancel();
+    throw new Error(`the stop request got status ${httpResponse.status} instead of 204`);
   }
 
   /**

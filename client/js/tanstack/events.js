@@ -68,6 +68,16 @@ export function failedRun(runId, message) {
 }
 
 /**
+ * Return the event that confirms a request's decisions. Without it, TanStack AI asks for them again if the answer fails.
+ * @param {{interruptId: string}[]} decisions
+ * @returns {ChatEvent}
+ */
+export function commitInterrupts(decisions) {
+  const interruptIds = decisions.map(({ interruptId }) => interruptId);
+  return { type: "CUSTOM", name: "interrupts:committed", value: { interruptIds } };
+}
+
+/**
  * Bind the interrupts of an event to a page's request. TanStack AI cannot resolve those that name another run.
  * @param {ChatEvent} event
  * @param {string} interruptedRunId

@@ -8,6 +8,7 @@ import { DisplayLog, isAfterCollection } from "./display-log.js";
 import {
   bindInterrupts,
   CANCELLED,
+  commitInterrupts,
   customName,
   failedRun,
   INTERMEDIATE,
@@ -43,8 +44,8 @@ import { UnsentQuestions } from "./unsent.js";
  * - `withheld`: It was not sent, because the first load has failed, another member's answer is unfinished, or the user
  *   has stopped it.
  * - `failed`: The page returns to the stored messages.
- * @typedef {{state: "accepted", history: History}
- *   | {state: "settled"}
+ * @typedef {{state: "accepted", history: History, decisions?: Run["resume"]}
+ *   | {state: "settled", decisions?: Run["resume"]}
  *   | {state: "retryable" | "withheld" | "failed", error: unknown}} Outcome
  */
 
@@ -72,6 +73,10 @@ export class Session {
   #firstLoad;
   /** @type {Promise<Outcome> | undefined} The page's latest request, until the page shows its outcome. */
   #request;
+  /** Whether an earlier subscriber has sent that request. No client then waits for its response or its error. */
+  #isInherited = false;
+  /** The latest request that has an outcome. */
+  #finishedId = "";
   #position = {
     /** The latest response that the page knows of. */
     responseId: "",
@@ -102,6 +107,9 @@ export class Session {
   async *subscribe(signal) {
     // The subscriber can be a new client, which has shown nothing.
     this.#display = new DisplayLog();
+    this.#isInherited = true;
+    if (this.#client.error.kind === "request") this.#client.error = { kind: "none" };
+    if (this.#finishedId === this.#client.requestId) this.#waitingMessages = undefined;
     this.#firstLoad = new FirstLoad(this.#backend, signal);
     try {
       let history = await this.#firstLoad.history;
@@ -126,6 +134,7 @@ export class Session {
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     this.#reading.abort();
     this.#client.startRequest(run.runId);
+    this.#isInherited = false;
     this.#waiting.abort();
     this.#waiting = new AbortController();
     this.#waitingMessages = new Promise((resolve) => {
@@ -135,10 +144,11 @@ export class Session {
     // A stop during `onResponse` could not reach this request.
     if (isAfterCollection(this.#stoppedAtMs, run.runId)) this.stop().catch(console.warn);
     const outcome = await this.#request;
+    this.#finishedId = run.runId;
     if (!("error" in outcome)) return;
     // An exception would make TanStack AI discard its queue, so `#read` reports this error.
     if (outcome.error instanceof NotSentError) return;
-    if (this.#client.requestId === run.runId) this.#client.error = { kind: "request" };
+    if (this.#client.requestId === run.runId && !this.#isInherited) this.#client.error = { kind: "request" };
     throw outcome.error;
   }
 
@@ -181,6 +191,7 @@ export class Session {
       view.responseId = previous.history.responseId;
     }
     if (this.#foreignStep?.hasDecisions) return this.#replayStep();
+    if (newQuestion) messages = this.#unsent.restore(messages, proof.removedIds);
     const isUnsent = isQuestion && (newQuestion !== undefined || this.#unsent.has(last.id));
     const changesStored = this.#changesStored(messages, proof.removedIds);
     const removesAnswer = changesStored && proof.truncates;
@@ -202,7 +213,7 @@ export class Session {
           proof,
           isUnsent ? waitSignal : undefined,
         );
-    if (!isQuestion) return outcome;
+    if (!isQuestion) return "error" in outcome ? outcome : { ...outcome, decisions: run.resume };
     if ("error" in outcome && isTemporary(outcome.error)) {
       this.#unsent.keep(run.runId, messages, newQuestion, outcome.error);
     } else {
@@ -390,16 +401,18 @@ export class Session {
     throwIfAborted(signal);
     const failure = outcome && "error" in outcome ? outcome.error : undefined;
     const notSent = failure instanceof NotSentError ? failure : undefined;
-    if (notSent) {
+    const ownOutcome = this.#isInherited ? undefined : outcome;
+    if (ownOutcome && "decisions" in ownOutcome && ownOutcome.decisions) yield commitInterrupts(ownOutcome.decisions);
+    if (ownOutcome && notSent) {
       // The request ends as a success, so that TanStack AI passes on its next queued question, which stays unsent too.
       this.#queue.hold(notSent);
       yield* this.#client.reset();
     }
-    const accepted = outcome?.state === "accepted" ? outcome.history : undefined;
+    const accepted = ownOutcome?.state === "accepted" ? ownOutcome.history : undefined;
     const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
     throwIfAborted(signal);
     const isUnchanged = this.#display.hasHistory && history.offset === this.#position.offset;
-    const keepsPage = outcome?.state === "retryable" && isUnchanged;
+    const keepsPage = ownOutcome?.state === "retryable" && isUnchanged;
     this.#request = undefined;
     this.#queue.markReported();
     if (history.responseId !== this.#position.responseId) this.#foreignStep = undefined;
@@ -410,9 +423,12 @@ export class Session {
     const messages = this.#unsent.appendTo(history);
     // If only the reply was lost, the history has the question.
     const unsentError = this.#unsent.isEmpty ? undefined : notSent;
-    const shown = { ...history, messages, error: unsentError?.message ?? history.error };
+    // `send` has thrown this error to a client that no longer shows the chat.
+    const refusal = this.#isInherited && failure instanceof ReadError && !isTemporary(failure) ? failure : undefined;
+    const requestError = unsentError ?? refusal;
+    const shown = { ...history, messages, error: requestError?.message ?? history.error };
     yield* keepsPage ? this.#client.reset() : this.#showHistory(shown, accepted !== undefined);
-    if (unsentError) this.#client.error = { kind: "request" };
+    if (requestError) this.#client.error = { kind: "request" };
 
     try {
       for await (const events of this.#readBatches(history, signal)) {
@@ -440,11 +456,13 @@ export class Session {
     const waiting = await Promise.race([this.#request?.then(() => undefined), this.#waitingMessages]);
     throwIfAborted(signal);
     if (!waiting) return;
-    const question = waiting[waiting.length - 1];
-    if (this.#display.hasHistory && this.#display.has(question.id)) return;
+    const questions = waiting.filter(({ role }) => role === "user");
+    if (this.#display.hasHistory && questions.every(({ id }) => this.#display.has(id))) return;
     const { messages } = await this.#loadHistory(signal);
     const storedIds = new Set(messages.map(({ id }) => id));
     yield* this.#client.showDuringRequest([...messages, ...waiting.filter(({ id }) => !storedIds.has(id))]);
+    // A new client is not loading, so this run shows that the chat is busy. The next history ends it.
+    if (this.#isInherited) yield { type: "RUN_STARTED", runId: `waiting-${Math.random()}` };
   }
 
   /**

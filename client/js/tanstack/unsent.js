@@ -23,6 +23,17 @@ export class UnsentQuestions {
   }
 
   /**
+   * Insert the questions that a request lacks although its user has not removed them. The page did not show them yet.
+   * @param {Message[]} messages They end with a new question.
+   * @param {string[]} removedIds
+   */
+  restore(messages, removedIds) {
+    const knownIds = new Set([...messages.map(({ id }) => id), ...removedIds]);
+    const omitted = this.#questions.filter(({ id }) => !knownIds.has(id));
+    return [...messages.slice(0, -1), ...omitted, ...messages.slice(-1)];
+  }
+
+  /**
    * Return the messages to send. The questions go with the page's next question, but not with tool answers.
    * @param {Message[]} messages
    * @param {boolean} isQuestion

@@ -554,6 +554,33 @@ for (const [behavior, texts] of Object.entries({
   });
 }
 
+test("an interrupting question keeps a waiting one that a history has displaced during onResponse", async (t) => {
+  const { app, ann, bob, release } = await openTeam(t);
+  ann.sendMessage("text");
+  await eventually(() => assert.ok(bob.getSessionGenerating()));
+  const onResponse = () => eventually(() => assert.equal(textOf(carl.getMessages())[0], "text"));
+  function network({ body }, send) {
+    if (body && !body.includes("more text")) carl.sendMessage("more text", undefined, { whenBusy: "interrupt" });
+    return send();
+  }
+  const carl = app.createPage({ headers: { user: "carl" }, onResponse, network });
+  carl.subscribe();
+  carl.sendMessage("my text");
+  await eventually(() => assert.deepEqual(textOf(carl.getMessages()), ["text", "my text", "more text"]));
+  release();
+  await waitForText([ann, carl], ["text", "An answer", "my text", "more text", "An answer"]);
+});
+
+test("an unsent question that its user has removed does not go with the next one", async (t) => {
+  const { ann, bob, release } = await openWaitingTeam(t, "text");
+  await bob.stopResponse();
+  release();
+  await waitForText([bob], ["text", "An answer", "my text"]);
+  bob.setMessagesManually(bob.getMessages().slice(0, -1));
+  await bob.sendMessage("more text");
+  await waitForText([ann, bob], ["text", "An answer", "more text", "An answer"]);
+});
+
 test("waiting and queued questions do not create a deleted chat again", async (t) => {
   const { app, bob, statuses } = await openWaitingTeam(t, "text");
   bob.sendMessage("second text");

@@ -76,8 +76,9 @@ async function callProvider({ body, signal }, callId) {
     return Response.json({ error: { message: `${error.message}: ${body}` } }, { status: 400 });
   }
   const { role, content } = messages.at(-1);
-  // After a tool, the model reasons before it answers.
-  const behavior = role === "user" ? (content[0].text ?? content).split(" ").at(-1) : "reasoning";
+  // After a tool, the model reasons before it answers. It fails if the first question has the word "failing".
+  const afterTool = JSON.stringify(messages[0].content).includes("failing") ? "failure" : "reasoning";
+  const behavior = role === "user" ? (content[0].text ?? content).split(" ").at(-1) : afterTool;
   const stream = ReadableStream.from(play(behavior, signal, callId)).pipeThrough(new TextEncoderStream());
   return new Response(stream, { headers: { "Content-Type": "text/event-stream" } });
 }
