@@ -22,6 +22,7 @@ import { ForeignStep, HeldQueue, isChatBusy, NotSentError, waitForAnswer } from 
 import { ShownQuestions } from "./shown-questions.js";
 import { StoredAnswers } from "./stored-answers.js";
 import { UnsentQuestions } from "./unsent.js";
+import { Wait } from "./wait.js";
 
 /** @import { Backend, History } from "./backend.js" */
 /** @import { ChatEvent, Message } from "./events.js" */
@@ -59,12 +60,8 @@ export class Session {
   #client = new ClientState();
   #display = new DisplayLog();
   #reading = new AbortController();
-  /** Cancels the wait of the latest request for another member's answer. */
-  #waiting = new AbortController();
-  /** @type {Promise<Message[]> | undefined} The messages of the latest request, once it is held back. */
-  #waitingMessages;
-  /** @type {((messages: Message[]) => void) | undefined} */
-  #onWait;
+  /** The wait of the latest request. */
+  #wait = new Wait();
   #unsent = new UnsentQuestions();
   #queue = new HeldQueue();
   #answers = new StoredAnswers();
@@ -109,7 +106,7 @@ export class Session {
     this.#display = new DisplayLog();
     this.#isInherited = true;
     if (this.#client.error.kind === "request") this.#client.error = { kind: "none" };
-    if (this.#finishedId === this.#client.requestId) this.#waitingMessages = undefined;
+    if (this.#finishedId === this.#client.requestId) this.#wait.discardMessages();
     this.#firstLoad = new FirstLoad(this.#backend, signal);
     try {
       let history = await this.#firstLoad.history;
@@ -135,12 +132,9 @@ export class Session {
     this.#reading.abort();
     this.#client.startRequest(run.runId);
     this.#isInherited = false;
-    this.#waiting.abort();
-    this.#waiting = new AbortController();
-    this.#waitingMessages = new Promise((resolve) => {
-      this.#onWait = resolve;
-    });
-    this.#request = this.#submit(messages, data, run, this.#waiting.signal);
+    this.#wait.cancel();
+    this.#wait = new Wait();
+    this.#request = this.#submit(messages, data, run, this.#wait);
     // A stop during `onResponse` could not reach this request.
     if (isAfterCollection(this.#stoppedAtMs, run.runId)) this.stop().catch(console.warn);
     const outcome = await this.#request;
@@ -157,7 +151,7 @@ export class Session {
     const { requestId } = this.#client;
     // A stop that is meant for the page's request must not reach another member's answer.
     let responseId = this.#request && this.#foreignStep ? "" : this.#position.responseId;
-    this.#waiting.abort();
+    this.#wait.cancel();
     this.#firstLoad?.rejectWaiters(new DOMException("the request was stopped", "AbortError"));
     const outcome = await this.#request;
     if (outcome?.state === "withheld") return;
@@ -176,10 +170,10 @@ export class Session {
    * @param {Message[]} messages
    * @param {object | undefined} data
    * @param {Run} run
-   * @param {AbortSignal} waitSignal
+   * @param {Wait} wait
    * @returns {Promise<Outcome>}
    */
-  async #submit(messages, data, run, waitSignal) {
+  async #submit(messages, data, run, wait) {
     const last = messages[messages.length - 1];
     const isQuestion = last?.role === "user" && !run.resume;
     const newQuestion = isQuestion && !this.#display.has(last.id) ? last : undefined;
@@ -201,18 +195,12 @@ export class Session {
     }
     const heldError = this.#queue.release(run.runId);
     const queueError = newQuestion && !changesStored ? heldError : undefined;
-    if (queueError && !waitSignal.aborted) this.#onWait?.(messages);
+    if (queueError) wait.start(messages);
     const error = queueError ?? loadError;
     /** @type {Outcome} */
     const outcome = error
       ? { state: "withheld", error }
-      : await this.#post(
-          this.#unsent.arrange(messages, isQuestion),
-          data,
-          run,
-          proof,
-          isUnsent ? waitSignal : undefined,
-        );
+      : await this.#post(this.#unsent.arrange(messages, isQuestion), data, run, proof, isUnsent ? wait : undefined);
     if (!isQuestion) return "error" in outcome ? outcome : { ...outcome, decisions: run.resume };
     if ("error" in outcome && isTemporary(outcome.error)) {
       this.#unsent.keep(run.runId, messages, newQuestion, outcome.error);
@@ -262,11 +250,11 @@ export class Session {
    * @param {object | undefined} data
    * @param {Run} run
    * @param {Proof} proof
-   * @param {AbortSignal} [waitSignal] Given if the request ends with a question that is not stored.
+   * @param {Wait} [wait] Given if the request ends with a question that is not stored.
    * @param {string} [awaitedResponseId] After a wait, the response that must still be the latest one.
    * @returns {Promise<Outcome>}
    */
-  async #post(messages, data, run, proof, waitSignal, awaitedResponseId) {
+  async #post(messages, data, run, proof, wait, awaitedResponseId) {
     const { view, removedIds } = proof;
     const { runId, clientTools: tools, resume } = run;
     const last = messages.at(-1);
@@ -278,10 +266,10 @@ export class Session {
       change = { messages: added, removedIds: [], lastResponseId: "" };
     }
     change.messages = change.messages.map((message) => this.#answers.omitStoredParts(message));
-    const canWait = waitSignal && !this.#changesStored(change.messages, change.removedIds);
+    const canWait = wait && !this.#changesStored(change.messages, change.removedIds);
     // A late client tool releases TanStack AI's queue, even between two responses of another member's answer.
     if (canWait && !awaitedResponseId && this.#foreignStep && this.#answers.hasLateResult(messages)) {
-      return this.#postAfterWait(messages, data, run, proof, waitSignal);
+      return this.#postAfterWait(messages, data, run, proof, wait);
     }
     // Without this load, the request would upload the turns that other pages have added.
     if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
@@ -290,7 +278,7 @@ export class Session {
       const history = await this.#backend.send(fields, run.headers);
       return { state: "accepted", history };
     } catch (error) {
-      if (isChatBusy(error) && canWait) return this.#postAfterWait(messages, data, run, proof, waitSignal);
+      if (isChatBusy(error) && canWait) return this.#postAfterWait(messages, data, run, proof, wait);
       if (isTemporary(error)) {
         const state = isQuestion && !showsRefusedChange ? "retryable" : "failed";
         return (await this.#recover(runId)) ?? { state, error };
@@ -309,18 +297,18 @@ export class Session {
    * @param {object | undefined} data
    * @param {Run} run
    * @param {Proof} proof
-   * @param {AbortSignal} waitSignal
+   * @param {Wait} wait
    * @returns {Promise<Outcome>}
    */
-  async #postAfterWait(messages, data, run, proof, waitSignal) {
-    if (!waitSignal.aborted) this.#onWait?.(messages);
+  async #postAfterWait(messages, data, run, proof, wait) {
+    wait.start(messages);
     let responseId;
     try {
-      responseId = await waitForAnswer(this.#backend, waitSignal);
+      responseId = await waitForAnswer(this.#backend, wait.signal);
     } catch (error) {
-      return { state: "withheld", error: waitSignal.aborted ? new NotSentError() : error };
+      return { state: "withheld", error: wait.signal.aborted ? new NotSentError() : error };
     }
-    const outcome = await this.#post(messages, data, run, proof, waitSignal, responseId);
+    const outcome = await this.#post(messages, data, run, proof, wait, responseId);
     if (outcome.state !== "retryable") return outcome;
     // Any other error would discard the questions that were queued during the wait.
     return { state: "failed", error: new NotSentError(/** @type {Error} */ (outcome.error).message) };
@@ -453,7 +441,7 @@ export class Session {
    * @param {AbortSignal} signal
    */
   async *#showHistoryDuringWait(signal) {
-    const waiting = await Promise.race([this.#request?.then(() => undefined), this.#waitingMessages]);
+    const waiting = await Promise.race([this.#request?.then(() => undefined), this.#wait.messages]);
     throwIfAborted(signal);
     if (!waiting) return;
     const questions = waiting.filter(({ role }) => role === "user");
