@@ -102,8 +102,9 @@ export class Session {
 
   /** @param {AbortSignal} signal */
   async *subscribe(signal) {
-    // The subscriber can be a new client, which has shown nothing.
+    // The subscriber can be a new client, which has shown nothing and executed no tool.
     this.#display = new DisplayLog();
+    this.#answeredId = "";
     this.#isInherited = true;
     if (this.#client.error.kind === "request") this.#client.error = { kind: "none" };
     if (this.#finishedId === this.#client.requestId) this.#wait.discardMessages();
@@ -400,7 +401,9 @@ export class Session {
     const history = (outcome ? accepted : loaded) ?? (await this.#loadHistory(signal));
     throwIfAborted(signal);
     const isUnchanged = this.#display.hasHistory && history.offset === this.#position.offset;
-    const keepsPage = ownOutcome?.state === "retryable" && isUnchanged;
+    // A history that arrives during `onResponse` takes the question off the page.
+    const showsUnsent = this.#unsent.ids.every((id) => this.#display.has(id));
+    const keepsPage = ownOutcome?.state === "retryable" && isUnchanged && showsUnsent;
     this.#request = undefined;
     this.#queue.markReported();
     if (history.responseId !== this.#position.responseId) this.#foreignStep = undefined;

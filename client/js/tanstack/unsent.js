@@ -17,6 +17,10 @@ export class UnsentQuestions {
     return this.#questions.length === 0;
   }
 
+  get ids() {
+    return this.#questions.map(({ id }) => id);
+  }
+
   /** The reason why the questions are unsent. */
   get error() {
     return this.isEmpty ? undefined : this.#error;

@@ -87,7 +87,8 @@ export class Application {
   createPage({ id = "chat", shareId, headers = {}, network = (_, send) => send(), ...options } = {}) {
     const fetch = (target, init) =>
       network(init, () => this.chats(new Request(target, { ...init, headers: { ...init.headers, ...headers } })));
-    const connection = chatConnection({ api: shareId ? API : `${API}/${id}`, shareId, fetch, onRetry() {} });
+    const connection =
+      options.connection ?? chatConnection({ api: shareId ? API : `${API}/${id}`, shareId, fetch, onRetry() {} });
     const tools = CLIENT_TOOLS.map((name) => ({
       __toolSide: "client",
       name,
@@ -104,7 +105,7 @@ export class Application {
     page.attach();
     this.t.after(() => page.unsubscribe());
     const currentError = () => connection.currentError({ error: page.getError(), isLoading: page.getIsLoading() });
-    return Object.assign(page, { stopResponse: connection.stop, currentError });
+    return Object.assign(page, { keptConnection: connection, stopResponse: connection.stop, currentError });
   }
 }
 

@@ -571,6 +571,34 @@ test("an interrupting question keeps a waiting one that a history has displaced 
   await waitForText([ann, carl], ["text", "An answer", "my text", "more text", "An answer"]);
 });
 
+test("a page shows an unsent question that a history has displaced during onResponse", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(1);
+  const failures = [new Response(null, { status: 503 })];
+  const network = t.mock.fn(({ body }, send) => (body && failures.pop()) || send());
+  // The second request is the poll that follows the history.
+  const onResponse = () => eventually(() => assert.ok(network.mock.callCount() >= 2));
+  const page = app.createPage({ onResponse, network });
+  page.subscribe();
+  await page.sendMessage("my text");
+  await waitForText([page], [...texts, "my text"]);
+  assert.equal(page.currentError().status, 503);
+  await page.reload();
+  await waitForText([page], [...texts, "my text", "An answer"]);
+});
+
+test("a new client of a kept connection executes a client tool whose result was not stored", async (t) => {
+  const app = new Application(t);
+  const failures = [undefined, new Response(null, { status: 503 })];
+  const page = await app.open("chat", {}, ({ body }, send) => (body && failures.shift()) || send());
+  await page.sendMessage("client_tool");
+  await eventually(() => assert.equal(page.currentError()?.status, 503));
+  page.unsubscribe();
+  const next = app.createPage({ connection: page.keptConnection });
+  next.subscribe();
+  await waitForText([next], ["client_tool", "An answer"]);
+});
+
 test("an unsent question that its user has removed does not go with the next one", async (t) => {
   const { ann, bob, release } = await openWaitingTeam(t, "text");
   await bob.stopResponse();
