@@ -65,7 +65,9 @@ async def test_reports_the_status_of_the_command(command: list[str], status: int
     assert (raised.value.cmd, raised.value.returncode) == (command, status)
 
 
-async def test_reports_a_missing_program() -> None:
+async def test_reports_a_missing_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    # If PATH has a directory that the user cannot search, the error is a PermissionError, as with execvp(3).
+    monkeypatch.setenv("PATH", os.defpath)
     with pytest.raises(FileNotFoundError, match="no-such-program"):
         await run(["no-such-program"])
 
