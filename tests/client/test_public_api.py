@@ -1,6 +1,7 @@
 """The SDK's public surface: exports, signatures and reference documentation."""
 
 import ast
+import importlib
 import inspect
 import re
 import subprocess
@@ -106,3 +107,23 @@ def test_every_exception_is_exported() -> None:
 def test_top_package_imports_no_optional_dependency() -> None:
     script = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL_DEPENDENCIES})); from {sdk.__name__} import *"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("module", "dependency", "extra"),
+    [
+        (ai, "httpx", "ai"),
+        (ai, "starlette", "ai"),
+        (state, "msgspec", "state"),
+        (webhooks, "cryptography", "webhooks"),
+        (webhooks, "httpx", "webhooks"),
+        (yjs, "pycrdt", "yjs"),
+    ],
+)
+def test_import_without_extra_names_pip_command(
+    monkeypatch: pytest.MonkeyPatch, module: Any, dependency: str, extra: str
+) -> None:
+    monkeypatch.delitem(sys.modules, module.__name__)
+    monkeypatch.setitem(sys.modules, dependency, None)
+    with pytest.raises(ImportError, match=re.escape(f"pip install 'durable-streams-cluster[{extra}]'")):
+        importlib.import_module(module.__name__)

@@ -11,6 +11,11 @@ provider's client through the durable proxy.
 Requires the ``[ai]`` extra.
 """
 
+from importlib.util import find_spec
+
+if find_spec("httpx") is None or find_spec("starlette") is None:
+    raise ImportError("the AI helpers require httpx and starlette: pip install 'durable-streams-cluster[ai]'")
+
 from durable_streams_client.ai.ai_sdk.backend import AiSdkChats, AiSdkFinishContext
 from durable_streams_client.ai.ai_sdk.completion import Completion
 from durable_streams_client.ai.ai_sdk.recovery import AnswerJob

@@ -11,6 +11,11 @@
         ...
 """
 
+from importlib.util import find_spec
+
+if find_spec("msgspec") is None:
+    raise ImportError("Durable State requires msgspec: pip install 'durable-streams-cluster[state]'")
+
 from durable_streams_client.errors import InvalidRowError, TxidNotObservedError
 from durable_streams_client.state.db import StreamDB
 from durable_streams_client.state.events import RESET, Change, Control, Malformed, Message, parse_events

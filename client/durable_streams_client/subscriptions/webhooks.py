@@ -19,7 +19,11 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from typing import Any
+
+if find_spec("cryptography") is None or find_spec("httpx") is None:
+    raise ImportError("webhooks require cryptography and httpx: pip install 'durable-streams-cluster[webhooks]'")
 
 import httpx
 from cryptography.exceptions import InvalidSignature
