@@ -338,6 +338,12 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
     content_type = response.headers.get("content-type", "")
     body = strip_array(response.body) if types.is_json(content_type) else response.body
     bodies = (body,) if body else ()
+    if bodies and end == params["offset"]:
+        # Without an offset, the server reads from the start, so a consumer would receive the same data forever.
+        raise DurableStreamError(
+            f"the read from offset {end} returned data, but did not advance; a proxy or a cache probably drops the "
+            "query string, so configure it to forward the query string and to include it in its cache key"
+        )
     start = start or (params["offset"] if bodies else end)
     at_start = response.headers.get("stream-at-start") == "true"
     lag_bytes = 0 if up_to_date else None

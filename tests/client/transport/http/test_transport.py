@@ -319,6 +319,20 @@ def test_rejects_page_from_server_that_ignores_tail() -> None:
         codec.decode_page({"offset": "-1", "tail": "1"}, response)
 
 
+async def test_consumer_fails_behind_proxy_that_drops_query_string() -> None:
+    def read_from_start(_request: httpx.Request) -> httpx.Response:
+        headers = {"content-type": "text/plain", "stream-next-offset": "9", "stream-up-to-date": "true"}
+        return httpx.Response(200, headers=headers, content=b"data")
+
+    http_client = httpx.AsyncClient(transport=httpx.MockTransport(read_from_start))
+    async with make_client(HttpTransport("http://x", None, client=http_client)) as client:
+        consumer = client.stream("s").consume()
+        assert (await anext(consumer)).data == b"data"
+        with pytest.raises(e.DurableStreamError, match="drops the query string") as raised:
+            await anext(consumer)
+    assert not raised.value.retryable
+
+
 async def test_idle_live_reads_do_not_delay_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "MAX_CONNECTIONS", 1)
     live_reads: list[asyncio.StreamWriter] = []
