@@ -62,6 +62,7 @@ nav:
   - Guides:
       - AI:
           - guides/ai.md
+          - guides/nextjs.md
           - guides/long-running-agents.md
           - guides/proxy.md
           - guides/langgraph.md
