@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from durable_streams_client import Client
-from durable_streams_client.ai import AiSdkChats, GenerateContext, SendContext, TanStackChats
+from durable_streams_client.ai import AiSdkChats, AnswerJob, GenerateContext, SendContext, TanStackChats
 
 CLASSES = {"ai-sdk": AiSdkChats, "tanstack": TanStackChats}
 handlers: dict[tuple[str, str], Any] = {}
@@ -85,12 +85,16 @@ def on_finish(context: Any) -> None:
         raise RuntimeError("the hook failed")
 
 
+def on_exhausted(job: AnswerJob) -> None:
+    record("onExhausted", vars(job))
+
+
 async def recover(chats: AiSdkChats, options: dict[str, Any]) -> None:
     settings: dict[str, Any] = {"retry_delay_s": options["retryDelaySeconds"]}
     if "maxAttempts" in options:
         settings["max_attempts"] = options["maxAttempts"]
     if options.get("onExhausted"):
-        settings["on_exhausted"] = lambda job: record("onExhausted", vars(job))
+        settings["on_exhausted"] = on_exhausted
     await resources.enter_async_context(chats.recover(generate, on_finish=on_finish, **settings))
 
 
