@@ -96,12 +96,19 @@ export function assertPrompt({ prompt, sent, after, isSynced }) {
   }
 }
 
-/** Check that a continuation has stored each tool result of its page. */
-export function assertToolResultsAreStored(sent, stored) {
-  for (const [index, { type, state, output }] of callsOf(sent).entries()) {
+/**
+ * Check that a continuation has stored each tool result of its page.
+ * A result belongs to the last call with its ID. `addToolOutput` also copies it to the earlier calls with that ID, which
+ * must keep the results that they had in `previous`.
+ */
+export function assertToolResultsAreStored(sent, previous, stored) {
+  const sentCalls = callsOf(sent);
+  for (const [index, { type, state, output, toolCallId }] of sentCalls.entries()) {
     if (state !== "output-available") continue;
+    const isLastWithId = index === sentCalls.findLastIndex((other) => other.toolCallId === toolCallId);
+    const expected = isLastWithId ? output : callsOf(previous)[index].output;
     const call = callsOf(stored)[index];
-    assert.deepEqual([call.type, call.output], [type, output], `the result of call ${index} was not stored`);
+    assert.deepEqual([call.type, call.output], [type, expected], `the result of call ${index} was not stored`);
   }
 }
 

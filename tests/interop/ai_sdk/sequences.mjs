@@ -240,12 +240,12 @@ class Sequence {
     assert.equal(response.headers.get("x-user"), `${page.user}.${page.chat.id}`);
     page.witness.assertResponseIsIntended(continued, !this.isForeign(answer, page));
     this.owners.set(answer.id, page.user);
-    if (continued) assertToolResultsAreStored(continued, answer);
+    const previous = before.find(({ id }) => id === continued?.id) ?? continued;
+    if (continued) assertToolResultsAreStored(continued, previous, answer);
     page.witness.assertRemovalsAreIntended(before, after);
     assert.ok(!after.some((message) => this.moderated.has(versionOf(message))), "a moderated message has returned");
     assertPrompt({ prompt: JSON.parse(response.headers.get("x-prompt")), sent, after, isSynced: page.isSynced });
     this.#hangingAnswer = lastQuestion(after).includes("hangs") ? after.at(-1) : undefined;
-    const previous = before.find(({ id }) => id === continued?.id) ?? continued;
     const earlierQuestions = this.prompts.get(previous?.metadata?.responseId) ?? [];
     this.prompts.set(answer.metadata.responseId, [...earlierQuestions, lastQuestion(after)]);
     for (const message of after.filter(isQuestion)) this.storedTexts.add(textOf(message));
