@@ -589,6 +589,15 @@ function change(chat, messages, action, index, parts, pick) {
   return changes[action]();
 }
 
+/**
+ * Block until the clock advances, so that no event reaches a page meanwhile. A user cannot remove a message within the
+ * millisecond in which it appears, and the connection keeps such a message.
+ */
+function spendReactionTime() {
+  const startedAtMs = Date.now();
+  while (Date.now() === startedAtMs);
+}
+
 /** Perform an action. The sequence does not wait for its result. */
 async function act(tab, action, text, pick) {
   const { chat, client } = tab;
@@ -622,6 +631,7 @@ async function act(tab, action, text, pick) {
   } else if (PLAIN_CHANGES.includes(action)) {
     chat.plainEditIds.add(messages[index].id);
   }
+  spendReactionTime();
   client.setMessagesManually(changed);
   return action === "edit" || action === "regenerate" ? tab.reload() : send("interrupt");
 }
