@@ -495,6 +495,7 @@ for (const [behavior, texts] of Object.entries({ server_approval: [], client_app
     release();
     await sent;
     await eventually(() => assert.equal(bob.getMessages().length, 3));
+    await eventually(() => assert.ok(bob.getError())); // The error is a separate event, which follows the history.
     await waitForText([bob], [behavior, ...texts, "my text"]);
     assert.deepEqual([bob.currentError()?.message, bob.getError()?.message], [NOT_SENT, NOT_SENT]);
     await bob.reload();
