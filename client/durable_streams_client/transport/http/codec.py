@@ -27,6 +27,10 @@ MAX_HEADER_MESSAGE_BYTES = 16 * 1024
 
 _HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
 _HEADER_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
+_OFFSET = re.compile(r"[0-9]{16}_(?P<position>[0-9]{16})")
+"""An offset of this project's server: a generation and a byte position."""
+_PAGE_ETAG = re.compile(rf'"[0-9a-f]+-[0-9a-f]+-[0-9a-f]+:{_OFFSET.pattern}:')
+"""The stream ID and the start offset in an ETag of this project's server (PROTOCOL 5.6)."""
 _MANAGED_HEADERS = ("content-type", "content-length", "transfer-encoding", "connection", "if-match")
 _TYPE_MISMATCH_PREFIX = "the stream holds "
 _MAX_QUOTED_CHARS = 200
@@ -338,10 +342,10 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
     content_type = response.headers.get("content-type", "")
     body = strip_array(response.body) if types.is_json(content_type) else response.body
     bodies = (body,) if body else ()
-    if bodies and end == params["offset"]:
-        # Without an offset, the server reads from the start, so a consumer would receive the same data forever.
+    if bodies and _has_wrong_start(params["offset"], response):
+        # Without an offset, the server reads from the start, and a cache returns another reader's page.
         raise DurableStreamError(
-            f"the read from offset {end} returned data, but did not advance; a proxy or a cache probably drops the "
+            f"the read from offset {params['offset']} returned the wrong page; a proxy or a cache probably drops the "
             "query string, so configure it to forward the query string and to include it in its cache key"
         )
     start = start or (params["offset"] if bodies else end)
@@ -351,6 +355,22 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
     return types.Page(
         bodies, start, end, up_to_date, response.closed, content_type, lag_bytes, stream_id, at_start=at_start
     )
+
+
+def _has_wrong_start(offset: types.Offset, response: Response) -> bool:
+    """Return whether the headers of a page with data prove that it does not start at the requested offset."""
+    if response.headers["stream-next-offset"] == offset:
+        return True
+    start = _PAGE_ETAG.search(response.headers.get("etag", ""))
+    if start is None:
+        return False
+    if offset == types.NOW:
+        return True
+    requested = _OFFSET.fullmatch(offset)
+    if requested is None:
+        return False
+    # Offsets of different generations can have the same position, for example at the start of a fork.
+    return int(start["position"]) != int(requested["position"])
 
 
 def next_params(page: types.Page, response: Response, limit: int | None) -> dict[str, str]:

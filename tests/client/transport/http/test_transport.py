@@ -333,6 +333,22 @@ async def test_consumer_fails_behind_proxy_that_drops_query_string() -> None:
     assert not raised.value.retryable
 
 
+@pytest.mark.parametrize(
+    "etag",
+    [f'"a-1-1:{1:016}_{5:016}:{2:016}_{9:016}:u"', f'"L3M=:{2:016}_{0:016}:{2:016}_{9:016}"', '"5d41402a"'],
+    ids=["earlier-generation", "other-server", "rewritten"],
+)
+def test_accepts_page_whose_etag_does_not_prove_wrong_start(etag: str) -> None:
+    response = codec.Response(200, {"stream-next-offset": f"{2:016}_{9:016}", "etag": etag}, b"data")
+    assert codec.decode_page({"offset": f"{2:016}_{5:016}"}, response).data == b"data"
+
+
+def test_rejects_cached_page_that_would_skip_data() -> None:
+    headers = {"stream-next-offset": f"{1:016}_{9:016}", "etag": f'"a-1-1:{1:016}_{5:016}:{1:016}_{9:016}"'}
+    with pytest.raises(e.DurableStreamError, match="include it in its cache key"):
+        codec.decode_page({"offset": f"{1:016}_{2:016}"}, codec.Response(200, headers, b"data"))
+
+
 async def test_idle_live_reads_do_not_delay_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "MAX_CONNECTIONS", 1)
     live_reads: list[asyncio.StreamWriter] = []
