@@ -488,6 +488,27 @@ describe("recovery", () => {
     assert.equal(errors[0].cause.error.message, "the hook failed");
   });
 
+  it("answers a question whose ask failed after storing it", async (t) => {
+    let isFailing = false;
+    // The handler reads the log again after a refused append, so that read must fail too.
+    async function failAfterQuestion(init, send) {
+      const response = await send();
+      const body = await new Response(init.body).text();
+      if (body.includes('"text":"Hi"')) isFailing = true;
+      return isFailing ? new Response(null, { status: 400 }) : response;
+    }
+    const app = new Application({
+      cluster: faultyCluster(failAfterQuestion),
+      prefix: crypto.randomUUID(),
+      leaseSeconds: 3,
+    });
+    t.after(() => app.handler.close());
+    await app.handler.recover({ retryDelaySeconds: 1 });
+    await assert.rejects(app.handler.ask("c", "Hi", { tenant: app.user, user: app.user }), { status: 400 });
+    isFailing = false;
+    await eventually(async () => assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", "Hello"]));
+  });
+
   it("replaces a job that was deleted before its question was stored", async (t) => {
     let jobCount = 0;
     const app = await startApplication(t, async (target, init) => {

@@ -8,6 +8,7 @@ import pytest
 
 from durable_streams_client import OutcomeUnknownError, QuotaExceededError, Stream
 from durable_streams_client.ai import AiSdkChats, AiSdkFinishContext, GenerateContext
+from durable_streams_client.ai.ai_sdk import recovery
 from tests.client.ai.apps import chat_client
 from tests.support.chats import post_messages
 from tests.support.server_process import Server, running_server
@@ -92,6 +93,30 @@ async def test_ask_replaces_job_that_was_deleted_before_question_was_stored(node
     ):
         await chats.ask("c", "Pay", tenant="ann", user="ann")
         assert await agent.next_status() == "finished"
+
+
+@pytest.mark.parametrize("fault", ["error", "hang"])
+async def test_calls_hook_again_after_fault(node: Server, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    monkeypatch.setattr(recovery, "DELIVERY_TIMEOUT_S", 2.0)
+    jobs: asyncio.Queue[recovery.AnswerJob] = asyncio.Queue()
+
+    async def generate(context: GenerateContext) -> AsyncIterator[Any]:
+        yield {"type": "error", "errorText": "overloaded"}
+
+    async def on_exhausted(job: recovery.AnswerJob) -> None:
+        jobs.put_nowait(job)
+        if fault == "hang":
+            await asyncio.Event().wait()
+        raise RuntimeError("the hook failed")
+
+    async with (
+        chat_client(node) as (client, prefix),
+        AiSdkChats(client, prefix=prefix) as chats,
+        chats.recover(generate, max_attempts=1, retry_delay_s=1, on_exhausted=on_exhausted),
+    ):
+        await chats.ask("c", "Pay", tenant="ann", user="ann")
+        first_job = await jobs.get()
+        assert await jobs.get() == first_job
 
 
 async def test_answers_question_whose_ask_failed_after_storing_it(node: Server) -> None:
