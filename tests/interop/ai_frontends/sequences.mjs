@@ -61,6 +61,7 @@ async function fetchWithLatency(url, init) {
 }
 
 const isBackendApproval = (id) => !id.startsWith("local_approval_");
+const isEmptyAnswer = ({ role, parts }) => role === "assistant" && parts.length === 0;
 const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking");
 
 /**
@@ -107,12 +108,20 @@ async function withStoredReasoning(prompt, shown, chat) {
   const isInPrompt = (part) => JSON.stringify(prompt).includes(JSON.stringify(part.content));
   const shownReasoning = shown.flatMap(({ parts }) => parts.filter(isThinking));
   if (shownReasoning.every(isInPrompt) && prompt.every(({ parts }) => parts.length > 0)) return prompt;
-  const stored = [...(await chat.get(`${chat.path}/messages`)), ...(await chat.get(`${chat.path}/removed`))];
+  const stored = await chat.listEverStored();
   return prompt.map((message) => {
     if (message.parts.some(isThinking)) return message;
     const reasoning = stored.find(({ id }) => id === message.id)?.parts.filter(isThinking) ?? [];
     return { ...message, parts: [...reasoning, ...message.parts] };
   });
+}
+
+/** Omit the empty answers that were never stored. A page has one for a moment while its status changes. */
+async function withoutPlaceholders(shown, prompt, chat) {
+  const omitted = shown.filter((message) => isEmptyAnswer(message) && !prompt.some(({ id }) => id === message.id));
+  if (omitted.length === 0) return shown;
+  const stored = await chat.listEverStored();
+  return shown.filter((message) => !omitted.includes(message) || stored.some(({ id }) => id === message.id));
 }
 
 /** Check a prompt against the messages that its page showed. Only a stale page may lack a question. */
@@ -203,6 +212,13 @@ class Chat {
 
   get = async (path) => (await fetch(backends[0] + path, { headers: { cookie: this.cookie } })).json();
 
+  /** Return the messages of the conversation, and those that have been removed from it. */
+  async listEverStored() {
+    const current = await this.get(`${this.path}/messages`);
+    const removed = await this.get(`${this.path}/removed`);
+    return [...current, ...removed];
+  }
+
   hasPrompt(text) {
     return [...this.requests.values()].some(({ prompt }) => questionsOf(prompt).includes(text));
   }
@@ -258,6 +274,7 @@ class Tab {
   /** The functions that let the running client tools return. */
   #runningTools = [];
   #onReply = () => {};
+  #onEmptyAnswer = () => {};
   #displayed = new Set();
   /** What the tab had displayed when it collected the messages of each request, by the request's run ID. */
   #displayedByRunId = new Map();
@@ -294,6 +311,7 @@ class Tab {
       for (const key of displayKeys(messages)) this.#displayed.add(key);
       if (messages.some(({ id }) => id === this.#displacedId)) this.#displacedId = undefined;
       if (questionsOf(messages.slice(-1))[0]) this.finishTools();
+      if (messages.some(isEmptyAnswer)) this.#onEmptyAnswer();
     };
     const onResponse = () => {
       this.#displayedByRunId.set(this.client.getCurrentRunId(), new Set(this.#displayed));
@@ -445,7 +463,7 @@ class Tab {
       }
       for (const text of questionsOf(hasSeenAll ? expected : prompt)) chat.accepted.add(text);
       try {
-        assertPrompt(prompt, expected, hasSeenAll, isCurrent);
+        assertPrompt(prompt, await withoutPlaceholders(expected, prompt, chat), hasSeenAll, isCurrent);
       } catch (error) {
         chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`);
       }
@@ -468,6 +486,12 @@ class Tab {
   nextReply() {
     return new Promise((resolve) => {
       this.#onReply = resolve;
+    });
+  }
+
+  nextEmptyAnswer() {
+    return new Promise((resolve) => {
+      this.#onEmptyAnswer = resolve;
     });
   }
 
@@ -556,10 +580,7 @@ async function assertAgree(chat, tabs) {
 
 /** Check that each accepted question is in the conversation, or can be recovered. */
 async function assertRecoverable(chat) {
-  const stored = questionsOf([
-    ...(await chat.get(`${chat.path}/messages`)),
-    ...(await chat.get(`${chat.path}/removed`)),
-  ]);
+  const stored = questionsOf(await chat.listEverStored());
   assert.deepEqual(new Set(stored), chat.accepted);
 }
 
@@ -763,6 +784,23 @@ async function checkTokenExpiryDuringAnswer() {
   tab.close();
 }
 
+/** Send a question while the page has the empty answer with which the connection reports a stored failure. */
+async function checkQuestionDuringStatusChange() {
+  const chat = new Chat("status change", "cat");
+  const first = new Tab(chat, 0);
+  await first.client.sendMessage("1 failure");
+  await assertAgree(chat, [first]);
+  const second = new Tab(chat, 1);
+  second.client.subscribe();
+  await second.nextEmptyAnswer();
+  await second.client.sendMessage("2 text");
+  await assertAgree(chat, [first, second]);
+  const texts = second.state.messages.map(({ parts }) => parts[0]?.content);
+  assert.deepEqual(texts, ["1 failure", "An ", "2 text", "An answer"]);
+  first.close();
+  second.close();
+}
+
 async function checkUploadSize() {
   const chat = new Chat("agent with photos", "bob");
   const toMessage = (id) => ({ id: `m${id}`, role: id % 2 ? "assistant" : "user", parts: [toPart(`Message ${id}`)] });
@@ -808,6 +846,7 @@ async function work() {
   }
 }
 await Promise.all([checkTokenExpiryDuringAnswer(), ...Array.from({ length: CONCURRENCY }, work)]);
+await checkQuestionDuringStatusChange();
 await checkUploadSize();
 console.log(counts);
 process.exit(failures ? 1 : 0);
