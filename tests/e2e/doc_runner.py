@@ -22,7 +22,7 @@ from pathlib import Path
 
 from tests.support import doc_blocks, npm
 from tests.support.doc_blocks import Step
-from tests.support.server_process import READY_TIMEOUT_S, ROOT
+from tests.support.server_process import ROOT
 
 _CHECKOUT = (
     "Makefile",
@@ -40,6 +40,8 @@ _COMMAND = re.compile(r"^\$ (?P<command>(?:.*\\\n)*.*)\n(?P<output>(?:(?!\$ ).*\
 _VOLATILE = re.compile(r'(?<="streamCursor":")\d+|(?<=\bpid )\d+|(?!0{16})\d{16}(?=_\d{16})')
 """Values that differ between runs: the cursor, which counts 20-second intervals, process IDs and generations."""
 _END_MARKER = "-- end of command, exit status "
+_COMMAND_TIMEOUT_S = 600.0
+"""It only guards against hangs. Installing Next.js takes more than two minutes on a busy machine."""
 
 
 class Shell:
@@ -59,7 +61,7 @@ class Shell:
         self._bash.stdin.write(f"{{ {command}\n}} <<'END_OF_INPUT'\n{stdin}END_OF_INPUT\n")
         self._bash.stdin.write(f"printf '\\n%s\\n' \"{_END_MARKER}$?\"\n")
         self._bash.stdin.flush()
-        watchdog = threading.Timer(READY_TIMEOUT_S, self._bash.kill)
+        watchdog = threading.Timer(_COMMAND_TIMEOUT_S, self._bash.kill)
         watchdog.start()
         output = ""
         try:
