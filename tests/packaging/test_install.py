@@ -164,6 +164,17 @@ def test_sdist_contains_only_build_inputs(archives: dict[str, Path]) -> None:
     }  # fmt: skip
 
 
+def test_symbolic_link_does_not_hide_packages(archives: dict[str, Path], tmp_path: Path) -> None:
+    """A failed test of the documentation leaves such a link in ``.cache``."""
+    run("tar", "-xf", archives["sdist"], "-C", tmp_path, "--strip-components=1")
+    (tmp_path / ".cache").mkdir()
+    (tmp_path / ".cache" / "client").symlink_to(tmp_path / "client")
+    run(find_uv(), "build", "--quiet", "--out-dir", tmp_path / "dist", tmp_path)
+    (rebuilt,) = (tmp_path / "dist").glob("*.whl")
+    with zipfile.ZipFile(rebuilt) as actual, zipfile.ZipFile(archives["wheel"]) as expected:
+        assert actual.namelist() == expected.namelist()
+
+
 @pytest.mark.parametrize(("python", "archive", "tool"), list(install_matrix()))
 def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict[str, Path], tmp_path: Path) -> None:
     installer = Installer(tool)
