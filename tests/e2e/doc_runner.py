@@ -41,7 +41,7 @@ _VOLATILE = re.compile(r'(?<="streamCursor":")\d+|(?<=\bpid )\d+|(?!0{16})\d{16}
 """Values that differ between runs: the cursor, which counts 20-second intervals, process IDs and generations."""
 _END_MARKER = "-- end of command, exit status "
 _COMMAND_TIMEOUT_S = 600.0
-"""It only guards against hangs. Installing Next.js takes more than two minutes on a busy machine."""
+"""The timeout only guards against hangs. Installing Next.js takes more than two minutes on a busy machine."""
 
 
 class Shell:
