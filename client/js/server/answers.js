@@ -1,7 +1,7 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
 import { sleep } from "../connection/abort.js";
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
-import { ClusterError, createJsonStream } from "./cluster.js";
+import { ClusterError, createJsonStream, readIdentityHeaders } from "./cluster.js";
 import { LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";
@@ -129,10 +129,10 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
   }
   const acquireHeaders = { ...durationHeaders(leaseSeconds), "Stream-Lease": "acquire" };
   await createJsonStream(cluster, path, { headers: ttlHeaders(ttlSeconds) });
-  const previousEpoch = await findEpoch(cluster, path);
-  await stopRun(cluster, path, previousEpoch);
+  const [identity, previousEpoch] = await Promise.all([readIdentityHeaders(cluster, path), findEpoch(cluster, path)]);
+  await stopRun(cluster, path, identity, previousEpoch);
   const epoch = previousEpoch + 2 + Math.floor(Math.random() * MAX_EPOCH_STEP);
-  const leaseHeaders = producerHeaders(epoch);
+  const leaseHeaders = { ...producerHeaders(epoch), ...identity };
   const headers = { ...leaseHeaders, ...acquireHeaders };
   const lease = new LeaseKeeper(cluster, path, leaseHeaders);
   await lease.renewDuring(() => cluster.request("PATCH", path, { headers, body: JSON.stringify(RUN_ERROR) }));
@@ -142,7 +142,7 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
     endHeaders: { "Stream-Lease": "release" },
     finishType: "RUN_FINISHED",
     toStored: toStoredEvents,
-    storeFailure: () => endRun(cluster, path, epoch, () => RUN_ERROR),
+    storeFailure: () => endRun(cluster, path, identity, epoch, () => RUN_ERROR),
   });
 
   const newMessages = [];
@@ -175,7 +175,8 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
  * @throws {ClusterError} The run may still be in flight.
  */
 export async function stopChatRun(cluster, path) {
-  await stopRun(cluster, path, await findEpoch(cluster, path));
+  const identity = await readIdentityHeaders(cluster, path);
+  await stopRun(cluster, path, identity, await findEpoch(cluster, path));
 }
 
 /**
@@ -392,13 +393,14 @@ function findEpoch(cluster, path) {
  * writer and its requests in flight. Of several such calls, the cluster stores only the first.
  * @param {Cluster} cluster
  * @param {string} path
+ * @param {Record<string, string>} identity The result of `readIdentityHeaders`.
  * @param {number} epoch
  * @param {() => object | Promise<object>} createEvent
  */
-async function endRun(cluster, path, epoch, createEvent) {
+async function endRun(cluster, path, identity, epoch, createEvent) {
   try {
     await renewLease(cluster, path, epoch);
-    const headers = { ...producerHeaders(epoch + 1), "Producer-Seq": "0" };
+    const headers = { ...producerHeaders(epoch + 1), ...identity, "Producer-Seq": "0" };
     await appendLastChunks(cluster, path, [await createEvent()], headers);
   } catch (error) {
     ignoreIfEnded(error);
@@ -408,10 +410,11 @@ async function endRun(cluster, path, epoch, createEvent) {
 /**
  * @param {Cluster} cluster
  * @param {string} path
+ * @param {Record<string, string>} identity
  * @param {number} epoch
  */
-function stopRun(cluster, path, epoch) {
-  return endRun(cluster, path, epoch, async () => {
+function stopRun(cluster, path, identity, epoch) {
+  return endRun(cluster, path, identity, epoch, async () => {
     const runId = await findRunId(cluster, path);
     return { ...STOPPED, runId };
   });

@@ -299,6 +299,25 @@ export async function createJsonStream(cluster, path, options) {
 }
 
 /**
+ * Return the headers that bind an append or a lease request to the current stream at a path. Without them, a stream
+ * that was deleted and created again would accept a producer's first batch.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @returns {Promise<Record<string, string>>}
+ */
+export async function readIdentityHeaders(cluster, path) {
+  try {
+    const { headers } = await cluster.send("HEAD", path);
+    // A proxy may hide the header.
+    return "stream-id" in headers ? { "Stream-Expected-Id": headers["stream-id"] } : {};
+  } catch (error) {
+    // This HTTP response has no error code, so the caller's next request must report a missing stream.
+    if (error instanceof ClusterError && [404, 410].includes(error.status)) return {};
+    throw error;
+  }
+}
+
+/**
  * Describe a failure of `fetch`, which keeps the reason in `cause`.
  * @param {any} error
  */

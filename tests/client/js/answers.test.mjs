@@ -70,6 +70,11 @@ function signalOnce() {
   return { promise, notify };
 }
 
+async function recreate(path) {
+  await cluster.request("DELETE", path);
+  await cluster.request("PUT", path, { body: "[]" });
+}
+
 /** Return a stream's messages as soon as there are at least `count`. */
 async function read(path, count = 1) {
   const messages = [];
@@ -376,6 +381,30 @@ it("keeps the first chunk of a deleted AI SDK answer out of the next one", async
   await toDurableStreamResponse({ ...next, mode: "await" });
   assert.deepEqual(await read(path), [{ type: "start", id: "new" }]);
 });
+
+it("keeps the first event of a deleted TanStack AI run out of the next chat", async () => {
+  const path = newPath();
+  const deleted = await protectChatRun(cluster, path, async function* () {
+    yield FORMATS["TanStack AI"].start;
+  });
+  await recreate(path);
+  await assert.rejects(deleted.responseStream.next(), { code: "not_found" });
+  assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+});
+
+for (const [name, protect] of Object.entries({ "AI SDK": protectAnswer, "TanStack AI": protectChatRun })) {
+  it(`keeps the stop of a deleted ${name} answer out of the next stream`, async () => {
+    const path = newPath();
+    await protect(cluster, path, async function* () {}, { leaseSeconds: 60 });
+    await cluster.request("POST", path, { body: JSON.stringify(FORMATS[name].start) });
+    const backend = connectThrough(async (target, init) => {
+      if (init.method === "POST") await recreate(path);
+      return fetch(target, init);
+    });
+    await FORMATS[name].stop(backend, path).catch((error) => assert.equal(error.code, "offset_gone"));
+    assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+  });
+}
 
 it("creates a subscription whose wake stream has a TTL", async () => {
   await cluster.request("PUT", "wakes/expiring", { headers: { "Stream-TTL": "600" }, body: "[]" });

@@ -20,7 +20,7 @@ const FRONTENDS = {
     readRoutes: ["", "/stream", "/changes?after="],
     idleRoute: ({ responseId }) => `/changes?after=${responseId}`,
     sendPath: () => "",
-    stopRoute: `/stop?response_id=${"0".repeat(32)}`,
+    stopRoute: (responseId) => `/stop?response_id=${responseId}`,
   },
   "TanStack AI": {
     createHandler: createTanStackHandler,
@@ -29,7 +29,7 @@ const FRONTENDS = {
     readRoutes: ["", "/events?offset=-1"],
     idleRoute: ({ offset }) => `/events?offset=${offset}&idle=true`,
     sendPath: (id) => `/${encodeURIComponent(id)}`,
-    stopRoute: `/stop/${"0".repeat(32)}`,
+    stopRoute: (responseId) => `/stop/${responseId}`,
   },
 };
 
@@ -46,6 +46,11 @@ function authenticateMember(request) {
 /** Return whether a request is the watch that all polls share. It is a read, although its method is POST. */
 function isWatch(target, { body }) {
   return String(target).includes("live=sse") && String(body).includes("changes");
+}
+
+async function readTail(path) {
+  const head = await cluster.request("HEAD", path);
+  return head.headers.get("stream-next-offset");
 }
 
 /** A handler, and the requests of one new user. */
@@ -119,6 +124,31 @@ class Application {
       }
       return fetch(target, init);
     };
+  }
+
+  /**
+   * Let another handler replace the chat `c` after this one has sent a number of requests to the cluster. The result
+   * receives the new chat's path and tail, and the method of each later request that the cluster accepts.
+   */
+  replaceChatAfter(requestCount, other) {
+    const replacement = { acceptedMethods: [] };
+    async function replace() {
+      await other.call("DELETE", "/c");
+      await other.replaceMessages("c", "new");
+      [replacement.path] = await other.listPaths();
+      replacement.tail = await readTail(replacement.path);
+    }
+    let sentCount = 0;
+    let replacing;
+    this.fetch = async (target, init) => {
+      if (sentCount++ < requestCount) return fetch(target, init);
+      replacing ??= replace();
+      await replacing;
+      const response = await fetch(target, init);
+      if (response.ok) replacement.acceptedMethods.push(init.method);
+      return response;
+    };
+    return replacement;
   }
 
   /** Return an array that receives the method of each later request to the cluster. */
@@ -328,7 +358,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       const before = await app.readAll(shareId);
       const writes = [
         ["POST", ""],
-        ["POST", frontend.stopRoute],
+        ["POST", frontend.stopRoute("0".repeat(32))],
         ["POST", "/share"],
         ["DELETE", "/share"],
         ["DELETE", ""],
@@ -502,6 +532,50 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       await Promise.all(Array.from({ length: 101 }, (_, index) => cluster.request("PUT", `${prefix}c/-/${index}`)));
       assert.equal((await app.call("DELETE", "/c")).status, 204);
       assert.deepEqual(await app.listPaths(), kept);
+    });
+
+    it("ends an answer without an error, whenever its chat is deleted and created again", async () => {
+      // A question belongs to the chat that its first request reads.
+      for (let requestCount = 1; ; requestCount++) {
+        const app = new Application(frontend);
+        const other = new Application(frontend, { user: app.user });
+        await other.replaceMessages("c", "first");
+        const { responseId } = await (await other.call("GET", "/c")).json();
+        const replacement = app.replaceChatAfter(requestCount, other);
+        const body = { id: "c", messages: [app.question("first"), app.question("second")], lastResponseId: responseId };
+        const response = await app.call("POST", frontend.sendPath("c"), { body });
+        const text = await response.text();
+        await app.handler.close();
+        assert.deepEqual(app.errors, []);
+        if (!replacement.path) return assert.ok(response.ok, text);
+        assert.ok(response.ok || response.status === 409, text);
+        assert.equal(await readTail(replacement.path), replacement.tail, `after ${requestCount} requests`);
+      }
+    });
+
+    it("writes nothing to a chat that is deleted and created again during a stop", async () => {
+      for (let requestCount = 0; ; requestCount++) {
+        let endModelCall;
+        const modelCall = new Promise((resolve) => (endModelCall = resolve));
+        const other = new Application(frontend, {
+          async *generate() {
+            yield* await modelCall;
+          },
+        });
+        const sent = await other.send("c", "first");
+        const { responseId } = await (await other.call("GET", "/c")).json();
+        const app = new Application(frontend, { user: other.user });
+        const replacement = app.replaceChatAfter(requestCount, other);
+        const { status } = await app.call("POST", `/c${frontend.stopRoute(responseId)}`);
+        endModelCall([]);
+        await sent.text();
+        await other.handler.close();
+        if (!replacement.path) return assert.equal(status, 204);
+        assert.ok([204, 409].includes(status));
+        // A lease counts as a write, because its expiry appends the final message.
+        const writes = replacement.acceptedMethods.filter((method) => !["GET", "HEAD"].includes(method));
+        assert.deepEqual([...writes, ...app.errors, ...other.errors], [], `after ${requestCount} requests`);
+      }
     });
 
     it("lists the chats of every page of the cluster's listing", async () => {

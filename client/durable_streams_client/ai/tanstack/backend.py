@@ -257,7 +257,7 @@ class TanStackChats(ChatBackend):
         """Store a request, and write its response in the background. Return the ID of the previous response."""
         chat = log.chat
         transcript = log.transcript
-        sink = AgUiSink(chat, self._writer)
+        sink = AgUiSink(chat, self._writer, await log.find_stream_id())
         response_id = sink.producer.id
 
         async def plan_start() -> list[Chunk]:

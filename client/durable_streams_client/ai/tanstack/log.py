@@ -48,6 +48,8 @@ class ChatLog:
         self._writer = writer
         self.chat = chat
         self.transcript = Transcript(chat.id)
+        self._page_stream_id = ""
+        """The stream ID of the latest stream page. Only the gRPC transport reports it."""
 
     async def load(self) -> None:
         """Read the chat from its start. A missing one is empty."""
@@ -76,6 +78,17 @@ class ChatLog:
         if self.transcript.tail == START:
             await self.chat.create()
             await self._catch_up()
+
+    async def find_stream_id(self) -> str | None:
+        """Return the ID of the stream that the transcript was read from. This may extend the transcript.
+
+        Every producer needs the ID, because a chat that was deleted and created again would accept its first batch.
+        """
+        if self._page_stream_id:
+            return self._page_stream_id
+        head = await self.chat.stream.head()
+        await self._catch_up()  # This fails if the transcript is from an earlier stream.
+        return head.stream_id
 
     async def commit(self, response_id: str, plan: Callable[[], Awaitable[list[Chunk]]]) -> str:
         """Append the planned events, which start a response, after stopping the response in flight.
@@ -113,8 +126,11 @@ class ChatLog:
         lease = WriterLease(self._writer.lease_duration_s, encode_chunks(open_items.stop_events()))
         config = ProducerConfig(delivery_timeout_s=self.chat.timeout_s)
         try:
+            stream_id = await self.find_stream_id()
             # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
-            async with stream.producer(response_id, epoch=STOP_EPOCH, config=config, lease=lease) as producer:
+            async with stream.producer(
+                response_id, epoch=STOP_EPOCH, config=config, lease=lease, expected_stream_id=stream_id
+            ) as producer:
                 await self._catch_up()  # The writer could append until it was fenced.
                 if open_items.response_id == response_id:
                     await producer.release_lease(*map(encode_chunk, open_items.stop_events()))
@@ -186,6 +202,7 @@ class ChatLog:
                     stream_page = last_stream_page
                     events = last_events
             await meter.compute(transcript.extend, events, stream_page.next_offset)
+            self._page_stream_id = stream_page.stream_id
             transcript.load_size.size_bytes += sum(map(len, stream_page.bodies))
             if stream_page.up_to_date:
                 return

@@ -7,7 +7,7 @@ from copy import copy
 from functools import partial
 from uuid import uuid4
 
-from durable_streams_client.ai.chats.answer_writer import ResponseWriter
+from durable_streams_client.ai.chats.answer_writer import ResponseEndedError, ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.fields import get_object, get_text, to_text
@@ -30,6 +30,7 @@ from durable_streams_client.ai.tanstack.transcript import LoadSize, Transcript
 from durable_streams_client.errors import (
     DurableStreamError,
     ModelError,
+    StreamNotFoundError,
     UnavailableError,
 )
 from durable_streams_client.types import WriterLease
@@ -53,7 +54,7 @@ async def mark_generating(writer: ResponseWriter, chat: Chat, response_id: str, 
 class AgUiSink:
     """The ``ResponseSink`` for AG-UI. It holds a producer lease on the chat's stream."""
 
-    def __init__(self, chat: Chat, writer: ResponseWriter) -> None:
+    def __init__(self, chat: Chat, writer: ResponseWriter, stream_id: str | None) -> None:
         response_id = uuid4().hex
         self._open_items = OpenItems(chat.id)
         self._open_items.observe(start_marker(response_id))
@@ -75,7 +76,7 @@ class AgUiSink:
         final_event = {**marker(RESPONSE_ENDED, response_id), "error": self._expiry_text}
         lease = WriterLease(writer.lease_duration_s, encode_chunks([final_event]))
         config = writer.producer_config(chat.meter.ticks_per_append)
-        self.producer = chat.stream.producer(response_id, config=config, lease=lease)
+        self.producer = chat.stream.producer(response_id, config=config, lease=lease, expected_stream_id=stream_id)
         self._writer = ChunkWriter(self.producer)
 
     async def acquire_lease(self) -> None:
@@ -180,12 +181,12 @@ class AgUiSink:
         if self._open_items.observe(event):
             # The final message must end a part before its start is stored, and until its end is stored. At worst it
             # repeats an end event, which pages ignore.
-            await self.producer.flush()
-            await self.update_final_message()
+            try:
+                await self.producer.flush()
+                await self.update_final_message()
+            except StreamNotFoundError as error:  # The chat was deleted. The model has not failed.
+                raise ResponseEndedError from error
         await self._writer.write(event)
 
     async def _release(self, events: Sequence[Chunk]) -> None:
-        if self._open_items.missing_run_start():
-            # A recreated stream would accept the first batch of a producer, but it rejects a change to the lease.
-            await self.update_final_message()
         await self.producer.release_lease(*map(encode_chunk, events))

@@ -113,7 +113,13 @@ export class ChatLog {
 
   /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */
   async tidy() {
-    await this.#readRecords();
+    try {
+      await this.#readRecords();
+    } catch (error) {
+      // The chat was deleted and created again.
+      if (error instanceof ClusterError && error.code === "offset_gone") return;
+      throw error;
+    }
     const { messages, responseIds, retainedIds, compacted } = this.transcript;
     await this.#store.setTitle(this.#chat, titleOf(messages)).catch(ignoreMissing);
     const copiedIds = [...responseIds.slice(0, -2), ...compacted.keys()].filter((id) => !retainedIds.includes(id));

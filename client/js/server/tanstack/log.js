@@ -5,7 +5,7 @@ import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
 import { FORMAT_VERSION } from "../chats/format-version.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { isOwnResponse } from "../chats/members.js";
-import { ClusterError } from "../cluster.js";
+import { ClusterError, readIdentityHeaders } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
 import { RetainedEvents } from "./compaction.js";
@@ -251,10 +251,15 @@ export class ChatLog {
     const { transcript } = this;
     if (!responseId || responseId !== transcript.activeId) return;
     const interrupt = () => transcript.openRuns.interrupt(this.#chat.id, responseId, terminal);
-    // Concurrent requests share this producer, so the cluster stores only one of their batches.
-    const producer = producerHeaders(responseId, STOP_EPOCH);
-    const lease = new LeaseKeeper(this.#backend.store.cluster, this.#chat.path, producer);
+    const { cluster } = this.#backend.store;
     try {
+      const identity = await readIdentityHeaders(cluster, this.#chat.path);
+      // This fails if the transcript is from an earlier stream.
+      await this.#catchUp();
+      if (responseId !== transcript.activeId) return;
+      // Concurrent requests share this producer, so the cluster stores only one of their batches.
+      const producer = { ...producerHeaders(responseId, STOP_EPOCH), ...identity };
+      const lease = new LeaseKeeper(cluster, this.#chat.path, producer);
       await lease.renewDuring(async () => {
         await this.#acquireLease(producer, interrupt());
         // The writer could append until it was fenced.

@@ -1,7 +1,7 @@
 // The writing of one response to a chat's stream.
 import { sleep } from "../../connection/abort.js";
 import { AnswerWriter, hasEnded, SHUTDOWN_MESSAGE } from "../answer-writer.js";
-import { ignoreMissing } from "../chats/errors.js";
+import { ignoreMissing, RequestError } from "../chats/errors.js";
 import { childPath } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { LeaseKeeper } from "../lease-keeper.js";
@@ -65,6 +65,17 @@ export async function endResponse(backend, chat, responseId, terminal) {
   await log.endResponse(responseId, terminal);
 }
 
+/**
+ * Return whether the chat's stream does not know the producer of a started response. That producer has stored the
+ * request and holds a lease, so the chat must have been deleted and created again.
+ * @param {unknown} error
+ */
+function isUnknownProducer(error) {
+  if (!(error instanceof ClusterError)) return false;
+  if (error.code === "sequence_gap") return error.details.expected === 0;
+  return error.code === "lease_not_held";
+}
+
 /** The writer of a response that `ChatLog.startResponse` has started. */
 export class ResponseWriter {
   hasDiscardableEvents = false;
@@ -94,6 +105,7 @@ export class ResponseWriter {
     try {
       await this.#backend.store.cluster.request("PATCH", this.#chat.path, { headers, body: this.#finalMessage() });
     } catch (error) {
+      if (isUnknownProducer(error)) throw new RequestError("The chat was deleted.", 409);
       // Another request may have stopped the response already.
       if (!(error instanceof ClusterError && error.code === "producer_fenced")) throw error;
     }
@@ -126,6 +138,8 @@ export class ResponseWriter {
     });
     try {
       await source.next().catch(ignoreMissing);
+    } catch (error) {
+      if (!isUnknownProducer(error)) throw error;
     } finally {
       ended.abort();
     }

@@ -137,3 +137,11 @@ export declare class Cluster {
  * @param {RequestOptions} [options]
  */
 export declare function createJsonStream(cluster: Cluster, path: string, options?: RequestOptions): Promise<void>;
+/**
+ * Return the headers that bind an append or a lease request to the current stream at a path. Without them, a stream
+ * that was deleted and created again would accept a producer's first batch.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @returns {Promise<Record<string, string>>}
+ */
+export declare function readIdentityHeaders(cluster: Cluster, path: string): Promise<Record<string, string>>;

@@ -1,0 +1,102 @@
+"""A chat that is deleted and created again between any two requests of a backend, in virtual time."""
+
+import asyncio
+import itertools
+import json
+import logging
+from collections.abc import AsyncIterator
+from typing import Any
+
+import httpx
+import pytest
+
+from durable_streams_client import Client, Page
+from durable_streams_client.ai import AiSdkChats, TanStackChats, ag_ui_events, ui_message_chunks
+from durable_streams_client.transport.http.asgi import create_asgi_client
+from durable_streams_client.transport.http.transport import HttpTransport
+from tests.client.fake_transport import make_client
+from tests.client.integrations.embedded import list_paths
+from tests.support.chats import TENANT, Helper, get_history, post_messages, post_stop
+from tests.support.virtual_time_node import start_node
+
+pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
+
+CHAT_ID = "c"
+SETTLE_S = 10
+"""A duration after which every answer has ended, and every abandoned lease has expired."""
+
+
+def question(chats: Helper, text: str) -> dict[str, Any]:
+    field = "content" if isinstance(chats, TanStackChats) else "text"
+    return {"id": text, "role": "user", "parts": [{"type": "text", field: text}]}
+
+
+async def ask(chats: Helper) -> int:
+    """Send the second question of the chat, and return the HTTP status."""
+
+    async def call_model() -> AsyncIterator[Any]:
+        yield {"choices": [{"index": 0, "delta": {"content": "An "}}]}
+        await asyncio.sleep(1.5)  # The writer sends a heartbeat meanwhile.
+        yield {"choices": [{"index": 0, "delta": {"content": "answer"}, "finish_reason": "stop"}]}
+
+    def generate(_context: object) -> Any:
+        if isinstance(chats, TanStackChats):
+            return ag_ui_events(call_model(), CHAT_ID)
+        return ui_message_chunks(call_model())
+
+    body = {"messages": [question(chats, "first"), question(chats, "second")]}
+    return (await post_messages(chats, CHAT_ID, body, generate)).status_code
+
+
+class ChatReplacer:
+    """A request hook that replaces the chat after a number of requests."""
+
+    def __init__(self, client: Client, chats: Helper, request_count: int) -> None:
+        self._client = client
+        self._chats = chats
+        self._requests_left = request_count
+        self._lock = asyncio.Lock()
+        self.new_log: Page | None = None
+
+    async def __call__(self, _request: httpx.Request) -> None:
+        async with self._lock:
+            if self._requests_left == 0:
+                await self.replace("new")
+                self.new_log = await self.read_log()
+            self._requests_left -= 1
+
+    async def replace(self, text: str) -> None:
+        await self._chats.delete_chat(CHAT_ID, tenant=TENANT)
+        await self._chats.update_messages(CHAT_ID, lambda _: [question(self._chats, text)], tenant=TENANT)
+
+    async def read_log(self) -> Page:
+        paths = await list_paths(self._client)
+        return await self._client.stream(paths[0]).read()
+
+
+@pytest.mark.parametrize("action", ["send", "stop"])
+@pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
+async def test_new_chat_gets_nothing_from_deleted_one(
+    backend: type[Helper], action: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = (await start_node()).app
+    async with Client(app) as other_client, backend(other_client) as other:
+        # A question belongs to the chat that its first request reads.
+        for request_count in itertools.count(1 if action == "send" else 0):
+            replacer = ChatReplacer(other_client, other, request_count)
+            await replacer.replace("first")
+            http_client = create_asgi_client(app)
+            http_client.event_hooks["request"] = [replacer]
+            transport = HttpTransport("http://node", client=http_client)
+            async with make_client(transport) as client, backend(client) as chats:
+                if action == "send":
+                    assert await ask(chats) in (200, 202, 409)
+                else:
+                    await ask(other)
+                    history = json.loads(bytes((await get_history(other, CHAT_ID)).body))
+                    assert (await post_stop(chats, CHAT_ID, history["responseId"])).status_code in (204, 409)
+                await asyncio.sleep(SETTLE_S)
+            if replacer.new_log is None:
+                break
+            assert (await replacer.read_log()).json() == replacer.new_log.json(), f"after {request_count} requests"
+    assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
