@@ -359,13 +359,13 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
 
 def _has_wrong_start(offset: types.Offset, response: Response) -> bool:
     """Return whether the headers of a page with data prove that it does not start at the requested offset."""
+    if offset == types.NOW:  # The SDK starts with a catch-up read, which returns no data at the tail.
+        return True
     if response.headers["stream-next-offset"] == offset:
         return True
     start = _PAGE_ETAG.search(response.headers.get("etag", ""))
     if start is None:
         return False
-    if offset == types.NOW:
-        return True
     requested = _OFFSET.fullmatch(offset)
     if requested is None:
         return False

@@ -28,9 +28,15 @@ async def drop_query(request: httpx.Request) -> None:
     request.url = request.url.copy_with(query=None)
 
 
+async def drop_etag(response: httpx.Response) -> None:
+    response.headers.pop("etag", None)
+
+
 @asynccontextmanager
-async def proxied_stream(node: Server) -> AsyncIterator[Stream]:
+async def proxied_stream(node: Server, *, drops_etag: bool = False) -> AsyncIterator[Stream]:
     http_client = httpx.AsyncClient(event_hooks={"request": [drop_query]}, trust_env=False)
+    if drops_etag:
+        http_client.event_hooks["response"] = [drop_etag]
     async with make_client(HttpTransport(node.url, client=http_client)) as client:
         stream = client.stream(uuid4().hex, content_type="text/plain")
         await stream.create()
@@ -49,8 +55,9 @@ async def test_resumed_consumer_fails_before_it_repeats_data(node: Server, size_
     assert not raised.value.retryable
 
 
-async def test_read_from_now_does_not_return_old_data(node: Server) -> None:
-    async with proxied_stream(node) as stream:
+@pytest.mark.parametrize("drops_etag", [False, True])
+async def test_read_from_now_does_not_return_old_data(node: Server, drops_etag: bool) -> None:
+    async with proxied_stream(node, drops_etag=drops_etag) as stream:
         await stream.append("old", close=True)
         with pytest.raises(DurableStreamError, match=CAUSE):
             await stream.read(NOW)
