@@ -778,7 +778,6 @@ class Stream(_blocking.Stream):
         config: ProducerConfig | None = None,
         lease: WriterLease | None = None,
         renew_stream_lease: bool | None = None,
-        expected_stream_id: str | None = None,
     ) -> "Producer":
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
@@ -792,8 +791,6 @@ class Stream(_blocking.Stream):
                 that may be retried, use ``attempt``.
             renew_stream_lease: Send heartbeats for the stream lease. By default, a producer without ``lease`` does so
                 if this handle has created the stream with a lease.
-            expected_stream_id: The ``stream_id`` that ``head`` has returned. If the stream has been deleted and created
-                again, the producer fails with ``StreamNotFoundError``, even before its first batch.
 
         Returns:
             The producer. Use it as a context manager, so that it is flushed.
@@ -812,7 +809,6 @@ class Stream(_blocking.Stream):
                     config=config,
                     lease=lease,
                     renew_stream_lease=renew_stream_lease,
-                    expected_stream_id=expected_stream_id,
                 )
             ),
         )

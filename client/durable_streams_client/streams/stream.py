@@ -495,7 +495,6 @@ class Stream:
         config: ProducerConfig | None = None,
         lease: WriterLease | None = None,
         renew_stream_lease: bool | None = None,
-        expected_stream_id: str | None = None,
     ) -> "Producer":
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
@@ -509,8 +508,6 @@ class Stream:
                 that may be retried, use ``attempt``.
             renew_stream_lease: Send heartbeats for the stream lease. By default, a producer without ``lease`` does so
                 if this handle has created the stream with a lease.
-            expected_stream_id: The ``stream_id`` that ``head`` has returned. If the stream has been deleted and created
-                again, the producer fails with ``StreamNotFoundError``, even before its first batch.
 
         Returns:
             The producer. Use it as a context manager, so that it is flushed.
@@ -535,7 +532,6 @@ class Stream:
             auto_claim=auto_claim,
             config=config,
             lease=lease or stream_lease,
-            expected_stream_id=expected_stream_id,
         )
 
     def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":

@@ -134,7 +134,8 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
   const epoch = previousEpoch + 2 + Math.floor(Math.random() * MAX_EPOCH_STEP);
   const leaseHeaders = { ...producerHeaders(epoch), ...identity };
   const headers = { ...leaseHeaders, ...acquireHeaders };
-  const lease = new LeaseKeeper(cluster, path, leaseHeaders);
+  // Heartbeats need no stream ID. A new stream has no such lease, and its rejection ends the run like a stop.
+  const lease = new LeaseKeeper(cluster, path, producerHeaders(epoch));
   await lease.renewDuring(() => cluster.request("PATCH", path, { headers, body: JSON.stringify(RUN_ERROR) }));
   const writer = new AnswerWriter(cluster, path, {
     appendHeaders: async () => leaseHeaders,

@@ -388,8 +388,19 @@ it("keeps the first event of a deleted TanStack AI run out of the next chat", as
     yield FORMATS["TanStack AI"].start;
   });
   await recreate(path);
-  await assert.rejects(deleted.responseStream.next(), { code: "not_found" });
+  // The run ends without an error if a heartbeat precedes its append.
+  await deleted.responseStream.next().catch((error) => assert.equal(error.code, "not_found"));
   assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+});
+
+it("ends a silent TanStack AI run without an error if its chat is deleted and created again", async () => {
+  const path = newPath();
+  const deleted = await protectChatRun(cluster, path, async function* (signal) {
+    await new Promise((resolve) => signal.addEventListener("abort", resolve));
+    yield FORMATS["TanStack AI"].finish;
+  });
+  await recreate(path);
+  assert.equal((await deleted.responseStream.next()).done, true);
 });
 
 for (const [name, protect] of Object.entries({ "AI SDK": protectAnswer, "TanStack AI": protectChatRun })) {

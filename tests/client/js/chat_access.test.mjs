@@ -17,6 +17,11 @@ const FRONTENDS = {
     createHandler: createAiSdkHandler,
     format: "ai_sdk",
     textPart: (text) => ({ type: "text", text }),
+    answerChunks: [
+      { type: "text-start", id: "t" },
+      { type: "text-delta", id: "t", delta: "Hello" },
+      { type: "text-end", id: "t" },
+    ],
     readRoutes: ["", "/stream", "/changes?after="],
     idleRoute: ({ responseId }) => `/changes?after=${responseId}`,
     sendPath: () => "",
@@ -26,6 +31,11 @@ const FRONTENDS = {
     createHandler: createTanStackHandler,
     format: "tanstack",
     textPart: (content) => ({ type: "text", content }),
+    answerChunks: [
+      { type: "TEXT_MESSAGE_START", messageId: "a", role: "assistant" },
+      { type: "TEXT_MESSAGE_CONTENT", messageId: "a", delta: "Hello" },
+      { type: "TEXT_MESSAGE_END", messageId: "a" },
+    ],
     readRoutes: ["", "/events?offset=-1"],
     idleRoute: ({ offset }) => `/events?offset=${offset}&idle=true`,
     sendPath: (id) => `/${encodeURIComponent(id)}`,
@@ -570,11 +580,34 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
         endModelCall([]);
         await sent.text();
         await other.handler.close();
-        if (!replacement.path) return assert.equal(status, 204);
-        assert.ok([204, 409].includes(status));
+        assert.equal(status, 204);
+        if (!replacement.path) return;
         // A lease counts as a write, because its expiry appends the final message.
         const writes = replacement.acceptedMethods.filter((method) => !["GET", "HEAD"].includes(method));
         assert.deepEqual([...writes, ...app.errors, ...other.errors], [], `after ${requestCount} requests`);
+      }
+    });
+
+    it("stores an answer once, whichever reply of the cluster is lost", async () => {
+      for (let lostIndex = 0; ; lostIndex++) {
+        const app = new Application(frontend, {
+          async *generate() {
+            yield* frontend.answerChunks;
+          },
+        });
+        let replyCount = 0;
+        app.fetch = async (target, init) => {
+          const response = await fetch(target, init);
+          if (replyCount++ !== lostIndex) return response;
+          await response.body?.cancel();
+          throw new TypeError("fetch failed");
+        };
+        await app.create("c", "Hi");
+        app.fetch = fetch;
+        const messages = await app.handler.messages("c", { tenant: app.user });
+        const texts = messages.flatMap(({ parts }) => parts.map((part) => part.text ?? part.content));
+        assert.deepEqual([texts, app.errors], [["Hi", "Hello"], []], `after ${lostIndex} replies`);
+        if (replyCount <= lostIndex) return;
       }
     });
 

@@ -21,10 +21,11 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
 )
 from durable_streams_client.paths import escape_segment, tenant_prefix, unescape_segment
+from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
-from durable_streams_client.types import ListedStream
+from durable_streams_client.types import ListedStream, WriterLease
 
 MAX_CHAT_ID_BYTES = 256
 MAX_TITLE_CHARACTERS = 100
@@ -71,6 +72,23 @@ class Chat:
     def child(self, name: str) -> Stream:
         """Return a stream under the chat."""
         return self._client.stream(self._child_prefix + name, content_type=JSON_TYPE)
+
+    def create_producer(
+        self, response_id: str, *, epoch: int, config: ProducerConfig, lease: WriterLease, stream_id: str | None
+    ) -> Producer:
+        """Create a producer that writes or stops a response in the chat's own stream, if that still has this ID."""
+        return Producer(
+            self._client.session,
+            self.stream,
+            response_id,
+            epoch,
+            # A response ID is random, so a duplicate first batch is a retry or a concurrent stop of that response.
+            is_new_id=True,
+            auto_claim=False,
+            config=config,
+            lease=lease,
+            expected_stream_id=stream_id,
+        )
 
     async def list_children(self) -> dict[str, ListedStream]:
         """Return the streams under the chat by their names."""

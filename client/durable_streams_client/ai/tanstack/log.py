@@ -119,7 +119,6 @@ class ChatLog:
 
     async def stop(self, response_id: str) -> None:
         """Take over the lease of a response if it is in flight, and then end what its writer has left open."""
-        stream = self.chat.stream
         open_items = self.transcript.open_items
         if not response_id or response_id != open_items.response_id:
             return
@@ -128,18 +127,20 @@ class ChatLog:
         try:
             stream_id = await self.find_stream_id()
             # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
-            async with stream.producer(
-                response_id, epoch=STOP_EPOCH, config=config, lease=lease, expected_stream_id=stream_id
+            async with self.chat.create_producer(
+                response_id, epoch=STOP_EPOCH, config=config, lease=lease, stream_id=stream_id
             ) as producer:
                 await self._catch_up()  # The writer could append until it was fenced.
                 if open_items.response_id == response_id:
                     await producer.release_lease(*map(encode_chunk, open_items.stop_events()))
         except LeaseExpiredError:
             pass  # This request stalled, and the final message of its lease has stopped the response.
+        except RetentionGoneError:
+            pass  # The chat was compacted or created again, so the response has ended.
         except DurableStreamError as error:
             if not was_ended_by_other_client(error):
                 raise
-        self._writer.notify_stopped(stream.path, response_id)
+        self._writer.notify_stopped(self.chat.stream.path, response_id)
 
     async def compact(self) -> None:
         """Append a copy of the retained events, and trim the originals. After a change, the next response does."""

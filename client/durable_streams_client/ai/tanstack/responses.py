@@ -76,7 +76,7 @@ class AgUiSink:
         final_event = {**marker(RESPONSE_ENDED, response_id), "error": self._expiry_text}
         lease = WriterLease(writer.lease_duration_s, encode_chunks([final_event]))
         config = writer.producer_config(chat.meter.ticks_per_append)
-        self.producer = chat.stream.producer(response_id, config=config, lease=lease, expected_stream_id=stream_id)
+        self.producer = chat.create_producer(response_id, epoch=0, config=config, lease=lease, stream_id=stream_id)
         self._writer = ChunkWriter(self.producer)
 
     async def acquire_lease(self) -> None:

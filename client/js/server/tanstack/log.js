@@ -268,6 +268,8 @@ export class ChatLog {
         await this.#releaseLease(producer, isInFlight ? interrupt() : undefined);
       });
     } catch (error) {
+      // If the chat was compacted or created again, the response has ended.
+      if (error instanceof ClusterError && error.code === "offset_gone") return;
       if (!hasEnded(error)) throw error;
     }
   }

@@ -1,4 +1,4 @@
-"""A chat that is deleted and created again between any two requests of a backend, in virtual time."""
+"""Faults at each request of a backend to the cluster, in virtual time: a recreated chat, and a lost reply."""
 
 import asyncio
 import itertools
@@ -16,7 +16,7 @@ from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from tests.client.fake_transport import make_client
 from tests.client.integrations.embedded import list_paths
-from tests.support.chats import TENANT, Helper, get_history, post_messages, post_stop
+from tests.support.chats import TENANT, Helper, get_history, post_messages, post_stop, read_prompt
 from tests.support.virtual_time_node import start_node
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
@@ -46,6 +46,28 @@ async def ask(chats: Helper) -> int:
 
     body = {"messages": [question(chats, "first"), question(chats, "second")]}
     return (await post_messages(chats, CHAT_ID, body, generate)).status_code
+
+
+async def stop(chats: Helper, writer: Helper) -> int:
+    """Stop the answer that another backend writes, and return the HTTP status."""
+    history = json.loads(bytes((await get_history(writer, CHAT_ID)).body))
+    return (await post_stop(chats, CHAT_ID, history["responseId"])).status_code
+
+
+class ReplyDropper:
+    """A response hook that loses one reply after a number of others."""
+
+    def __init__(self, reply_count: int) -> None:
+        self._replies_left = reply_count
+
+    @property
+    def has_dropped(self) -> bool:
+        return self._replies_left < 0
+
+    async def __call__(self, _response: httpx.Response) -> None:
+        self._replies_left -= 1
+        if self._replies_left == -1:
+            raise httpx.ReadError("the connection was reset")
 
 
 class ChatReplacer:
@@ -93,10 +115,29 @@ async def test_new_chat_gets_nothing_from_deleted_one(
                     assert await ask(chats) in (200, 202, 409)
                 else:
                     await ask(other)
-                    history = json.loads(bytes((await get_history(other, CHAT_ID)).body))
-                    assert (await post_stop(chats, CHAT_ID, history["responseId"])).status_code in (204, 409)
+                    assert await stop(chats, other) == 204
                 await asyncio.sleep(SETTLE_S)
             if replacer.new_log is None:
                 break
             assert (await replacer.read_log()).json() == replacer.new_log.json(), f"after {request_count} requests"
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+@pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
+async def test_answer_survives_any_lost_reply(backend: type[Helper]) -> None:
+    app = (await start_node()).app
+    async with Client(app) as other_client, backend(other_client) as other:
+        for reply_count in itertools.count():
+            await other.delete_chat(CHAT_ID, tenant=TENANT)
+            await other.update_messages(CHAT_ID, lambda _: [question(other, "first")], tenant=TENANT)
+            dropper = ReplyDropper(reply_count)
+            http_client = create_asgi_client(app)
+            http_client.event_hooks["response"] = [dropper]
+            transport = HttpTransport("http://node", client=http_client)
+            async with make_client(transport) as client, backend(client) as chats:
+                assert await ask(chats) in (200, 202)
+                await asyncio.sleep(SETTLE_S)
+            prompt = await read_prompt(other, CHAT_ID)
+            assert prompt[-1] == {"role": "assistant", "content": "An answer"}, f"after {reply_count} replies"
+            if not dropper.has_dropped:
+                break
