@@ -62,6 +62,7 @@ async function fetchWithLatency(url, init) {
 
 const isBackendApproval = (id) => !id.startsWith("local_approval_");
 const isEmptyAnswer = ({ role, parts }) => role === "assistant" && parts.length === 0;
+const isForged = ({ parts }) => parts[0]?.content === FORGED_TEXT;
 const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking");
 
 /**
@@ -116,9 +117,10 @@ async function withStoredReasoning(prompt, shown, chat) {
   });
 }
 
-/** Omit the empty answers that were never stored. A page has one for a moment while its status changes. */
-async function withoutPlaceholders(shown, prompt, chat) {
-  const omitted = shown.filter((message) => isEmptyAnswer(message) && !prompt.some(({ id }) => id === message.id));
+/** Omit the empty or forged answers that were never stored. A page has an empty one while its status changes. */
+async function withoutLocalAnswers(shown, prompt, chat) {
+  const candidates = shown.filter((message) => isEmptyAnswer(message) || isForged(message));
+  const omitted = candidates.filter((message) => !prompt.some(({ id }) => id === message.id));
   if (omitted.length === 0) return shown;
   const stored = await chat.listEverStored();
   return shown.filter((message) => !omitted.includes(message) || stored.some(({ id }) => id === message.id));
@@ -130,7 +132,7 @@ function assertPrompt(prompt, shown, isCurrent, isSettled) {
   const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }));
   if (shown.at(-1).role === "user") assert.deepEqual(outline(prompt.slice(-1)), outline(shown.slice(-1)));
   if (!isCurrent) return;
-  shown = shown.map((message) => withStoredId(message, prompt)).filter(({ id }) => id !== FORGED_TEXT);
+  shown = shown.map((message) => withStoredId(message, prompt));
   shown = shown.filter((message) => !isMerged(message, prompt));
   // A busy page can have missed an answer, and any page shows a message that has only reasoning as part of the next one.
   const mayBeMissed = (message) => message.role !== "user" && (!isSettled || isOnlyThinking(message));
@@ -463,7 +465,7 @@ class Tab {
       }
       for (const text of questionsOf(hasSeenAll ? expected : prompt)) chat.accepted.add(text);
       try {
-        assertPrompt(prompt, await withoutPlaceholders(expected, prompt, chat), hasSeenAll, isCurrent);
+        assertPrompt(prompt, await withoutLocalAnswers(expected, prompt, chat), hasSeenAll, isCurrent);
       } catch (error) {
         chat.errors.push(`${describe(error)}\nshown: ${JSON.stringify(messages)}`);
       }
@@ -785,14 +787,18 @@ async function checkTokenExpiryDuringAnswer() {
 }
 
 /** Send a question while the page has the empty answer with which the connection reports a stored failure. */
-async function checkQuestionDuringStatusChange() {
-  const chat = new Chat("status change", "cat");
+async function checkQuestionDuringStatusChange(action) {
+  const chat = new Chat(`${action} during status change`, "cat");
   const first = new Tab(chat, 0);
   await first.client.sendMessage("1 failure");
   await assertAgree(chat, [first]);
   const second = new Tab(chat, 1);
   second.client.subscribe();
   await second.nextEmptyAnswer();
+  if (action === "forge") {
+    spendReactionTime();
+    second.client.setMessagesManually(change(chat, second.client.getMessages(), action));
+  }
   await second.client.sendMessage("2 text");
   await assertAgree(chat, [first, second]);
   const texts = second.state.messages.map(({ parts }) => parts[0]?.content);
@@ -846,7 +852,8 @@ async function work() {
   }
 }
 await Promise.all([checkTokenExpiryDuringAnswer(), ...Array.from({ length: CONCURRENCY }, work)]);
-await checkQuestionDuringStatusChange();
+await checkQuestionDuringStatusChange("send");
+await checkQuestionDuringStatusChange("forge");
 await checkUploadSize();
 console.log(counts);
 process.exit(failures ? 1 : 0);
