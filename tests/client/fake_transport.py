@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any
 
+import httpx
+
 from durable_streams_client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.session import Session
@@ -80,3 +82,8 @@ async def settle() -> None:
     """Run all callbacks that are ready, without advancing time."""
     for _ in range(20):
         await asyncio.sleep(0)
+
+
+async def hide_stream_id(response: httpx.Response) -> None:
+    """Remove ``Stream-Id`` from a response, as a misconfigured proxy would. Use this as a response hook."""
+    response.headers.pop("stream-id", None)

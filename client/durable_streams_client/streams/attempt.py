@@ -37,6 +37,7 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
 )
 from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.streams.identity import require_stream_id
 from durable_streams_client.streams.iterators import shield_items
 from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, consume, escape_output, is_marker
 from durable_streams_client.streams.job_log import PAGE_BYTES, build_log_messages
@@ -253,7 +254,7 @@ class Attempt:
                 "create it with content_type='application/json'"
             )
         self._stream.content_type = head.content_type
-        self._stream_id = head.stream_id
+        self._stream_id = require_stream_id(head, self._stream.path)
         with contextlib.ExitStack() as cleanup:
             if head.lease_duration_s is not None:
                 self._stream_lease = LeaseKeeper(

@@ -1,7 +1,7 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
 import { sleep } from "../connection/abort.js";
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
-import { ClusterError, createJsonStream, readIdentityHeaders } from "./cluster.js";
+import { ClusterError, createJsonStream, missingHeaderError, readIdentityHeaders } from "./cluster.js";
 import { LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";
@@ -339,6 +339,7 @@ function ignoreIfEnded(error) {
  */
 async function findOwnTail(cluster, path, writerId, options) {
   const { headers } = await cluster.request("HEAD", path, options);
+  if (!headers.has("stream-metadata-version")) throw missingHeaderError(path, "Stream-Metadata-Version");
   // The application may have replaced the metadata.
   const { writer = writerId } = JSON.parse(headers.get("stream-metadata") ?? "{}");
   if (writer !== writerId) {

@@ -304,17 +304,29 @@ export async function createJsonStream(cluster, path, options) {
  * @param {Cluster} cluster
  * @param {string} path
  * @returns {Promise<Record<string, string>>}
+ * @throws {ClusterError} The request has failed, or its response has no stream ID.
  */
 export async function readIdentityHeaders(cluster, path) {
   try {
     const { headers } = await cluster.send("HEAD", path);
-    // A proxy may hide the header.
-    return "stream-id" in headers ? { "Stream-Expected-Id": headers["stream-id"] } : {};
+    if (!headers["stream-id"]) throw missingHeaderError(path, "Stream-Id");
+    return { "Stream-Expected-Id": headers["stream-id"] };
   } catch (error) {
     // This HTTP response has no error code, so the caller's next request must report a missing stream.
     if (error instanceof ClusterError && [404, 410].includes(error.status)) return {};
     throw error;
   }
+}
+
+/**
+ * Return the error for a response to HEAD from which a writer cannot identify its stream.
+ * @param {string} path
+ * @param {string} header
+ */
+export function missingHeaderError(path, header) {
+  const reason = `the response to HEAD lacks the ${header} header`;
+  const fix = "a proxy must forward the header, and must not turn HEAD into GET";
+  return new ClusterError(`cannot write to "${path}": ${reason}; ${fix}`, { status: 200, code: "http_error" });
 }
 
 /**

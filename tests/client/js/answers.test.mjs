@@ -14,6 +14,7 @@ import {
   tenantPrefix,
 } from "durable-streams-cluster/server";
 import { eventually } from "./eventually.mjs";
+import { fetchWithoutStreamId } from "./hidden_stream_id.mjs";
 
 const [url, signingKey] = process.argv.slice(2);
 const cluster = new Cluster({ url, signingKey });
@@ -382,6 +383,26 @@ it("keeps the first chunk of a deleted AI SDK answer out of the next one", async
   assert.deepEqual(await read(path), [{ type: "start", id: "new" }]);
 });
 
+it("keeps a deleted AI SDK answer out of the next stream if a proxy turns HEAD into GET", async () => {
+  const path = newPath();
+  const backend = connectThrough((target, init) => {
+    const method = init.method === "HEAD" ? "GET" : init.method;
+    return fetch(target, { ...init, method });
+  });
+  const deleted = await protectAnswer(
+    backend,
+    path,
+    async function* () {
+      await recreate(path);
+      yield { type: "start" };
+    },
+    { leaseSeconds: 60 },
+  );
+  // The outcome depends on whether a heartbeat precedes the append.
+  await deleted.source.next().catch((error) => assert.equal(error.name, "ClusterError"));
+  assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+});
+
 it("keeps the first event of a deleted TanStack AI run out of the next chat", async () => {
   const path = newPath();
   const deleted = await protectChatRun(cluster, path, async function* () {
@@ -390,6 +411,17 @@ it("keeps the first event of a deleted TanStack AI run out of the next chat", as
   await recreate(path);
   // The run ends without an error if a heartbeat precedes its append.
   await deleted.responseStream.next().catch((error) => assert.equal(error.code, "not_found"));
+  assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+});
+
+it("refuses to start or stop a TanStack AI run if a proxy hides Stream-Id", async () => {
+  const path = newPath();
+  const backend = connectThrough(fetchWithoutStreamId);
+  const refusal = { name: "ClusterError", isTemporary: false, message: /lacks the Stream-Id header/ };
+  async function* generate() {}
+  await protectChatRun(cluster, path, generate, { leaseSeconds: 60 });
+  await assert.rejects(protectChatRun(backend, path, generate), refusal);
+  await assert.rejects(stopChatRun(backend, path), refusal);
   assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
 });
 

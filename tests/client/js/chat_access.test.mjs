@@ -5,6 +5,7 @@ import { describe, it } from "node:test";
 import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
 import { createChatHandler as createAiSdkHandler } from "durable-streams-cluster/server/ai-sdk";
 import { createChatHandler as createTanStackHandler } from "durable-streams-cluster/server/tanstack";
+import { fetchWithoutStreamId } from "./hidden_stream_id.mjs";
 
 const [url, storedChatsDirectory] = process.argv.slice(2);
 const cluster = new Cluster({ url });
@@ -140,7 +141,7 @@ class Application {
    * Let another handler replace the chat `c` after this one has sent a number of requests to the cluster. The result
    * receives the new chat's path and tail, and the method of each later request that the cluster accepts.
    */
-  replaceChatAfter(requestCount, other) {
+  replaceChatAfter(requestCount, other, send) {
     const replacement = { acceptedMethods: [] };
     async function replace() {
       await other.call("DELETE", "/c");
@@ -151,10 +152,10 @@ class Application {
     let sentCount = 0;
     let replacing;
     this.fetch = async (target, init) => {
-      if (sentCount++ < requestCount) return fetch(target, init);
+      if (sentCount++ < requestCount) return send(target, init);
       replacing ??= replace();
       await replacing;
-      const response = await fetch(target, init);
+      const response = await send(target, init);
       if (response.ok) replacement.acceptedMethods.push(init.method);
       return response;
     };
@@ -551,7 +552,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
         const other = new Application(frontend, { user: app.user });
         await other.replaceMessages("c", "first");
         const { responseId } = await (await other.call("GET", "/c")).json();
-        const replacement = app.replaceChatAfter(requestCount, other);
+        const replacement = app.replaceChatAfter(requestCount, other, fetch);
         const body = { id: "c", messages: [app.question("first"), app.question("second")], lastResponseId: responseId };
         const response = await app.call("POST", frontend.sendPath("c"), { body });
         const text = await response.text();
@@ -563,30 +564,42 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       }
     });
 
-    it("writes nothing to a chat that is deleted and created again during a stop", async () => {
-      for (let requestCount = 0; ; requestCount++) {
-        let endModelCall;
-        const modelCall = new Promise((resolve) => (endModelCall = resolve));
-        const other = new Application(frontend, {
-          async *generate() {
-            yield* await modelCall;
-          },
-        });
-        const sent = await other.send("c", "first");
-        const { responseId } = await (await other.call("GET", "/c")).json();
-        const app = new Application(frontend, { user: other.user });
-        const replacement = app.replaceChatAfter(requestCount, other);
-        const { status } = await app.call("POST", `/c${frontend.stopRoute(responseId)}`);
-        endModelCall([]);
-        await sent.text();
-        await other.handler.close();
-        assert.equal(status, 204);
-        if (!replacement.path) return;
-        // A lease counts as a write, because its expiry appends the final message.
-        const writes = replacement.acceptedMethods.filter((method) => !["GET", "HEAD"].includes(method));
-        assert.deepEqual([...writes, ...app.errors, ...other.errors], [], `after ${requestCount} requests`);
-      }
+    it("starts an answer without the stream ID only if a stop does not need it", async () => {
+      const app = new Application(frontend);
+      app.fetch = fetchWithoutStreamId;
+      if (name === "AI SDK") return app.create("c");
+      await assert.rejects(app.send("c", "Hi"), /lacks the Stream-Id header/);
+      assert.deepEqual(await app.handler.messages("c", { tenant: app.user }), []);
     });
+
+    for (const [route, send] of Object.entries({ direct: fetch, "hidden ID": fetchWithoutStreamId })) {
+      it(`writes nothing to a chat that is deleted and created again during a stop (${route})`, async () => {
+        const mayRefuse = send === fetchWithoutStreamId && name === "TanStack AI";
+        for (let requestCount = 0; ; requestCount++) {
+          let endModelCall;
+          const modelCall = new Promise((resolve) => (endModelCall = resolve));
+          const other = new Application(frontend, {
+            async *generate() {
+              yield* await modelCall;
+            },
+          });
+          const sent = await other.send("c", "first");
+          const { responseId } = await (await other.call("GET", "/c")).json();
+          const app = new Application(frontend, { user: other.user });
+          const replacement = app.replaceChatAfter(requestCount, other, send);
+          const outcome = await app.call("POST", `/c${frontend.stopRoute(responseId)}`).catch((error) => error);
+          endModelCall([]);
+          await sent.text();
+          await other.handler.close();
+          if (mayRefuse && outcome instanceof Error) assert.match(outcome.message, /lacks the Stream-Id header/);
+          else assert.equal(outcome.status, 204);
+          if (!replacement.path) return;
+          // A lease counts as a write, because its expiry appends the final message.
+          const writes = replacement.acceptedMethods.filter((method) => !["GET", "HEAD"].includes(method));
+          assert.deepEqual([...writes, ...app.errors, ...other.errors], [], `after ${requestCount} requests`);
+        }
+      });
+    }
 
     it("stores an answer once, whichever reply of the cluster is lost", async () => {
       for (let lostIndex = 0; ; lostIndex++) {

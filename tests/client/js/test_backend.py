@@ -51,7 +51,8 @@ def test_protected_helpers_survive_faults(tmp_path: Path) -> None:
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n[tenants.overrides]\nsmall = {{ stored-bytes = "50KiB" }}\n')
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
-        npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], project=PROJECT)
+        imports = [HERE / "hidden_stream_id.mjs"]
+        npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], project=PROJECT, imports=imports)
 
 
 @pytest.mark.nightly(part="interop")

@@ -24,7 +24,8 @@ def test_chat_handler(tmp_path: Path) -> None:
 def test_handlers_control_access_to_chats() -> None:
     with running_server("--in-memory") as node:
         arguments = [node.stream(""), str(STORED_CHATS)]
-        npm.run_script(Path(__file__).parent / "chat_access.test.mjs", arguments)
+        imports = [Path(__file__).parent / "hidden_stream_id.mjs"]
+        npm.run_script(Path(__file__).parent / "chat_access.test.mjs", arguments, imports=imports)
 
 
 def test_backends_renew_leases_before_model_call() -> None:

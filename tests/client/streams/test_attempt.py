@@ -15,6 +15,7 @@ from durable_streams_client import (
     Attempt,
     AttemptFencedError,
     ClientClosedError,
+    DurableStreamError,
     JobEndedError,
     JobState,
     LeaseExpiredError,
@@ -23,9 +24,12 @@ from durable_streams_client import (
     StreamNotFoundError,
     WriterLease,
 )
+from durable_streams_client.transport.http.asgi import create_asgi_client
+from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.types import AppendRequest, AppendResult
-from tests.client.fake_transport import make_client
+from tests.client.fake_transport import hide_stream_id, make_client
 from tests.client.streams.test_lease import JSON, LONG_S, contents, new_stream, on_every_route
+from tests.support.virtual_time_node import start_node
 
 LEASE_S = 3
 
@@ -457,3 +461,14 @@ async def test_interleaved_attempts_leave_one_copy_of_the_output(seed: int) -> N
             expected = [[number, workers[number], index] for index in range(4)]
             assert await final_state(stream, resume) == ("completed", number, expected)
         assert states[-1].messages == tuple(expected)
+
+
+async def test_refuses_to_start_if_proxy_hides_stream_id() -> None:
+    http_client = create_asgi_client((await start_node()).app)
+    http_client.event_hooks["response"] = [hide_stream_id]
+    async with make_client(HttpTransport("http://node", client=http_client)) as client:
+        stream = client.stream("job", content_type=JSON)
+        await stream.create()
+        with pytest.raises(DurableStreamError, match="lacks the Stream-Id header"):
+            await write(stream, "output")
+        assert (await stream.read()).json() == []

@@ -74,7 +74,7 @@ class Chat:
         return self._client.stream(self._child_prefix + name, content_type=JSON_TYPE)
 
     def create_producer(
-        self, response_id: str, *, epoch: int, config: ProducerConfig, lease: WriterLease, stream_id: str | None
+        self, response_id: str, *, epoch: int, config: ProducerConfig, lease: WriterLease, stream_id: str
     ) -> Producer:
         """Create a producer that writes or stops a response in the chat's own stream, if that still has this ID."""
         return Producer(

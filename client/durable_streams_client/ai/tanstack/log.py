@@ -27,6 +27,7 @@ from durable_streams_client.errors import (
     RetentionGoneError,
     StreamNotFoundError,
 )
+from durable_streams_client.streams.identity import require_stream_id
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import MAX_READ_COUNT
 from durable_streams_client.types import START, WriterLease
@@ -79,7 +80,7 @@ class ChatLog:
             await self.chat.create()
             await self._catch_up()
 
-    async def find_stream_id(self) -> str | None:
+    async def find_stream_id(self) -> str:
         """Return the ID of the stream that the transcript was read from. This may extend the transcript.
 
         Every producer needs the ID, because a chat that was deleted and created again would accept its first batch.
@@ -88,7 +89,7 @@ class ChatLog:
             return self._page_stream_id
         head = await self.chat.stream.head()
         await self._catch_up()  # This fails if the transcript is from an earlier stream.
-        return head.stream_id
+        return require_stream_id(head, self.chat.stream.path)
 
     async def commit(self, response_id: str, plan: Callable[[], Awaitable[list[Chunk]]]) -> str:
         """Append the planned events, which start a response, after stopping the response in flight.

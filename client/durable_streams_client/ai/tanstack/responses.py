@@ -54,7 +54,7 @@ async def mark_generating(writer: ResponseWriter, chat: Chat, response_id: str, 
 class AgUiSink:
     """The ``ResponseSink`` for AG-UI. It holds a producer lease on the chat's stream."""
 
-    def __init__(self, chat: Chat, writer: ResponseWriter, stream_id: str | None) -> None:
+    def __init__(self, chat: Chat, writer: ResponseWriter, stream_id: str) -> None:
         response_id = uuid4().hex
         self._open_items = OpenItems(chat.id)
         self._open_items.observe(start_marker(response_id))

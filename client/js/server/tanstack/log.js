@@ -208,7 +208,9 @@ export class ChatLog {
    */
   async startResponse(responseId, origin, plan) {
     if (this.#retainedBytes > MAX_CHAT_BYTES) throw new RequestError("The chat is too large. Start a new one.", 413);
-    const producer = producerHeaders(responseId);
+    // A stop needs the stream's ID too, so a response must not start without it.
+    const identity = await readIdentityHeaders(this.#backend.store.cluster, this.#chat.path);
+    const producer = { ...producerHeaders(responseId), ...identity };
     let hasLease = false;
     try {
       return await this.#commit(responseId, async () => {

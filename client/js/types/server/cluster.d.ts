@@ -143,5 +143,12 @@ export declare function createJsonStream(cluster: Cluster, path: string, options
  * @param {Cluster} cluster
  * @param {string} path
  * @returns {Promise<Record<string, string>>}
+ * @throws {ClusterError} The request has failed, or its response has no stream ID.
  */
 export declare function readIdentityHeaders(cluster: Cluster, path: string): Promise<Record<string, string>>;
+/**
+ * Return the error for a response to HEAD from which a writer cannot identify its stream.
+ * @param {string} path
+ * @param {string} header
+ */
+export declare function missingHeaderError(path: string, header: string): ClusterError;

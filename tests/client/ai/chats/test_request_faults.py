@@ -1,20 +1,21 @@
 """Faults at each request of a backend to the cluster, in virtual time: a recreated chat, and a lost reply."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import httpx
 import pytest
 
-from durable_streams_client import Client, Page
+from durable_streams_client import Client, DurableStreamError, Page
 from durable_streams_client.ai import AiSdkChats, TanStackChats, ag_ui_events, ui_message_chunks
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
-from tests.client.fake_transport import make_client
+from tests.client.fake_transport import hide_stream_id, make_client
 from tests.client.integrations.embedded import list_paths
 from tests.support.chats import TENANT, Helper, get_history, post_messages, post_stop, read_prompt
 from tests.support.virtual_time_node import start_node
@@ -96,10 +97,21 @@ class ChatReplacer:
         return await self._client.stream(paths[0]).read()
 
 
+@contextlib.contextmanager
+def allow_refusal(is_allowed: bool) -> Iterator[None]:
+    """Let a backend refuse a request for lack of the stream ID."""
+    try:
+        yield
+    except DurableStreamError as error:
+        if not (is_allowed and "lacks the Stream-Id header" in str(error)):
+            raise
+
+
+@pytest.mark.parametrize("is_id_hidden", [False, True], ids=["direct", "hidden-id"])
 @pytest.mark.parametrize("action", ["send", "stop"])
 @pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
 async def test_new_chat_gets_nothing_from_deleted_one(
-    backend: type[Helper], action: str, caplog: pytest.LogCaptureFixture
+    backend: type[Helper], action: str, is_id_hidden: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = (await start_node()).app
     async with Client(app) as other_client, backend(other_client) as other:
@@ -109,13 +121,16 @@ async def test_new_chat_gets_nothing_from_deleted_one(
             await replacer.replace("first")
             http_client = create_asgi_client(app)
             http_client.event_hooks["request"] = [replacer]
+            if is_id_hidden:
+                http_client.event_hooks["response"] = [hide_stream_id]
             transport = HttpTransport("http://node", client=http_client)
             async with make_client(transport) as client, backend(client) as chats:
-                if action == "send":
-                    assert await ask(chats) in (200, 202, 409)
-                else:
-                    await ask(other)
-                    assert await stop(chats, other) == 204
+                with allow_refusal(is_id_hidden and backend is TanStackChats):
+                    if action == "send":
+                        assert await ask(chats) in (200, 202, 409)
+                    else:
+                        await ask(other)
+                        assert await stop(chats, other) == 204
                 await asyncio.sleep(SETTLE_S)
             if replacer.new_log is None:
                 break
