@@ -25,7 +25,7 @@ test("protectAnswer completes an answer whose source hangs after its finish chun
   const appends = [];
   async function fetch(_target, { method, headers, body }) {
     if (method === "POST") appends.push({ chunks: JSON.parse(body), closed: headers.get("stream-closed") });
-    return new Response(null, { status: 204, headers: { "stream-next-offset": "0" } });
+    return new Response(null, { status: 204, headers: { "stream-next-offset": "0", "stream-metadata-version": "0" } });
   }
   async function* generate() {
     yield { type: "finish" };
