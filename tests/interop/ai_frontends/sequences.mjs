@@ -89,8 +89,6 @@ function comparable(messages) {
 function withStoredId(message, prompt) {
   if (message.role !== "assistant" || !/^msg-\d+-/.test(message.id)) return message;
   const reasoning = message.parts[0]?.content;
-  // With neither a stored ID nor stored content, the message is the page's own invention.
-  if (reasoning === FORGED_TEXT) return { ...message, id: FORGED_TEXT };
   const stored = prompt.findLast(({ parts }) => parts[0]?.type === "thinking" && parts[0].content === reasoning);
   count("answer without a stored ID");
   return { ...message, id: stored?.id ?? message.id };
@@ -545,7 +543,9 @@ async function assertAgree(chat, tabs) {
     assert.ok(tabs[0].isLoaded, "the history has not loaded");
     const { busyReasons, messages } = tabs[0].state;
     // A waiting question can be in either tab, and its tab's stop would cancel only the wait.
-    const isWaiting = tabs.some((tab) => tab.refused.has(questionsOf(tab.state.messages).at(-1)));
+    // The other user's question can appear below it, and has no text until the wait ends.
+    const lastQuestionOf = (tab) => questionsOf(tab.state.messages).findLast((text) => text !== undefined);
+    const isWaiting = tabs.some((tab) => tab.refused.has(lastQuestionOf(tab)));
     if (isWaiting) await chat.stopHangingAnswer();
     else if (busyReasons.length > 0 && questionsOf(messages).at(-1)?.endsWith("-hangs")) await tabs[0].stop();
     assert.equal(chat.requestCount, 0);
