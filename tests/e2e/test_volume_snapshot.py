@@ -61,6 +61,18 @@ def take_snapshot(data_dir: Path, pids: Collection[int], snapshot: Path) -> None
             os.kill(pid, signal.SIGCONT)
 
 
+def try_backup(repository: str, target: str) -> bool:
+    """Create a backup. Return False if the recovered shards have not reached each other yet."""
+    # The backup needs its own process, because it lowers the priority of that process.
+    command = [sys.executable, "-m", "durable_streams_client.cli", "admin", "backup", "create", repository]
+    command += ["--target", target]
+    result = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False)
+    if "to finish its unsafe recovery" in result.stderr:
+        return False
+    assert result.returncode == 0, result.stderr
+    return True
+
+
 def restore_snapshot(snapshot: Path, data_dir: Path, node: str, old_peer: str, *, voters: int, shards: int) -> None:
     """Follow the documented procedure, which consumes the snapshot and fills ``data_dir``."""
     server = Server(snapshot.with_name("isolated"), ["--node", node], webhooks_allow="none")
@@ -80,9 +92,7 @@ def restore_snapshot(snapshot: Path, data_dir: Path, node: str, old_peer: str, *
     with running(server):
         if voters == 1:
             assert cli.main(["admin", "read-only", "on", "--target", target]) == 0
-        # The backup needs its own process, because it lowers the priority of that process.
-        command = [sys.executable, "-m", "durable_streams_client.cli", "admin", "backup", "create", repository]
-        subprocess.run([*command, "--target", target], env=clean_environment(), check=True)
+        wait_until(lambda: try_backup(repository, target), "the shards did not finish their recovery")
     assert cli.main(["admin", "restore", repository, str(data_dir), "--node", "n1"]) == 0
 
 
