@@ -176,7 +176,8 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
  * @throws {ClusterError} The run may still be in flight.
  */
 export async function stopChatRun(cluster, path) {
-  const identity = await readIdentityHeaders(cluster, path);
+  const identity = await readIdentityHeaders(cluster, path).catch(ignoreIfEnded);
+  if (!identity) return;
   await stopRun(cluster, path, identity, await findEpoch(cluster, path));
 }
 

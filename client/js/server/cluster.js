@@ -304,18 +304,20 @@ export async function createJsonStream(cluster, path, options) {
  * @param {Cluster} cluster
  * @param {string} path
  * @returns {Promise<Record<string, string>>}
- * @throws {ClusterError} The request has failed, or its response has no stream ID.
+ * @throws {ClusterError} The stream is missing, the request has failed, or its response has no stream ID.
  */
 export async function readIdentityHeaders(cluster, path) {
+  let head;
   try {
-    const { headers } = await cluster.send("HEAD", path);
-    if (!headers["stream-id"]) throw missingHeaderError(path, "Stream-Id");
-    return { "Stream-Expected-Id": headers["stream-id"] };
+    head = await cluster.send("HEAD", path);
   } catch (error) {
-    // This HTTP response has no error code, so the caller's next request must report a missing stream.
-    if (error instanceof ClusterError && [404, 410].includes(error.status)) return {};
-    throw error;
+    if (!(error instanceof ClusterError && [404, 410].includes(error.status))) throw error;
+    // The response has no error code, and may come from a proxy. If the stream is missing, a read fails with a code.
+    await cluster.send("GET", path, { query: { offset: "now" } });
+    head = await cluster.send("HEAD", path);
   }
+  if (!head.headers["stream-id"]) throw missingHeaderError(path, "Stream-Id");
+  return { "Stream-Expected-Id": head.headers["stream-id"] };
 }
 
 /**

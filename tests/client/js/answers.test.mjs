@@ -76,6 +76,16 @@ async function recreate(path) {
   await cluster.request("PUT", path, { body: "[]" });
 }
 
+/** Return a `fetch` that answers its first HEAD with 404, as if the stream or a proxy's route were briefly missing. */
+function failFirstHead() {
+  let hasFailed = false;
+  return async (target, init) => {
+    if (hasFailed || init.method !== "HEAD") return fetch(target, init);
+    hasFailed = true;
+    return new Response(null, { status: 404 });
+  };
+}
+
 /** Return a stream's messages as soon as there are at least `count`. */
 async function read(path, count = 1) {
   const messages = [];
@@ -412,6 +422,29 @@ it("keeps the first event of a deleted TanStack AI run out of the next chat", as
   // The run ends without an error if a heartbeat precedes its append.
   await deleted.responseStream.next().catch((error) => assert.equal(error.code, "not_found"));
   assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+});
+
+it("binds a TanStack AI run to its stream even if the first HEAD finds none", async () => {
+  const path = newPath();
+  const backend = connectThrough(failFirstHead());
+  const deleted = await protectChatRun(backend, path, async function* () {
+    yield FORMATS["TanStack AI"].start;
+  });
+  await recreate(path);
+  // The outcome depends on whether a heartbeat precedes the append.
+  await deleted.responseStream.next().catch((error) => assert.equal(error.code, "not_found"));
+  assert.deepEqual(await (await cluster.request("GET", path)).json(), []);
+});
+
+it("does not mistake a proxy's 404 for a missing chat when it stops a TanStack AI run", async () => {
+  const path = newPath();
+  await stopChatRun(cluster, path);
+  await protectChatRun(cluster, path, async function* () {}, { leaseSeconds: 60 });
+  const misrouted = connectThrough(async () => new Response(null, { status: 404 }));
+  await assert.rejects(stopChatRun(misrouted, path), { code: "http_error" });
+  await stopChatRun(connectThrough(failFirstHead()), path);
+  const [event] = await (await cluster.request("GET", path)).json();
+  assert.equal(event.type, "RUN_FINISHED");
 });
 
 it("refuses to start or stop a TanStack AI run if a proxy hides Stream-Id", async () => {

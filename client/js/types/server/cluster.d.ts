@@ -143,7 +143,7 @@ export declare function createJsonStream(cluster: Cluster, path: string, options
  * @param {Cluster} cluster
  * @param {string} path
  * @returns {Promise<Record<string, string>>}
- * @throws {ClusterError} The request has failed, or its response has no stream ID.
+ * @throws {ClusterError} The stream is missing, the request has failed, or its response has no stream ID.
  */
 export declare function readIdentityHeaders(cluster: Cluster, path: string): Promise<Record<string, string>>;
 /**
