@@ -460,6 +460,7 @@ class Stream(_blocking.Stream):
         *,
         stream_seq: str | bytes | None = None,
         if_match: Offset | None = None,
+        expected_stream_id: str | None = None,
         close: bool = False,
         timeout_s: float | None = None,
     ) -> AppendResult:
@@ -474,6 +475,8 @@ class Stream(_blocking.Stream):
                 ``bytes``, or a ``str``, which is encoded as UTF-8.
             stream_seq: The writer sequence (``Stream-Seq``). Must be bytewise greater than the last accepted one.
             if_match: Append only if this is the stream's current tail offset.
+            expected_stream_id: The ``stream_id`` that ``head`` has returned. If the stream has been deleted and created
+                again, the append fails with ``StreamNotFoundError``.
             close: Close the stream atomically with this append.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
@@ -496,7 +499,14 @@ class Stream(_blocking.Stream):
             OutcomeUnknownError: The append may or may not have been committed.
         """
         return self.loop.run(
-            self.inner.append(data, stream_seq=stream_seq, if_match=if_match, close=close, timeout_s=timeout_s)
+            self.inner.append(
+                data,
+                stream_seq=stream_seq,
+                if_match=if_match,
+                expected_stream_id=expected_stream_id,
+                close=close,
+                timeout_s=timeout_s,
+            )
         )
 
     def close(self, *, timeout_s: float | None = None) -> AppendResult:

@@ -341,7 +341,11 @@ async def test_each_failure_raises_specific_error(target: str) -> None:
         end = (await stream.head()).offset
         beyond_end = f"{end.partition('_')[0]}_{999:016d}"
         await assert_fails(stream.append("x", if_match=beyond_end), e.OffsetMismatchError, "tail offset", offset=end)
-        await stream.append("y", if_match=end)
+        other = client.stream(f"{path}/other", content_type="text/plain")
+        await other.create()
+        other_id = (await other.head()).stream_id
+        await assert_fails(stream.append("x", expected_stream_id=other_id), e.StreamNotFoundError, "")
+        await stream.append("y", if_match=end, expected_stream_id=(await stream.head()).stream_id)
         await assert_fails(stream.read("7"), e.BadRequestError, "offset must be -1, now, or an offset", field="offset")
         await assert_fails(stream.read(f"{9:016d}_{9:016d}"), e.RetentionGoneError, "read from -1")
         await assert_fails(client.stream("a//b").create(), e.BadRequestError, "path has an empty segment", field="path")

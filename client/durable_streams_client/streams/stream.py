@@ -160,6 +160,7 @@ class Stream:
         *,
         stream_seq: str | bytes | None = None,
         if_match: Offset | None = None,
+        expected_stream_id: str | None = None,
         close: bool = False,
         timeout_s: float | None = None,
     ) -> AppendResult:
@@ -174,6 +175,8 @@ class Stream:
                 ``bytes``, or a ``str``, which is encoded as UTF-8.
             stream_seq: The writer sequence (``Stream-Seq``). Must be bytewise greater than the last accepted one.
             if_match: Append only if this is the stream's current tail offset.
+            expected_stream_id: The ``stream_id`` that ``head`` has returned. If the stream has been deleted and created
+                again, the append fails with ``StreamNotFoundError``.
             close: Close the stream atomically with this append.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
@@ -197,7 +200,15 @@ class Stream:
         """
         content_type = await self.get_content_type(timeout_s)
         seq = stream_seq.encode() if isinstance(stream_seq, str) else stream_seq
-        request = AppendRequest(self.path, encode(data, content_type), content_type, close, seq, None, if_match)
+        request = AppendRequest(
+            self.path,
+            encode(data, content_type),
+            content_type,
+            close=close,
+            stream_seq=seq,
+            if_match=if_match,
+            expected_stream_id=expected_stream_id,
+        )
         return await self._session.transport.begin_append(request, self._session.timeout(timeout_s))
 
     async def close(self, *, timeout_s: float | None = None) -> AppendResult:

@@ -141,12 +141,16 @@ class Application {
    * Let another handler replace the chat `c` after this one has sent a number of requests to the cluster. The result
    * receives the new chat's path and tail, and the method of each later request that the cluster accepts.
    */
-  replaceChatAfter(requestCount, other, send) {
+  replaceChatAfter(requestCount, other, send, { isEmpty = false } = {}) {
     const replacement = { acceptedMethods: [] };
     async function replace() {
       await other.call("DELETE", "/c");
       await other.replaceMessages("c", "new");
       [replacement.path] = await other.listPaths();
+      if (isEmpty) {
+        await cluster.request("DELETE", replacement.path);
+        await cluster.request("PUT", replacement.path, { body: "[]" });
+      }
       replacement.tail = await readTail(replacement.path);
     }
     let sentCount = 0;
@@ -561,6 +565,24 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
         if (!replacement.path) return assert.ok(response.ok, text);
         assert.ok(response.ok || response.status === 409, text);
         assert.equal(await readTail(replacement.path), replacement.tail, `after ${requestCount} requests`);
+      }
+    });
+
+    it("leaves no refused question and no endless answer in an empty new chat", async () => {
+      for (let requestCount = 1; ; requestCount++) {
+        const app = new Application(frontend);
+        const other = new Application(frontend, { user: app.user });
+        const replacement = app.replaceChatAfter(requestCount, other, fetch, { isEmpty: true });
+        const response = await app.send("c", "first");
+        const text = await response.text();
+        await app.waitForTasks();
+        await app.handler.close();
+        assert.deepEqual(app.errors, []);
+        if (!replacement.path) return assert.ok(response.ok, text);
+        const history = await (await other.call("GET", "/c")).json();
+        assert.ok(!history.isPending, `after ${requestCount} requests`);
+        if (response.ok) continue;
+        assert.deepEqual([response.status, history.messages], [409, []], `after ${requestCount} requests`);
       }
     });
 

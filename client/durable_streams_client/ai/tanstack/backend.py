@@ -257,7 +257,8 @@ class TanStackChats(ChatBackend):
         """Store a request, and write its response in the background. Return the ID of the previous response."""
         chat = log.chat
         transcript = log.transcript
-        sink = AgUiSink(chat, self._writer, await log.find_stream_id())
+        stream_id = await log.find_stream_id()
+        sink = AgUiSink(chat, self._writer, stream_id)
         response_id = sink.producer.id
 
         async def plan_start() -> list[Chunk]:
@@ -267,7 +268,7 @@ class TanStackChats(ChatBackend):
 
         try:
             await sink.acquire_lease()
-            previous_id = await log.commit(response_id, plan_start)
+            previous_id = await log.commit(response_id, plan_start, stream_id=stream_id)
             messages = await chat.meter.compute(lambda: to_prompt(transcript.build_messages()))
             has_discarded_events = await chat.meter.compute(transcript.has_discarded_events)
             sink.set_context(transcript, follows_question=messages[-1]["role"] == "user")

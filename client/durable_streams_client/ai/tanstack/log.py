@@ -91,8 +91,13 @@ class ChatLog:
         await self._catch_up()  # This fails if the transcript is from an earlier stream.
         return require_stream_id(head, self.chat.stream.path)
 
-    async def commit(self, response_id: str, plan: Callable[[], Awaitable[list[Chunk]]]) -> str:
+    async def commit(
+        self, response_id: str, plan: Callable[[], Awaitable[list[Chunk]]], *, stream_id: str | None = None
+    ) -> str:
         """Append the planned events, which start a response, after stopping the response in flight.
+
+        If the response has a lease, pass the ID of the stream that holds it as ``stream_id``. The tail offset does not
+        suffice, because all empty streams have the same one.
 
         Returns:
             The ID of the response before these events.
@@ -110,7 +115,7 @@ class ChatLog:
                 await self.stop(transcript.open_items.response_id)
             else:
                 with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
-                    result = await self.chat.stream.append(data, if_match=transcript.tail)
+                    result = await self.chat.stream.append(data, if_match=transcript.tail, expected_stream_id=stream_id)
                     await meter.compute(transcript.extend, events, result.next_offset)
                     return previous_id
             await self._catch_up()

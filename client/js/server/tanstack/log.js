@@ -212,14 +212,15 @@ export class ChatLog {
     const identity = await readIdentityHeaders(this.#backend.store.cluster, this.#chat.path);
     const producer = { ...producerHeaders(responseId), ...identity };
     let hasLease = false;
+    const planStart = async () => {
+      const events = await plan();
+      // Until the response has started, the final message must not disturb another response.
+      await this.#acquireLease(producer, [{ ...customEvent(RESPONSE_ENDED, responseId), error: FAILED.message }]);
+      hasLease = true;
+      return [...events, { ...this.#startEvent(responseId), ...origin }];
+    };
     try {
-      return await this.#commit(responseId, async () => {
-        const events = await plan();
-        // Until the response has started, the final message must not disturb another response.
-        await this.#acquireLease(producer, [{ ...customEvent(RESPONSE_ENDED, responseId), error: FAILED.message }]);
-        hasLease = true;
-        return [...events, { ...this.#startEvent(responseId), ...origin }];
-      });
+      return await this.#commit(responseId, planStart, identity);
     } catch (error) {
       // If the request was stored after all, the release is a duplicate, and the lease's expiry ends the response.
       if (hasLease) this.#backend.runInBackground(this.#releaseLease(producer).catch(() => {}));
@@ -280,8 +281,10 @@ export class ChatLog {
    * Append the planned events at the tail, after stopping the response in flight. Return the previous response's ID.
    * @param {string} id
    * @param {() => Promise<Event[]>} plan
+   * @param {Record<string, string>} [identity] The headers that identify the stream with the response's lease. The
+   *   tail offset does not suffice, because all empty streams have the same one.
    */
-  async #commit(id, plan) {
+  async #commit(id, plan, identity = {}) {
     const { transcript } = this;
     for (let attempt = 0; attempt < MAX_ATTEMPTS; attempt++) {
       const previousId = transcript.latestId;
@@ -289,7 +292,7 @@ export class ChatLog {
       const events = await plan();
       if (events.length === 0) return previousId;
       if (transcript.activeId) await this.endResponse(transcript.activeId, STOPPED);
-      else await this.#appendAtTail(id, events);
+      else await this.#appendAtTail(id, events, identity);
       await this.#catchUp();
       if (transcript.starts.has(id)) return previousId;
     }
@@ -300,9 +303,10 @@ export class ChatLog {
    * Append events unless the chat has changed. The next read shows whether they were stored.
    * @param {string} id
    * @param {Event[]} events
+   * @param {Record<string, string>} identity
    */
-  async #appendAtTail(id, events) {
-    const headers = { ...producerHeaders(id), "Producer-Seq": "0", "Stream-Expected-Offset": this.tail };
+  async #appendAtTail(id, events, identity) {
+    const headers = { ...producerHeaders(id), ...identity, "Producer-Seq": "0", "Stream-Expected-Offset": this.tail };
     const body = encodeUtf8(JSON.stringify(events));
     await this.#chat.meter?.beginWrite(body.length);
     try {

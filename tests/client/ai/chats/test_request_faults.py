@@ -97,6 +97,17 @@ class ChatReplacer:
         return await self._client.stream(paths[0]).read()
 
 
+class EmptyChatReplacer(ChatReplacer):
+    """A request hook that replaces the chat with an empty one, as an open page or the start of a question does."""
+
+    async def replace(self, text: str) -> None:
+        await super().replace(text)
+        (path,) = await list_paths(self._client)
+        stream = self._client.stream(path, content_type="application/json")
+        await stream.delete()
+        await stream.create()
+
+
 @contextlib.contextmanager
 def allow_refusal(is_allowed: bool) -> Iterator[None]:
     """Let a backend refuse a request for lack of the stream ID."""
@@ -136,6 +147,28 @@ async def test_new_chat_gets_nothing_from_deleted_one(
                 break
             assert (await replacer.read_log()).json() == replacer.new_log.json(), f"after {request_count} requests"
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+@pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
+async def test_empty_new_chat_gets_no_refused_question_and_no_endless_answer(backend: type[Helper]) -> None:
+    app = (await start_node()).app
+    async with Client(app) as other_client, backend(other_client) as other:
+        for request_count in itertools.count(1):
+            replacer = EmptyChatReplacer(other_client, other, request_count)
+            await replacer.replace("first")
+            http_client = create_asgi_client(app)
+            http_client.event_hooks["request"] = [replacer]
+            transport = HttpTransport("http://node", client=http_client)
+            async with make_client(transport) as client, backend(client) as chats:
+                status = await ask(chats)
+                await asyncio.sleep(SETTLE_S)
+            if replacer.new_log is None:
+                assert status in (200, 202)
+                break
+            history = json.loads(bytes((await get_history(other, CHAT_ID)).body))
+            assert not history.get("isPending"), f"after {request_count} requests"
+            if status not in (200, 202):
+                assert (status, history["messages"]) == (409, []), f"after {request_count} requests"
 
 
 @pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
