@@ -8,6 +8,8 @@ import httpx
 
 from durable_streams_client import Client
 from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.transport.http.asgi import create_asgi_client
+from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, HeadResult, Page, ReadBounds
 
@@ -28,6 +30,9 @@ class FakeTransport:
         self.closed = False
 
     def prepare(self) -> None:
+        pass
+
+    def expect_own_server(self) -> None:
         pass
 
     def shard_of(self, path: str) -> int:
@@ -70,6 +75,33 @@ class FakeTransport:
             future.set_exception(outcome)
         else:
             future.set_result(AppendResult(outcome) if isinstance(outcome, str) else outcome)
+
+
+class MisroutingProxy(httpx.AsyncBaseTransport):
+    """A reverse proxy that answers some requests with its own 404, as one does while it has no route."""
+
+    def __init__(self, app: Any) -> None:
+        self._upstream = create_asgi_client(app)._transport
+        self.has_misrouted = False
+        self._forwards_left = 0
+        self._faults_left = 0.0
+
+    def misroute(self, count: float, *, after: int = 0) -> None:
+        """Forward ``after`` requests, and then answer ``count`` requests with 404."""
+        self._forwards_left = after
+        self._faults_left = count
+
+    def create_transport(self) -> HttpTransport:
+        return HttpTransport("http://node", client=httpx.AsyncClient(transport=self))
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        if self._forwards_left > 0:
+            self._forwards_left -= 1
+        elif self._faults_left > 0:
+            self._faults_left -= 1
+            self.has_misrouted = True
+            return httpx.Response(404, text="" if request.method == "HEAD" else "404 page not found")
+        return await self._upstream.handle_async_request(request)
 
 
 def make_client(fake: Any) -> Client:

@@ -106,6 +106,10 @@ class Transport(Protocol):
         """Prepare for the first request. Raise DurableStreamError if the transport cannot work in this process."""
         ...
 
+    def expect_own_server(self) -> None:
+        """Assume that the target is this project's server, and not another implementation of the protocol."""
+        ...
+
     def shard_of(self, path: str) -> int:
         """Return the shard that stores the stream at ``path``, or 0 if the transport knows of only one."""
         ...

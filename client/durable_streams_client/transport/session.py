@@ -31,6 +31,7 @@ class Session:
         self._per_process = ProcessLocal(self, Session._create_replacement)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
+        self._expects_own_server = False
         self._send_windows: defaultdict[int, SendWindow] = defaultdict(SendWindow)
         self._flush_timers: WeakValueDictionary[float, FlushTimer] = WeakValueDictionary()
         self.retry_log = RetryLog()
@@ -43,7 +44,14 @@ class Session:
         replacement = Session(self._create_transport, self._default_timeout_s)
         replacement._per_process = self._per_process
         replacement._closed = self._closed
+        if self._expects_own_server:
+            replacement.expect_own_server()
         return replacement
+
+    def expect_own_server(self) -> None:
+        """Assume that the target is this project's server, in this process and in forked children."""
+        self._expects_own_server = True
+        self._transport.expect_own_server()
 
     @property
     def transport(self) -> Transport:

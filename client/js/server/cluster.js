@@ -299,6 +299,24 @@ export async function createJsonStream(cluster, path, options) {
 }
 
 /**
+ * Send a HEAD request for a stream, and return the headers of the response.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {RequestOptions} [options]
+ * @throws {ClusterError} The request has failed. If the stream is missing, the code is `not_found` or `deleted`.
+ */
+export async function headStream(cluster, path, options) {
+  try {
+    return (await cluster.send("HEAD", path, options)).headers;
+  } catch (error) {
+    if (!(error instanceof ClusterError && [404, 410].includes(error.status))) throw error;
+  }
+  // The response has no error code, and may come from a proxy. If the stream is missing, a read fails with a code.
+  await cluster.send("GET", path, { ...options, query: { offset: "now" } });
+  return (await cluster.send("HEAD", path, options)).headers;
+}
+
+/**
  * Return the headers that bind an append or a lease request to the current stream at a path. Without them, a stream
  * that was deleted and created again would accept a producer's first batch.
  * @param {Cluster} cluster
@@ -307,17 +325,9 @@ export async function createJsonStream(cluster, path, options) {
  * @throws {ClusterError} The stream is missing, the request has failed, or its response has no stream ID.
  */
 export async function readIdentityHeaders(cluster, path) {
-  let head;
-  try {
-    head = await cluster.send("HEAD", path);
-  } catch (error) {
-    if (!(error instanceof ClusterError && [404, 410].includes(error.status))) throw error;
-    // The response has no error code, and may come from a proxy. If the stream is missing, a read fails with a code.
-    await cluster.send("GET", path, { query: { offset: "now" } });
-    head = await cluster.send("HEAD", path);
-  }
-  if (!head.headers["stream-id"]) throw missingHeaderError(path, "Stream-Id");
-  return { "Stream-Expected-Id": head.headers["stream-id"] };
+  const head = await headStream(cluster, path);
+  if (!head["stream-id"]) throw missingHeaderError(path, "Stream-Id");
+  return { "Stream-Expected-Id": head["stream-id"] };
 }
 
 /**

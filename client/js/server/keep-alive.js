@@ -1,6 +1,6 @@
 // Renewal of a stream's TTL while work on the stream is running.
 import { sleep } from "../connection/abort.js";
-import { ClusterError } from "./cluster.js";
+import { ClusterError, headStream } from "./cluster.js";
 
 const RENEWALS_PER_TTL = 3;
 /** The interval for the shortest possible TTL, which is one second. Shorter work causes no request. */
@@ -26,8 +26,8 @@ export async function keepAlive(cluster, path, work, dependencies = []) {
   const readOptions = { ...options, query: { offset: "now" } };
   try {
     await sleep(MIN_INTERVAL_MS, signal);
-    const head = await cluster.request("HEAD", path, options);
-    const ttlSeconds = Number(head.headers.get("stream-ttl"));
+    const head = await headStream(cluster, path, options);
+    const ttlSeconds = Number(head["stream-ttl"]);
     if (!ttlSeconds) return;
     for (;;) {
       for (const dependency of dependencies) await cluster.request("GET", dependency, readOptions).catch(ignoreDeleted);
@@ -39,10 +39,7 @@ export async function keepAlive(cluster, path, work, dependencies = []) {
   }
 }
 
-/**
- * Check the status, because the response to a `HEAD` request has no error code.
- * @param {unknown} error
- */
+/** @param {unknown} error */
 function ignoreDeleted(error) {
-  if (!(error instanceof ClusterError && [404, 410].includes(error.status))) throw error;
+  if (!(error instanceof ClusterError && ["not_found", "deleted"].includes(error.code))) throw error;
 }

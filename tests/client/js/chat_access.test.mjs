@@ -166,6 +166,18 @@ class Application {
     return replacement;
   }
 
+  /** Answer one request with a proxy's own 404, after forwarding a number of others. The result reports if it has. */
+  misrouteAfter(requestCount) {
+    const proxy = { hasMisrouted: false };
+    let sentCount = 0;
+    this.fetch = async (target, init) => {
+      if (sentCount++ !== requestCount) return fetch(target, init);
+      proxy.hasMisrouted = true;
+      return new Response(init.method === "HEAD" ? null : "404 page not found", { status: 404 });
+    };
+    return proxy;
+  }
+
   /** Return an array that receives the method of each later request to the cluster. */
   recordRequests() {
     const methods = [];
@@ -622,6 +634,57 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
         }
       });
     }
+
+    for (const action of ["stop", "deletion"]) {
+      it(`reports a ${action} only if it has ended the answer, whichever request gets a proxy's 404`, async () => {
+        for (let requestCount = 0; ; requestCount++) {
+          let endModelCall;
+          const modelCall = new Promise((resolve) => (endModelCall = resolve));
+          const other = new Application(frontend, {
+            async *generate() {
+              yield* await modelCall;
+            },
+          });
+          const sent = await other.send("c", "first");
+          const { responseId } = await (await other.call("GET", "/c")).json();
+          const app = new Application(frontend, { user: other.user });
+          const proxy = app.misrouteAfter(requestCount);
+          const [method, route] = action === "stop" ? ["POST", frontend.stopRoute(responseId)] : ["DELETE", ""];
+          const outcome = await app.call(method, `/c${route}`).catch((error) => error);
+          endModelCall(frontend.answerChunks);
+          await sent.text();
+          await other.handler.close();
+          if (outcome instanceof Error) {
+            assert.match(outcome.message, /status 404/);
+          } else {
+            assert.equal(outcome.status, 204);
+            const messages = await other.handler.messages("c", { tenant: other.user });
+            assert.doesNotMatch(JSON.stringify(messages), /Hello/, `after ${requestCount} requests`);
+            if (action === "deletion") assert.deepEqual(await other.listPaths(), []);
+          }
+          if (!proxy.hasMisrouted) return;
+        }
+      });
+    }
+
+    it("does not take a proxy's 404 for a missing chat or a revoked share", async () => {
+      const { app, shareId } = await createSharedChat();
+      for (const route of ["GET /c", `GET /shared/${shareId}`, "POST /c/share"]) {
+        for (let requestCount = 0; ; requestCount++) {
+          const proxy = app.misrouteAfter(requestCount);
+          const outcome = await app.call(...route.split(" ")).catch((error) => error);
+          if (outcome instanceof Error) {
+            assert.match(outcome.message, /status 404/);
+          } else {
+            assert.equal(outcome.status, 200, `${route} after ${requestCount} requests`);
+            assert.notDeepEqual((await outcome.json()).messages, []);
+          }
+          if (!proxy.hasMisrouted) break;
+        }
+      }
+      app.fetch = fetch;
+      await app.readAll(shareId);
+    });
 
     it("stores an answer once, whichever reply of the cluster is lost", async () => {
       for (let lostIndex = 0; ; lostIndex++) {

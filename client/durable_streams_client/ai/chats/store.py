@@ -132,6 +132,8 @@ class ChatStore:
     """The chats of all tenants, for one frontend."""
 
     def __init__(self, client: Client, prefix: str, ttl_s: int | None) -> None:
+        # Chats need leases, which other servers lack. A new client must not take a proxy's 404 for a deleted chat.
+        client.session.expect_own_server()
         self._client = client
         self._prefix = prefix
         self._ttl_s = ttl_s

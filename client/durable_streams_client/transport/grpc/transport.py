@@ -157,6 +157,9 @@ class GrpcTransport:
             )
         prepare_grpc()
 
+    def expect_own_server(self) -> None:
+        """Do nothing, because no other server implements this gRPC API."""
+
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         deployment = self.pin.deployment
         return (*self._credentials(), (DEPLOYMENT_KEY, deployment)) if deployment else self._credentials()

@@ -463,7 +463,10 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "source_not_found": lambda e: errors.ForkSourceError(e.message, "source_not_found"),
     "source_deleted": lambda e: errors.ForkSourceError(e.message, "source_deleted"),
     "offset_gone": lambda e: errors.RetentionGoneError(e.message, e.text("stream-first-offset")),
-    # The equivalent code for Yjs documents (YJS-PROTOCOL 10).
+    # The equivalent codes for Yjs documents (YJS-PROTOCOL 10).
+    "DOCUMENT_NOT_FOUND": lambda e: errors.StreamNotFoundError(e.message),
+    "SNAPSHOT_NOT_FOUND": lambda e: errors.StreamNotFoundError(e.message),
+    "STREAM_NOT_FOUND": lambda e: errors.StreamNotFoundError(e.message),
     "OFFSET_EXPIRED": lambda e: errors.RetentionGoneError(e.message, e.text("stream-first-offset")),
     "data_loss": lambda e: errors.DataLossError(e.message),
     "DATA_LOSS": lambda e: errors.DataLossError(e.message),
@@ -494,8 +497,19 @@ def is_subscription_client_error(path: str, status: int) -> bool:
     return is_subscription and 400 <= status < 500 and status not in (408, 429)
 
 
-def decode_error(response: Response, method: str, path: str, request_headers: Headers) -> DurableStreamError:
-    """Return the exception for an error response. ``path`` is the request's URL path and query, as sent."""
+def decode_error(
+    response: Response, method: str, path: str, request_headers: Headers, *, is_own_server: bool = False
+) -> DurableStreamError:
+    """Return the exception for an error response.
+
+    Args:
+        response: The response.
+        method: The request's method.
+        path: The request's URL path and query, as sent.
+        request_headers: The request's protocol headers.
+        is_own_server: Whether the URL is known to belong to this project's server. Its 404 always has an error code or
+            a ``Stream-Deployment`` header, so any other 404 comes from a proxy and says nothing about the stream.
+    """
     code = ""
     message = ""
     field = ""
@@ -508,6 +522,11 @@ def decode_error(response: Response, method: str, path: str, request_headers: He
             message += f"; it redirects to {response.headers['location'].partition('?')[0]!r}"
     if response.status == 401 and code not in _ERRORS:  # A producer that lacks a scope also gets 401.
         return errors.AuthenticationError(message)
+    if response.status == 404 and is_own_server and code not in _ERRORS and "stream-deployment" not in response.headers:
+        return errors.UnavailableError(
+            f"{message}; this 404 is not from the cluster, so check the URL, and that any proxy forwards the request "
+            "and leaves error responses unchanged"
+        )
     known_code = code or _infer_code(response, method, dict(request_headers))
     factory = _ERRORS.get(known_code) or _ERRORS.get(_STATUSES.get(response.status, ""))
     if factory is None and response.status == 403:

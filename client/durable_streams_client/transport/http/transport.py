@@ -169,6 +169,7 @@ class HttpTransport:
         self._requests: set[asyncio.Future[Any]] = set()
         self._params = dict(params or {})
         self._pin = DeploymentPin()
+        self._expects_own_server = False
         self._closed = False
         self._has_response = False
         """Whether the server has ever responded, which proves that the URL and the TLS options are right."""
@@ -179,6 +180,10 @@ class HttpTransport:
 
     def prepare(self) -> None:
         """Do nothing, because HTTP works in every process."""
+
+    def expect_own_server(self) -> None:
+        """Recognize a proxy's 404 even before a server has reported its deployment."""
+        self._expects_own_server = True
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
@@ -346,7 +351,7 @@ class HttpTransport:
             if page.up_to_date and self._can_multiplex(page):
                 self._check_open()
                 pages = self._multiplexer.follow(
-                    self._base, self._common_headers(), path, page.next_offset, bounds.limit
+                    self._base, self._common_headers("POST"), path, page.next_offset, bounds.limit
                 )
                 with self._fail_over_on_error(self._base):
                     async with contextlib.aclosing(pages):
@@ -394,7 +399,8 @@ class HttpTransport:
                 raise errors.ClientClosedError("this client was closed") from None
 
     async def _read_prefix(self, outage_timeout: asyncio.Timeout, body: bytes) -> AsyncGenerator[sse.Event, None]:
-        async with contextlib.aclosing(self._read_multiplexed(self._base, self._common_headers(), body)) as events:
+        headers = self._common_headers("POST")
+        async with contextlib.aclosing(self._read_multiplexed(self._base, headers, body)) as events:
             async for event in events:
                 self._track_outage(event, outage_timeout)
                 yield event
@@ -498,7 +504,7 @@ class HttpTransport:
     ) -> codec.Response:
         self._check_open()
         base = self._base
-        common = self._common_headers()
+        common = self._common_headers(method)
         if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
             common = [header for header in common if header[0] != b"authorization"]
         url = f"{base}/{codec.quote_path(path, self._unescaped)}" if path else base
@@ -540,12 +546,17 @@ class HttpTransport:
         result = codec.Response(response.status_code, response.headers, content)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
-            raise decode_error(result, method, raw_path, headers)
+            is_own_server = self._expects_own_server or bool(self._pin.deployment)
+            raise decode_error(result, method, raw_path, headers, is_own_server=is_own_server)
         return result
 
-    def _common_headers(self) -> codec.Headers:
+    def _common_headers(self, method: str) -> codec.Headers:
         headers = self._build_headers() if self._static_headers is None else self._static_headers
-        return [*headers, (b"stream-deployment", self._pin.deployment.encode() or b"unknown")]
+        deployment = self._pin.deployment
+        # A 404 in response to HEAD has no error code, so only the deployment ID shows that it is from the cluster.
+        if not deployment or method == "HEAD":
+            deployment = "unknown"  # The server responds with its ID.
+        return [*headers, (b"stream-deployment", deployment.encode())]
 
     def _start_request(self, request: Awaitable[T]) -> "asyncio.Future[T]":
         """Run a request in a task that ``aclose`` cancels."""
@@ -559,12 +570,16 @@ class HttpTransport:
         return task
 
     def _check_deployment(self, response: httpx.Response) -> None:
-        """Pin the first deployment that responds. Raise BadRequestError if another one has rejected the request."""
+        """Pin the first deployment that responds. Raise BadRequestError if the response is from another one.
+
+        Another deployment rejects every request that carries the pinned ID. A HEAD does not carry it.
+        """
         if "age" in response.headers:  # A cached response may be from an earlier deployment.
             return
         deployment = response.headers.get("stream-deployment", "")
-        if not self._pin.accept(deployment) and response.status_code == 400:
-            # The response to a HEAD has no body to quote.
+        if self._pin.accept(deployment):
+            return
+        if response.status_code == 400 or response.request.method == "HEAD":
             raise errors.BadRequestError(
                 f"this client has used deployment {self._pin.deployment}, but this server belongs to deployment "
                 f"{deployment}, which has other data. Next step: check {self._base}. If the deployment was restored, "

@@ -7,7 +7,7 @@
 // A chat is shared while its marker exists, which is the empty, closed stream `ID/-/share/NONCE`. A revocation is
 // therefore a deletion, which needs neither disk space nor quota. A marker has no TTL, because the chat's readers would
 // not renew it. The next listing deletes the marker of an expired chat.
-import { ClusterError } from "../cluster.js";
+import { ClusterError, headStream } from "../cluster.js";
 import { encodeHex, encodeUtf8 } from "../encoding.js";
 import { escapeSegment, tenantPrefix, unescapeSegment } from "../paths.js";
 import { ignoreMissing, RequestError } from "./errors.js";
@@ -401,14 +401,7 @@ export class ChatStore {
    */
   async #head(path, meter, signal) {
     const options = { headers: await meter?.readHeaders(), signal, timeoutMs: signal && Infinity };
-    try {
-      const { headers } = await this.cluster.send("HEAD", path, options);
-      return headers;
-    } catch (error) {
-      // The HTTP response has no body, and therefore no error code.
-      if (error instanceof ClusterError && [404, 410].includes(error.status)) error.code = "not_found";
-      throw error;
-    }
+    return headStream(this.cluster, path, options);
   }
 }
 

@@ -138,6 +138,14 @@ export declare class Cluster {
  */
 export declare function createJsonStream(cluster: Cluster, path: string, options?: RequestOptions): Promise<void>;
 /**
+ * Send a HEAD request for a stream, and return the headers of the response.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {RequestOptions} [options]
+ * @throws {ClusterError} The request has failed. If the stream is missing, the code is `not_found` or `deleted`.
+ */
+export declare function headStream(cluster: Cluster, path: string, options?: RequestOptions): Promise<Record<string, string>>;
+/**
  * Return the headers that bind an append or a lease request to the current stream at a path. Without them, a stream
  * that was deleted and created again would accept a producer's first batch.
  * @param {Cluster} cluster

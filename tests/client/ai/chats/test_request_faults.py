@@ -1,10 +1,11 @@
-"""Faults at each request of a backend to the cluster, in virtual time: a recreated chat, and a lost reply."""
+"""Faults at each request of a backend to the cluster, in virtual time: a recreated chat, and a faulty proxy."""
 
 import asyncio
 import contextlib
 import itertools
 import json
 import logging
+import math
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -15,9 +16,9 @@ from durable_streams_client import Client, DurableStreamError, Page
 from durable_streams_client.ai import AiSdkChats, TanStackChats, ag_ui_events, ui_message_chunks
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
-from tests.client.fake_transport import hide_stream_id, make_client
+from tests.client.fake_transport import MisroutingProxy, hide_stream_id, make_client
 from tests.client.integrations.embedded import list_paths
-from tests.support.chats import TENANT, Helper, get_history, post_messages, post_stop, read_prompt
+from tests.support.chats import TENANT, Helper, dispatch, get_history, post_messages, post_stop, read_prompt
 from tests.support.virtual_time_node import start_node
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
@@ -189,3 +190,45 @@ async def test_answer_survives_any_lost_reply(backend: type[Helper]) -> None:
             assert prompt[-1] == {"role": "assistant", "content": "An answer"}, f"after {reply_count} replies"
             if not dropper.has_dropped:
                 break
+
+
+@pytest.mark.parametrize("action", ["load", "send", "stop", "delete"])
+@pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
+async def test_request_survives_any_404_from_proxy(backend: type[Helper], action: str) -> None:
+    app = (await start_node()).app
+    async with Client(app) as other_client, backend(other_client) as other:
+        for request_count in itertools.count():
+            await other.delete_chat(CHAT_ID, tenant=TENANT)
+            await other.update_messages(CHAT_ID, lambda _: [question(other, "first")], tenant=TENANT)
+            proxy = MisroutingProxy(app)
+            proxy.misroute(1, after=request_count)
+            async with make_client(proxy.create_transport()) as client, backend(client) as chats:
+                match action:
+                    case "load":
+                        assert await read_prompt(chats, CHAT_ID) == [{"role": "user", "content": "first"}]
+                    case "send":
+                        assert await ask(chats) in (200, 202)
+                        await asyncio.sleep(SETTLE_S)
+                        prompt = await read_prompt(other, CHAT_ID)
+                        assert [message["content"] for message in prompt] == ["first", "second", "An answer"]
+                    case "stop":
+                        await ask(other)
+                        assert await stop(chats, other) == 204
+                        await asyncio.sleep(SETTLE_S)
+                        assert (await read_prompt(other, CHAT_ID))[-1]["content"] != "An answer"
+                    case "delete":
+                        assert (await dispatch(chats, "DELETE", CHAT_ID)).status_code == 204
+                        assert await list_paths(other_client) == []
+            if not proxy.has_misrouted:
+                break
+
+
+@pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
+async def test_new_backend_reports_outage_if_proxy_answers_every_request_with_404(backend: type[Helper]) -> None:
+    proxy = MisroutingProxy((await start_node()).app)
+    proxy.misroute(math.inf)
+    async with make_client(proxy.create_transport()) as client, backend(client) as chats:
+        assert (await post_stop(chats, CHAT_ID, "0" * 32)).status_code == 503
+        assert (await get_history(chats, CHAT_ID)).status_code == 503
+        assert (await dispatch(chats, "DELETE", CHAT_ID)).status_code == 503
+        assert (await dispatch(chats, "GET")).status_code == 503
