@@ -85,9 +85,15 @@ class MisroutingProxy(httpx.AsyncBaseTransport):
         self.has_misrouted = False
         self._forwards_left = 0
         self._faults_left = 0.0
+        self._is_forwarded = False
 
-    def misroute(self, count: float, *, after: int = 0) -> None:
-        """Forward ``after`` requests, and then answer ``count`` requests with 404."""
+    def misroute(self, count: float, *, after: int = 0, is_forwarded: bool = False) -> None:
+        """Forward ``after`` requests, and then answer ``count`` requests with 404.
+
+        With ``is_forwarded``, these requests still take effect. nginx behaves this way if it loses the server's
+        response and cannot find its error page.
+        """
+        self._is_forwarded = is_forwarded
         self._forwards_left = after
         self._faults_left = count
 
@@ -100,6 +106,8 @@ class MisroutingProxy(httpx.AsyncBaseTransport):
         elif self._faults_left > 0:
             self._faults_left -= 1
             self.has_misrouted = True
+            if self._is_forwarded:
+                await (await self._upstream.handle_async_request(request)).aclose()
             return httpx.Response(404, text="" if request.method == "HEAD" else "404 page not found")
         return await self._upstream.handle_async_request(request)
 

@@ -523,23 +523,28 @@ def decode_error(
     if response.status == 401 and code not in _ERRORS:  # A producer that lacks a scope also gets 401.
         return errors.AuthenticationError(message)
     if response.status == 404 and is_own_server and code not in _ERRORS and "stream-deployment" not in response.headers:
-        return errors.UnavailableError(
-            f"{message}; this 404 is not from the cluster, so check the URL, and that any proxy forwards the request "
-            "and leaves error responses unchanged"
-        )
+        # nginx also responds with 404 if it has lost the server's response and cannot find its error page.
+        advice = "check the URL, and that any proxy forwards the request and leaves error responses unchanged"
+        return _create_proxy_error(f"{message}; this 404 is not from the cluster, so {advice}", method)
     known_code = code or _infer_code(response, method, dict(request_headers))
     factory = _ERRORS.get(known_code) or _ERRORS.get(_STATUSES.get(response.status, ""))
     if factory is None and response.status == 403:
         return errors.PermissionDeniedError(message)
     if factory is None and response.status >= 500 and response.status != 501:
-        # A proxy may respond with 502, 503 or 504 after the server has applied the request.
-        return errors.OutcomeUnknownError(message) if method in WRITE_METHODS else errors.UnavailableError(message)
+        return _create_proxy_error(message, method)
     if factory is None:
         return DurableStreamError(message)
     details = _ErrorResponse(message, field, response.headers)
     if code == "bad_request" and "Producer-Seq 0" in message:
         return errors.SequenceGapError(message, 0, details.number("producer-received-seq"))
     return factory(details)
+
+
+def _create_proxy_error(message: str, method: str) -> DurableStreamError:
+    """Return the exception for a proxy's own error response, which may follow a request that the server has applied."""
+    if method in WRITE_METHODS:
+        return errors.OutcomeUnknownError(message)
+    return errors.UnavailableError(message)
 
 
 def _infer_code(response: Response, method: str, request_headers: Mapping[bytes, bytes]) -> str:

@@ -16,6 +16,7 @@ from durable_streams_client import Client, DurableStreamError, Page
 from durable_streams_client.ai import AiSdkChats, TanStackChats, ag_ui_events, ui_message_chunks
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
+from durable_streams_client.types import AsgiApp
 from tests.client.fake_transport import MisroutingProxy, hide_stream_id, make_client
 from tests.client.integrations.embedded import list_paths
 from tests.support.chats import TENANT, Helper, dispatch, get_history, post_messages, post_stop, read_prompt
@@ -26,6 +27,17 @@ pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtur
 CHAT_ID = "c"
 SETTLE_S = 10
 """A duration after which every answer has ended, and every abandoned lease has expired."""
+
+
+@contextlib.asynccontextmanager
+async def run_node() -> AsyncIterator[AsgiApp]:
+    """Yield the application of a node that expires leases."""
+    node = await start_node()
+    expiry = asyncio.create_task(node.streams.leases.run())
+    try:
+        yield node.app
+    finally:
+        expiry.cancel()
 
 
 def question(chats: Helper, text: str) -> dict[str, Any]:
@@ -125,8 +137,7 @@ def allow_refusal(is_allowed: bool) -> Iterator[None]:
 async def test_new_chat_gets_nothing_from_deleted_one(
     backend: type[Helper], action: str, is_id_hidden: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app = (await start_node()).app
-    async with Client(app) as other_client, backend(other_client) as other:
+    async with run_node() as app, Client(app) as other_client, backend(other_client) as other:
         # A question belongs to the chat that its first request reads.
         for request_count in itertools.count(1 if action == "send" else 0):
             replacer = ChatReplacer(other_client, other, request_count)
@@ -152,8 +163,7 @@ async def test_new_chat_gets_nothing_from_deleted_one(
 
 @pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
 async def test_empty_new_chat_gets_no_refused_question_and_no_endless_answer(backend: type[Helper]) -> None:
-    app = (await start_node()).app
-    async with Client(app) as other_client, backend(other_client) as other:
+    async with run_node() as app, Client(app) as other_client, backend(other_client) as other:
         for request_count in itertools.count(1):
             replacer = EmptyChatReplacer(other_client, other, request_count)
             await replacer.replace("first")
@@ -174,8 +184,7 @@ async def test_empty_new_chat_gets_no_refused_question_and_no_endless_answer(bac
 
 @pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
 async def test_answer_survives_any_lost_reply(backend: type[Helper]) -> None:
-    app = (await start_node()).app
-    async with Client(app) as other_client, backend(other_client) as other:
+    async with run_node() as app, Client(app) as other_client, backend(other_client) as other:
         for reply_count in itertools.count():
             await other.delete_chat(CHAT_ID, tenant=TENANT)
             await other.update_messages(CHAT_ID, lambda _: [question(other, "first")], tenant=TENANT)
@@ -192,16 +201,16 @@ async def test_answer_survives_any_lost_reply(backend: type[Helper]) -> None:
                 break
 
 
+@pytest.mark.parametrize("is_forwarded", [False, True], ids=["request-lost", "response-lost"])
 @pytest.mark.parametrize("action", ["load", "send", "stop", "delete"])
 @pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
-async def test_request_survives_any_404_from_proxy(backend: type[Helper], action: str) -> None:
-    app = (await start_node()).app
-    async with Client(app) as other_client, backend(other_client) as other:
+async def test_no_404_from_proxy_causes_false_success(backend: type[Helper], action: str, is_forwarded: bool) -> None:
+    async with run_node() as app, Client(app) as other_client, backend(other_client) as other:
         for request_count in itertools.count():
             await other.delete_chat(CHAT_ID, tenant=TENANT)
             await other.update_messages(CHAT_ID, lambda _: [question(other, "first")], tenant=TENANT)
             proxy = MisroutingProxy(app)
-            proxy.misroute(1, after=request_count)
+            proxy.misroute(1, after=request_count, is_forwarded=is_forwarded)
             async with make_client(proxy.create_transport()) as client, backend(client) as chats:
                 match action:
                     case "load":
@@ -209,15 +218,21 @@ async def test_request_survives_any_404_from_proxy(backend: type[Helper], action
                     case "send":
                         assert await ask(chats) in (200, 202)
                         await asyncio.sleep(SETTLE_S)
-                        prompt = await read_prompt(other, CHAT_ID)
-                        assert [message["content"] for message in prompt] == ["first", "second", "An answer"]
+                        texts = [message["content"] for message in await read_prompt(other, CHAT_ID)]
+                        if texts != ["first", "second", "An answer"]:
+                            # A producer without a stream ID cannot resend its first batch, so the page shows an error.
+                            answer = (await other.messages(CHAT_ID, tenant=TENANT))[-1]
+                            assert (texts, answer["metadata"]["responseStatus"]) == (["first", "second"], "failed")
                     case "stop":
                         await ask(other)
                         assert await stop(chats, other) == 204
                         await asyncio.sleep(SETTLE_S)
                         assert (await read_prompt(other, CHAT_ID))[-1]["content"] != "An answer"
                     case "delete":
-                        assert (await dispatch(chats, "DELETE", CHAT_ID)).status_code == 204
+                        response = await dispatch(chats, "DELETE", CHAT_ID)
+                        if response.status_code == 503:  # The SDK never resends a deletion, but the user can.
+                            response = await dispatch(chats, "DELETE", CHAT_ID)
+                        assert response.status_code == 204
                         assert await list_paths(other_client) == []
             if not proxy.has_misrouted:
                 break

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 import httpx
 import pytest
 
-from durable_streams_client import BadRequestError, Stream, StreamNotFoundError, UnavailableError
+from durable_streams_client import BadRequestError, OutcomeUnknownError, Stream, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from tests.client.fake_transport import MisroutingProxy, make_client
@@ -22,19 +22,24 @@ async def consume_page(stream: Stream) -> object:
         return await anext(aiter(consumer))
 
 
-CALLS: dict[str, Call] = {
+READS: dict[str, Call] = {
     "head": lambda stream: stream.head(),
     "read": lambda stream: stream.read(),
     "consume": consume_page,
+}
+WRITES: dict[str, Call] = {
     "append": lambda stream: stream.append(b"b"),
     "replace_metadata": lambda stream: stream.replace_metadata({"title": "b"}),
     "delete": lambda stream: stream.delete(),
 }
+CALLS = READS | WRITES
+for_each_read = pytest.mark.parametrize("call", READS.values(), ids=READS)
+for_each_write = pytest.mark.parametrize("call", WRITES.values(), ids=WRITES)
 for_each_call = pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 
 
-@for_each_call
-async def test_retries_404_from_proxy(call: Call) -> None:
+@for_each_read
+async def test_read_retries_404_from_proxy(call: Call) -> None:
     proxy = MisroutingProxy((await start_node()).app)
     async with make_client(proxy.create_transport()) as client:
         stream = client.stream("s", content_type="text/plain")
@@ -45,8 +50,35 @@ async def test_retries_404_from_proxy(call: Call) -> None:
         assert proxy.has_misrouted
 
 
-@for_each_call
-async def test_names_proxy_if_its_404_persists(call: Call) -> None:
+@for_each_write
+async def test_write_has_unknown_outcome_after_404_from_proxy(call: Call) -> None:
+    proxy = MisroutingProxy((await start_node()).app)
+    async with make_client(proxy.create_transport()) as client:
+        stream = client.stream("s", content_type="text/plain")
+        await stream.create()
+        proxy.misroute(1)
+        with pytest.raises(OutcomeUnknownError, match="this 404 is not from the cluster"):
+            await call(stream)
+
+
+async def test_stores_write_once_if_proxy_replaces_its_response_with_404() -> None:
+    proxy = MisroutingProxy((await start_node()).app)
+    async with make_client(proxy.create_transport()) as client:
+        stream = client.stream("s", content_type="text/plain")
+        await stream.create()
+        proxy.misroute(1, is_forwarded=True)
+        with pytest.raises(OutcomeUnknownError):
+            await stream.append(b"a")
+        async with stream.producer() as producer:
+            for body in (b"b", b"c"):
+                proxy.misroute(1, is_forwarded=True)
+                await producer.append(body)
+                await producer.flush()
+        assert b"".join((await stream.read()).bodies) == b"abc"
+
+
+@for_each_read
+async def test_read_names_proxy_if_its_404_persists(call: Call) -> None:
     proxy = MisroutingProxy((await start_node()).app)
     async with make_client(proxy.create_transport()) as client:
         stream = client.stream("s", content_type="text/plain")
