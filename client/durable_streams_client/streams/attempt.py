@@ -245,6 +245,8 @@ class Attempt:
             raise self._stop(error) from None
 
     async def _start(self) -> None:
+        # Attempts need stream IDs, which other servers lack. A new client must not drop the job after a proxy's 404.
+        self._session.expect_own_server()
         head = await self._session.transport.head(self._stream.path, self._session.timeout(None))
         if head.closed:
             raise StreamClosedError("the stream is closed")

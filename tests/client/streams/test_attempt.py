@@ -27,7 +27,7 @@ from durable_streams_client import (
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.types import AppendRequest, AppendResult
-from tests.client.fake_transport import hide_stream_id, make_client
+from tests.client.fake_transport import MisroutingProxy, hide_stream_id, make_client
 from tests.client.streams.test_lease import JSON, LONG_S, contents, new_stream, on_every_route
 from tests.support.virtual_time_node import start_node
 
@@ -472,3 +472,14 @@ async def test_refuses_to_start_if_proxy_hides_stream_id() -> None:
         with pytest.raises(DurableStreamError, match="lacks the Stream-Id header"):
             await write(stream, "output")
         assert (await stream.read()).json() == []
+
+
+async def test_new_client_runs_job_after_404_from_proxy() -> None:
+    proxy = MisroutingProxy((await start_node()).app)
+    async with make_client(proxy.create_transport()) as creator:
+        await creator.stream("job", content_type=JSON).create()
+    proxy.misroute(1)
+    async with make_client(proxy.create_transport()) as client:
+        stream = client.stream("job", content_type=JSON)
+        await write(stream, "output")
+        assert await final_state(stream) == ("completed", 1, ["output"])
