@@ -290,7 +290,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       await app.call("DELETE", "/c/share");
       const requests = app.recordRequests();
       await Promise.all(Array.from({ length: 50 }, () => app.assertRefused(shareId)));
-      assert.equal(requests.length, 1);
+      assert.deepEqual(requests, ["HEAD", "GET"]); // The read confirms that the 404 is from the cluster.
     });
 
     it("charges the lookups of share IDs to the visitors of their owner", async () => {
