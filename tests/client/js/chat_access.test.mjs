@@ -235,6 +235,25 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
     return { app, shareId: await app.share("c") };
   }
 
+  /** Start an answer in the chat `c`. Its model waits until `finish` supplies the chunks. */
+  async function startAnswer() {
+    let endModelCall;
+    const modelCall = new Promise((resolve) => (endModelCall = resolve));
+    const app = new Application(frontend, {
+      async *generate() {
+        yield* await modelCall;
+      },
+    });
+    const sent = await app.send("c", "first");
+    const { responseId } = await (await app.call("GET", "/c")).json();
+    async function finish(chunks) {
+      endModelCall(chunks);
+      await sent.text();
+      await app.handler.close();
+    }
+    return { app, responseId, finish };
+  }
+
   describe(name, () => {
     it("shows the owner's chat to every holder of its share ID", async () => {
       const app = new Application(frontend, { user: `a/${crypto.randomUUID()}` });
@@ -610,21 +629,11 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
       it(`writes nothing to a chat that is deleted and created again during a stop (${route})`, async () => {
         const mayRefuse = send === fetchWithoutStreamId && name === "TanStack AI";
         for (let requestCount = 0; ; requestCount++) {
-          let endModelCall;
-          const modelCall = new Promise((resolve) => (endModelCall = resolve));
-          const other = new Application(frontend, {
-            async *generate() {
-              yield* await modelCall;
-            },
-          });
-          const sent = await other.send("c", "first");
-          const { responseId } = await (await other.call("GET", "/c")).json();
+          const { app: other, responseId, finish } = await startAnswer();
           const app = new Application(frontend, { user: other.user });
           const replacement = app.replaceChatAfter(requestCount, other, send);
           const outcome = await app.call("POST", `/c${frontend.stopRoute(responseId)}`).catch((error) => error);
-          endModelCall([]);
-          await sent.text();
-          await other.handler.close();
+          await finish([]);
           if (mayRefuse && outcome instanceof Error) assert.match(outcome.message, /lacks the Stream-Id header/);
           else assert.equal(outcome.status, 204);
           if (!replacement.path) return;
@@ -638,22 +647,12 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
     for (const action of ["stop", "deletion"]) {
       it(`reports a ${action} only if it has ended the answer, whichever request gets a proxy's 404`, async () => {
         for (let requestCount = 0; ; requestCount++) {
-          let endModelCall;
-          const modelCall = new Promise((resolve) => (endModelCall = resolve));
-          const other = new Application(frontend, {
-            async *generate() {
-              yield* await modelCall;
-            },
-          });
-          const sent = await other.send("c", "first");
-          const { responseId } = await (await other.call("GET", "/c")).json();
+          const { app: other, responseId, finish } = await startAnswer();
           const app = new Application(frontend, { user: other.user });
           const proxy = app.misrouteAfter(requestCount);
           const [method, route] = action === "stop" ? ["POST", frontend.stopRoute(responseId)] : ["DELETE", ""];
           const outcome = await app.call(method, `/c${route}`).catch((error) => error);
-          endModelCall(frontend.answerChunks);
-          await sent.text();
-          await other.handler.close();
+          await finish(frontend.answerChunks);
           if (outcome instanceof Error) {
             assert.match(outcome.message, /status 404/);
           } else {

@@ -1,6 +1,7 @@
 """The difference between a missing stream and a reverse proxy's own 404, against a real node in virtual time."""
 
 import math
+import os
 from collections.abc import Awaitable, Callable
 
 import httpx
@@ -9,6 +10,7 @@ import pytest
 from durable_streams_client import BadRequestError, OutcomeUnknownError, Stream, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
+from durable_streams_client.transport.session import Session
 from tests.client.fake_transport import MisroutingProxy, make_client
 from tests.support.virtual_time_node import start_node
 
@@ -104,6 +106,20 @@ async def test_accepts_404_without_code_from_other_implementation(call: Call) ->
     async with make_client(proxy.create_transport()) as client:
         with pytest.raises(StreamNotFoundError):
             await call(client.stream("s", content_type="text/plain"))
+
+
+async def test_forked_child_still_expects_own_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    proxy = MisroutingProxy((await start_node()).app)
+    proxy.misroute(math.inf)
+    session = Session(proxy.create_transport, 30)
+    session.expect_own_server()
+    child_pid = os.getpid() + 1
+    monkeypatch.setattr(os, "getpid", lambda: child_pid)
+    child = session.for_this_process()
+    with pytest.raises(UnavailableError, match="this 404 is not from the cluster"):
+        await child.transport.head("s", 30)
+    await child.aclose()
+    await session.aclose()
 
 
 @pytest.mark.parametrize("path", ["s", "missing"])
