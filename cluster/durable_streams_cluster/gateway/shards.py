@@ -1,6 +1,7 @@
 """The gateway's links to the shards, and its readiness check."""
 
 import asyncio
+import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -16,10 +17,14 @@ from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, 
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1.streams_pb2 import TopologyResponse
 
+log = logging.getLogger(__name__)
+
 POLL_INTERVAL_S = 0.1
 """Interval at which the readiness check samples the links."""
 OUTAGE_AFTER_S = 3.0
 """Time without a link to any shard after which the gateway is not ready. A leader election takes less time."""
+WARN_AFTER_S = 10.0
+"""Time without a link to any shard after which a gateway that has been connected logs a warning."""
 
 
 class ShardConnections:
@@ -54,12 +59,21 @@ class ShardConnections:
         topology.on_report.append(self._on_report)
 
     async def run(self) -> None:
-        """Track the state of the links until cancelled."""
+        """Track the state of the links until cancelled, and log the start and the end of each long outage."""
         loop = asyncio.get_running_loop()
+        has_warned = False
         while True:
+            outage_s = loop.time() - self._connected_at_s
             if any(client.is_connected for client in self.clients):
+                if has_warned:
+                    log.info("reconnected to the cluster", extra={"fields": {"outage_s": round(outage_s)}})
+                has_warned = False
                 self._connected_at_s = loop.time()
                 self.first_connection.set()
+            elif self.first_connection.is_set() and outage_s >= WARN_AFTER_S and not has_warned:
+                has_warned = True
+                _, reason = self.check()
+                log.warning("cluster is unavailable; retrying", extra={"fields": {"reason": reason}})
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def aclose(self) -> None:

@@ -18,6 +18,11 @@ RECONNECT_DELAY_S = 0.25
 """Delay between the end of a ``WatchTopology`` call and the next call."""
 GATEWAY_NODE_NAME = "gateway"
 TOKEN_REJECTED = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"  # noqa: S105
+_TARGET_ADVICE = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
+_TLS_ADVICE = (
+    "if the nodes use TLS, set target-ca to their CA certificate, and otherwise leave it unset. If they require a "
+    "client certificate, set tls.cert and tls.key. Also check that --target is a node's --grpc address"
+)
 
 
 def describe_connection_failure(error: DurableStreamError, *, with_advice: bool = False) -> str:
@@ -26,8 +31,12 @@ def describe_connection_failure(error: DurableStreamError, *, with_advice: bool 
         return f"{TOKEN_REJECTED}: {error}"
     if is_other_deployment(error):
         return str(error)
-    advice = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
-    return f"{error}. Next step: {advice}" if with_advice else str(error)
+    cause, _, advice = str(error).partition(". Next step: ")
+    if not with_advice:
+        return cause
+    if "CA certificate" in advice:  # The SDK's advice names options that a gateway does not have.
+        advice = _TLS_ADVICE
+    return f"{cause}. Next step: {advice or _TARGET_ADVICE}"
 
 
 class TopologyWatcher:
