@@ -16,6 +16,7 @@ from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.raft import Message
 from durable_streams_cluster.replica.messages import Envelope
 from durable_streams_cluster.transport import codec
+from durable_streams_cluster.transport.failures import Outage
 from durable_streams_cluster.transport.handshake import PeerIdentity, RejectionReason
 from durable_streams_cluster.transport.listener import OnLink
 from durable_streams_cluster.transport.peers import TransportHandlers
@@ -142,6 +143,10 @@ class SimTransport:
 
     def is_connected(self, node: NodeId) -> bool:
         return (self.node, node) in self.network.connections
+
+    def outages(self) -> Mapping[NodeId, Outage]:
+        """Return none. Only the readiness check uses outages, and simulated clients ignore readiness."""
+        return {}
 
     def send(self, to: NodeId, payload: bytes, lane: Lane) -> bool:
         return self.network.send(self, to, payload, lane)

@@ -22,6 +22,7 @@ from durable_streams_cluster.replica.bootstrap import (
 )
 from durable_streams_cluster.replica.conf_change import Join
 from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.transport.failures import ConnectionFailure, append_failures
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_from_wire
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
@@ -31,7 +32,7 @@ log = logging.getLogger(__name__)
 RETRY_INTERVAL_S = 0.5
 """Pause between two rounds of requests."""
 MAX_LOGGED_REASONS = 64
-"""Number of distinct wait reasons that are remembered, so that each is logged only once."""
+"""Number of distinct wait reasons, and of failures per peer, that are remembered, so that each is logged only once."""
 
 Persist = Callable[[StoredIdentity], Awaitable[None]]
 """Writes the identity file durably."""
@@ -72,12 +73,11 @@ class ClusterJoiner:
 
     Attributes:
         stored_identity: The identity as last persisted.
-        wait_reason: A readable description of what the node is waiting for, or an empty string.
     """
 
     def __init__(self, *, stored_identity: StoredIdentity, persist: Persist, rpc: PeerRpc) -> None:
         self.stored_identity = stored_identity
-        self.wait_reason = ""
+        self._wait_reason = ""
         self._members: Mapping[NodeId, str] = {
             member.node: member.address for member in stored_identity.initial_members
         }
@@ -88,6 +88,18 @@ class ClusterJoiner:
         """The bootstrap information of a member that lists this node in its cluster."""
         self._wakeup = asyncio.Event()
         self._logged: set[str] = set()
+        self._failures: dict[NodeId, ConnectionFailure] = {}
+        """The initial members with which the latest exchange of bootstrap information failed."""
+        self._logged_causes: dict[NodeId, set[str]] = {}
+        """The causes that have been logged for each of those members since it last responded."""
+
+    @property
+    def wait_reason(self) -> str:
+        """A readable description of what the node is waiting for, or an empty string."""
+        if not self._wait_reason:
+            return ""
+        failures = [self._failures[node] for node in sorted(self._failures)]
+        return append_failures(self._wait_reason, failures)
 
     def on_bootstrap_info(self, info: BootstrapInfo) -> BootstrapInfo:
         """Receive another node's bootstrap information and return this node's."""
@@ -157,7 +169,7 @@ class ClusterJoiner:
         )
         await self._persist(stored_identity)
         self.stored_identity = stored_identity
-        self.wait_reason = ""
+        self._wait_reason = ""
 
     # ------------------------------------------------------------------------------------------------------ bootstrap
 
@@ -197,10 +209,28 @@ class ClusterJoiner:
                 await asyncio.wait_for(self._wakeup.wait(), RETRY_INTERVAL_S)
 
     async def _exchange_info(self, bootstrap: Bootstrap, node: NodeId, address: str) -> None:
-        with contextlib.suppress(ConnectionError):
+        try:
             info = await self._rpc.exchange_bootstrap_info(address, bootstrap.info)
-            if info.node == node:
-                bootstrap.on_peer_info(info)
+        except ConnectionError as error:
+            self._record_failure(node, address, str(error).removeprefix(f"{address}: "))
+            return
+        if info.node != node:
+            cause = f"the node at this address is named {info.node} (check --node and --initial-cluster)"
+            self._record_failure(node, address, cause)
+            return
+        self._failures.pop(node, None)
+        self._logged_causes.pop(node, None)
+        bootstrap.on_peer_info(info)
+
+    def _record_failure(self, node: NodeId, address: str, cause: str) -> None:
+        """Record a failed exchange, and log each distinct cause once per outage."""
+        self._failures[node] = ConnectionFailure(node, address, cause)
+        logged = self._logged_causes.setdefault(node, set())
+        if cause not in logged and len(logged) < MAX_LOGGED_REASONS:
+            logged.add(cause)
+            # This is not a warning, because the nodes of a healthy cluster do not start at the same instant.
+            fields = {"peer": node, "address": address, "error": cause}
+            log.info("peer is not available; retrying", extra={"fields": fields})
 
     # ----------------------------------------------------------------------------------------------------------- join
 
@@ -254,4 +284,4 @@ class ClusterJoiner:
                 self._logged.clear()
             self._logged.add(reason)
             log.info("waiting to bootstrap or join a cluster", extra={"fields": {"reason": reason}})
-        self.wait_reason = reason
+        self._wait_reason = reason

@@ -1,6 +1,6 @@
 """The checks behind ``/readyz`` and the gRPC health service."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from durable_streams_cluster.admin.status import ReadinessStatus
@@ -11,18 +11,10 @@ from durable_streams_cluster.driver.status import DriverStatus
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.raft import DiskPressure
-from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.health import Check, HealthApp, failed_checks
 from durable_streams_cluster.telemetry.metrics import Metrics
 
-MAX_LEADERLESS_TICKS = 60
-"""Ticks (three seconds) for which a node without a leader stays ready, so that an election does not divert traffic."""
-QUORUM_LOSS_HINT = (
-    "Next step: start the nodes that are down; if a majority is permanently lost, see "
-    "durable-streams admin recover --help"
-)
-UNREACHABLE_NODE_HINT = "Next step: if this persists, check that the other nodes can reach this node's peer address"
 OVERDUE_STORAGE_HINT = "Next step: check the volume and the kernel log; if the disk does not recover, replace the node"
 
 
@@ -73,24 +65,6 @@ def build_ops_server(
         name="ops",
         tls=certificates,
     )
-
-
-def check_leader(status: DriverStatus, reachable: Collection[NodeId]) -> tuple[bool, str]:
-    """Pass if the node has a leader, or had one very recently.
-
-    ``reachable`` holds this node and the peers that it is connected to. It only selects the advice.
-    """
-    has_leader = status.is_active_leader if status.is_sole_voter else status.leaderless_ticks < MAX_LEADERLESS_TICKS
-    leader = f"led by {status.leader}" if status.leader else "no leader"
-    text = f"{status.role.value} in term {status.term}, {leader}"
-    if status.leader is not None:
-        return has_leader, text
-    if status.removal_notice:
-        return False, text
-    voters = ", ".join(status.membership.voters)
-    if is_majority(reachable, status.membership.voters):
-        return has_leader, f"{text} (a majority of {voters} is reachable). {UNREACHABLE_NODE_HINT}"
-    return has_leader, f"{text} (a majority of {voters} is needed). {QUORUM_LOSS_HINT}"
 
 
 def check_promoted(status: DriverStatus, node: NodeId) -> tuple[bool, str]:

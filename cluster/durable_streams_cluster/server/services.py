@@ -50,7 +50,8 @@ from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.features import FeatureSet
-from durable_streams_cluster.server.readiness import check_disk, check_leader, check_promoted, check_storage
+from durable_streams_cluster.server.leader_check import LeaderCheck
+from durable_streams_cluster.server.readiness import check_disk, check_promoted, check_storage
 from durable_streams_cluster.server.sharding import Peering, build_sharded_node
 from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
@@ -177,6 +178,7 @@ class NodeServices(Generic[F]):
         admin_backend = self._build_admin_backend(status, checkpoints)
         collector = DriverCollector(self.driver, kv=kv, clock=self._clock, cluster=stored_identity.cluster)
         self._metrics.register(collector.collect)
+        self._leader_check = self._build_leader_check()
         self._add_readiness_checks()
 
         if self.membership is not None:
@@ -432,6 +434,12 @@ class NodeServices(Generic[F]):
             checkpoints=checkpoints,
         )
 
+    def _build_leader_check(self) -> LeaderCheck:
+        transport = self._endpoint.transport if self._endpoint is not None else None
+        check = LeaderCheck(self._stored_identity, transport, self._clock)
+        self.driver.subscribe(check.on_event)
+        return check
+
     def _add_readiness_checks(self) -> None:
         checks = self._core.readiness.checks
         if self.sharded is not None:
@@ -584,11 +592,7 @@ class NodeServices(Generic[F]):
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
             return False, "the node has failed and is stopping"
-        status = self.driver.status()
-        reachable = [self.driver.identity.node]
-        if self._endpoint is not None:
-            reachable += filter(self._endpoint.transport.is_connected, status.membership.voters)
-        return check_leader(status, reachable)
+        return self._leader_check.run(self.driver.status())
 
     def _check_caught_up(self) -> tuple[bool, str]:
         # A node that has not caught up cannot serve reads, and a rolling restart must not take down the next voter.

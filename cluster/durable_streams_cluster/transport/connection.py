@@ -18,6 +18,7 @@ from durable_streams_cluster.common.limits import KIB, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.listener import limit_unsent_bytes
 from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.transport.failures import SETTINGS_HINT, TlsHandshakeError, describe_dial_error
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ MAX_TIMER_LAG_S = 0.1
 """A keepalive timer that fires this late indicates a stall in this process, not a dead peer."""
 REJECTED_PREFIX = "rejected: "
 """Prefix of a close reason that quotes the listener's rejection."""
+_PROTOCOL_ERROR_PREFIX = "protocol error: "
 _LENGTH_BYTES = 4
 _PAYLOAD_KIND = bytes([PAYLOAD])
 
@@ -205,7 +207,7 @@ class Connection(asyncio.Protocol):
                 if self.closed.done():
                     return
         except ValueError as error:
-            self.close(f"protocol error: {error}")
+            self.close(f"{_PROTOCOL_ERROR_PREFIX}{error}")
         except Exception as error:  # A bug in this module or in a handler. The peer may reconnect.
             log.exception("unexpected error on peer connection")
             self.close(f"{type(error).__name__}: {error}")
@@ -228,7 +230,7 @@ class Connection(asyncio.Protocol):
         self.stop_keepalive()
         if not self.closed.done():
             self.closed_by_peer = exc is None or isinstance(exc, ConnectionError)
-            self.closed.set_result(str(exc or "connection closed by peer"))
+            self.closed.set_result("connection closed by peer" if self.closed_by_peer else str(exc))
 
     # ------------------------------------------------------------------------------------------------------ keepalive
 
@@ -276,6 +278,18 @@ class OutboundConnection(Connection):
         done, _ = await asyncio.wait(outcomes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         return bool(done)
 
+    def explain_close(self) -> str:
+        """Return why the connection has closed, with advice if the listener neither responded nor gave a reason."""
+        reason = self.closed.result()
+        if self.response.done():
+            return reason
+        # The first bytes of a gRPC server can look like the start of a long frame.
+        if reason.startswith(_PROTOCOL_ERROR_PREFIX) or (self.closed_by_peer and self.decoder.has_partial_frame):
+            return f"the response is not in the peer protocol ({SETTINGS_HINT})"
+        if self.closed_by_peer:
+            return f"{reason} without a response ({SETTINGS_HINT})"
+        return reason
+
     async def open(self, address: str, certificates: TlsReloader | None, frame: bytes, timeout_s: float) -> bytes:
         """Dial ``HOST:PORT``, send the first frame, and return the response. ``timeout_s`` starts once connected.
 
@@ -285,7 +299,7 @@ class OutboundConnection(Connection):
         try:
             await dial(parse_address(address), self.limits.handshake_timeout_s, lambda: self, certificates)
         except (OSError, ValueError) as error:
-            raise ConnectionError(str(error) or "connect timed out") from error
+            raise ConnectionError(describe_dial_error(error)) from error
         try:
             await self.exchange(frame, timeout_s)
         except asyncio.CancelledError:
@@ -293,14 +307,19 @@ class OutboundConnection(Connection):
             raise
         if not self.response.done():
             self.close(f"no response within {timeout_s:g} s")  # An earlier close reason takes precedence.
-            raise ConnectionError(self.closed.result())
+            raise ConnectionError(self.explain_close())
         return self.response.result()
 
 
 async def dial(
     address: Address, timeout_s: float, protocol_factory: Callable[[], ConnectionT], certificates: TlsReloader | None
 ) -> ConnectionT:
-    """Open a connection, with mutual TLS if ``certificates`` is given. Raises the same errors as ``connect``."""
+    """Open a connection, with mutual TLS if ``certificates`` is given.
+
+    Raises:
+        TlsHandshakeError: The TLS handshake failed.
+        OSError, UnicodeError: See ``connect``.
+    """
     loop = asyncio.get_running_loop()
     sock = await connect(address, timeout_s)
     connection = protocol_factory()
@@ -308,17 +327,24 @@ async def dial(
         if certificates is None:
             await loop.create_connection(lambda: connection, sock=sock)
         else:
-            await loop.create_connection(
-                lambda: connection,
-                sock=sock,
-                ssl=certificates.client_context,
-                server_hostname="",
-                ssl_handshake_timeout=timeout_s,
-            )
+            await _start_tls(connection, sock, timeout_s, certificates)
     except asyncio.CancelledError:
         connection.stop_keepalive()  # uvloop closes the transport without calling ``connection_lost``.
         raise
     return connection
+
+
+async def _start_tls(connection: Connection, sock: socket.socket, timeout_s: float, certificates: TlsReloader) -> None:
+    try:
+        await asyncio.get_running_loop().create_connection(
+            lambda: connection,
+            sock=sock,
+            ssl=certificates.client_context,
+            server_hostname="",
+            ssl_handshake_timeout=timeout_s,
+        )
+    except OSError as error:
+        raise TlsHandshakeError(error) from error
 
 
 async def connect(address: Address, timeout_s: float) -> socket.socket:

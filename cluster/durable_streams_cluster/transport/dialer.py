@@ -4,9 +4,6 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
-import os
-import socket
-import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,6 +25,7 @@ from durable_streams_cluster.transport.connection import (
     encode_frame,
     encode_payload_frames,
 )
+from durable_streams_cluster.transport.failures import ConnectionFailure, Outage, TlsHandshakeError, describe_dial_error
 from durable_streams_cluster.transport.handshake import (
     NOT_JOINED,
     HandshakeError,
@@ -114,8 +112,9 @@ class Dialer:
         self._tasks: list[asyncio.Task[None]] = []
         """The current dial task, preceded by older ones that it must cancel and wait for."""
         self._logged_errors: set[tuple[int, str]] = set()
-        """The log level and category of each error that has been logged."""
+        """The log level and text of each error that has been logged."""
         self._connected_at_ms = 0
+        self._disconnected_at_ms = context.backoff.clock.monotonic_ms()
         self._was_rejected = False
         self._was_unreachable = False
         """Whether the last attempt failed to open a connection."""
@@ -142,6 +141,11 @@ class Dialer:
         """Number of payloads that were dropped instead of sent."""
         return self._queue.dropped
 
+    def outage(self) -> Outage:
+        """Return why and for how long there has been no connection. Call this only while disconnected."""
+        failure = ConnectionFailure(self.peer, str(self._address), self.last_error or "still connecting")
+        return Outage(failure, self._context.backoff.clock.monotonic_ms() - self._disconnected_at_ms)
+
     def start(self) -> None:
         """Start dialing, replacing any earlier dial task."""
         previous_tasks = [task for task in self._tasks if not task.done()]
@@ -151,6 +155,7 @@ class Dialer:
     def redial(self, address: Address) -> None:
         """Close the current connection, if any, and dial ``address`` immediately."""
         self._address = address
+        self.last_error = ""
         self._attempts = 0
         self._logged_errors.clear()
         self._outage_since_ms = None
@@ -217,10 +222,14 @@ class Dialer:
         timeout_s = self._context.limits.handshake_timeout_s
         try:
             connection = await self._dial()
+        except TlsHandshakeError as error:
+            self._was_unreachable = True
+            self._is_expected_error = error.was_interrupted
+            return str(error)
         except (OSError, UnicodeError) as error:
             self._was_unreachable = True
-            self._is_expected_error = not isinstance(error, ssl.SSLError | UnicodeError)
-            return f"unreachable: {_describe_dial_error(error)}"
+            self._is_expected_error = not isinstance(error, UnicodeError)
+            return f"unreachable: {describe_dial_error(error)}"
         self._was_unreachable = False
         try:
             hello = Hello(context.identity, self.peer, self.lane)
@@ -229,7 +238,8 @@ class Dialer:
             if connection.response.done():
                 validate_outbound_handshake(context.identity, self.peer, context.accept, connection.response.result())
                 self._mark_connected(connection)
-            close_reason = await connection.closed
+            await connection.closed
+            close_reason = connection.explain_close()
             self._is_expected_error = connection.closed_by_peer or close_reason.endswith(NOT_JOINED)
             return self._handle_rejection(close_reason)
         except HandshakeError as rejection:
@@ -305,10 +315,8 @@ class Dialer:
             return
         self._connection = None
         self._queue.clear()
-        if (
-            self._context.backoff.clock.monotonic_ms() - self._connected_at_ms
-            >= 1000 * self._context.limits.max_backoff_s
-        ):
+        self._disconnected_at_ms = self._context.backoff.clock.monotonic_ms()
+        if self._disconnected_at_ms - self._connected_at_ms >= 1000 * self._context.limits.max_backoff_s:
             # Reset only after a stable connection. A peer that closes every connection at once must not reset the
             # backoff or flood the log.
             self._attempts = 0
@@ -317,7 +325,7 @@ class Dialer:
         self._context.on_lost(self.peer)
 
     def _log_error(self, close_reason: str) -> None:
-        """Log a connection error once, not on every attempt.
+        """Log each distinct error once per outage, not on every attempt.
 
         An error that a starting or stopping peer causes is logged at INFO level, and again as a warning if the outage
         lasts for ``OUTAGE_GRACE_S``. All other errors are warnings immediately.
@@ -331,8 +339,7 @@ class Dialer:
         else:
             level = logging.WARNING
             message = "peer connection failed; retrying"
-        # The operating system's wording varies for the same problem, so compare only the text before the colon.
-        key = level, close_reason if self._was_rejected else close_reason.partition(":")[0]
+        key = level, close_reason
         if key not in self._logged_errors and len(self._logged_errors) < MAX_LOGGED_ERRORS:
             self._logged_errors.add(key)
             log.log(level, message, extra={"fields": {**self._log_fields(), "error": close_reason}})
@@ -380,10 +387,3 @@ def _is_ip_address(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _describe_dial_error(error: OSError | UnicodeError) -> str:
-    """Describe a failed dial. For a system error, asyncio's own message has the address instead of the cause."""
-    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError | socket.gaierror) and error.errno:
-        return os.strerror(error.errno)
-    return str(error) or "connect timed out"

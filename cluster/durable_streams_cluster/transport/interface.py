@@ -6,6 +6,7 @@ from typing import Protocol
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.transport.failures import Outage
 from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.listener import OnLink
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
@@ -86,6 +87,10 @@ class PeerTransport(Transport, Protocol):
 
     def is_connected(self, node: NodeId) -> bool:
         """Return whether the Raft connection to ``node`` is open."""
+        ...
+
+    def outages(self) -> Mapping[NodeId, Outage]:
+        """Return the outage of each peer that this node dials, and to which the Raft connection is not open."""
         ...
 
 

@@ -22,6 +22,7 @@ from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.dialer import Backoff, Dialer, DialerContext
+from durable_streams_cluster.transport.failures import Outage
 from durable_streams_cluster.transport.handshake import PeerIdentity, PeerValidator
 from durable_streams_cluster.transport.listener import OnLink, OnPayload, PeerListener, PeerRpcHandler
 from durable_streams_cluster.transport.send_queue import Lane
@@ -251,6 +252,11 @@ class TcpTransport:
     def is_connected(self, node: NodeId) -> bool:
         """Return whether the Raft connection to ``node`` is open."""
         return (node, Lane.RAFT) in self._dialers and self._dialers[node, Lane.RAFT].is_connected
+
+    def outages(self) -> Mapping[NodeId, Outage]:
+        """Return the outage of each peer that this node dials, and to which the Raft connection is not open."""
+        dialers = [self._dialers[node, Lane.RAFT] for node in self._addresses]
+        return {dialer.peer: dialer.outage() for dialer in dialers if not dialer.is_connected}
 
     def _collect_metrics(self) -> Iterator[Metric]:
         def by_lane(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:

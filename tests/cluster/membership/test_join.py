@@ -194,7 +194,8 @@ async def test_bootstrap_waits_for_missing_node_and_names_it() -> None:
         one.start(), two.start()
         await asyncio.sleep(120)
         assert len(net.sent_infos) < 120 / RETRY_INTERVAL_S * 8, "waiting nodes must pause between requests"
-        assert one.joiner.wait_reason == two.joiner.wait_reason == "waiting for n3 to bootstrap the cluster"
+        expected = "waiting for n3 to bootstrap the cluster; no connection to n3 at host:3: connection refused"
+        assert one.joiner.wait_reason == two.joiner.wait_reason == expected
         assert not one.writes + two.writes
         await wait_until_joined(one, two, three.start())
         assert one.disk.cluster == two.disk.cluster == three.disk.cluster
@@ -386,8 +387,8 @@ async def test_restart_does_not_bootstrap_again() -> None:
 
 
 def logged_reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Return the wait reason of each log record, or its message if it has none."""
-    return [getattr(record, "fields", {}).get("reason", record.getMessage()) for record in caplog.records]
+    fields = [vars(record).get("fields", {}) for record in caplog.records]
+    return [each["reason"] for each in fields if "reason" in each]
 
 
 async def test_logs_initial_cluster_mismatch_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -426,6 +427,26 @@ async def test_logs_alternating_wait_reasons_once_each(caplog: pytest.LogCapture
             assert {"cannot join via host:1: no leader", "cannot join via host:2: no leader"} < set(
                 logged_reasons(caplog)
             )
+
+
+async def test_logs_each_cause_of_failing_peer_once_per_outage(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    net = FakeNetwork()
+    one = Node(net, N1, 1).start()
+    async with killed_on_exit(one):
+        await asyncio.sleep(10)
+        for other in (Node(net, N4, 4, {}, address="host:2"), Node(net, N2, 2)):
+            other.start()
+            await asyncio.sleep(10)
+            assert ("no connection to n2" in one.joiner.wait_reason) == (other.disk.node != N2)
+            await other.kill()
+            await asyncio.sleep(10)
+    fields = [vars(record)["fields"] for record in caplog.records]
+    assert [each["error"] for each in fields if each.get("peer") == N2] == [
+        "connection refused",
+        "the node at this address is named n4 (check --node and --initial-cluster)",
+        "connection refused",
+    ]
 
 
 async def test_logged_wait_reasons_are_bounded() -> None:

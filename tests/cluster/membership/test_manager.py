@@ -158,7 +158,7 @@ async def test_unjoined_node_answers_rpcs() -> None:
     await member.endpoint.transport.start()
     try:
         waiting = asyncio.create_task(member.endpoint.bootstrap_or_join(dict.fromkeys((N1, N2), "127.0.0.1:1"), ()))
-        await wait_until_async(lambda: member.endpoint.wait_reason == "waiting for n2 to bootstrap the cluster")
+        await wait_until_async(lambda: "waiting for n2 to bootstrap the cluster" in member.endpoint.wait_reason)
         response = await member.change(Remove(N3))
         assert response.result == MemberChangeResponse.NO_LEADER
         assert response.message == "this node has not joined a cluster yet; see its /readyz for the reason"

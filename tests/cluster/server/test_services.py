@@ -67,7 +67,8 @@ def build(
     connected: Collection[NodeId] = (),
     readiness: Readiness | None = None,
 ) -> NodeServices:
-    endpoint = Mock(transport=MagicMock(send=transport.send, is_connected=connected.__contains__), persist=AsyncMock())
+    peer_transport = MagicMock(send=transport.send, is_connected=connected.__contains__, outages=dict)
+    endpoint = Mock(transport=peer_transport, persist=AsyncMock())
     core = NodeCore(
         config=config,
         environment=environment,
@@ -126,7 +127,7 @@ async def start_as_follower(services: NodeServices, http: HttpServer) -> tuple[a
 @pytest.mark.parametrize(
     ("connected", "advice"),
     [
-        ([], "is needed). Next step: start the nodes that are down; if a majority is permanently lost"),
+        ([], "is needed). Next step: start the nodes that are down, and check the connections"),
         ([N2], "is reachable). Next step: if this persists, check that the other nodes can reach this node"),
     ],
     ids=["minority", "majority"],

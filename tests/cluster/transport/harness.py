@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, contextmanager
 
 import uvloop
 
+from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
@@ -76,6 +77,7 @@ class Node:
         accept: PeerValidator | None = None,
         rpc_handler: PeerRpcHandler | None = None,
         certificates: TlsReloader | None = None,
+        clock: Clock | None = None,
     ) -> None:
         self.id = NodeId(name)
         self.identity = PeerIdentity(cluster, self.id, instance_id)
@@ -109,7 +111,7 @@ class Node:
             Address(host, port),
             handlers,
             metrics=self.metrics,
-            backoff=Backoff(rng=random.Random(name), sleep=self._sleep),
+            backoff=Backoff(clock=clock or SystemClock(), rng=random.Random(name), sleep=self._sleep),
             limits=limits,
             certificates=certificates,
         )
