@@ -138,7 +138,9 @@ def _build_tls_reloader(transport: GrpcTransport, config: GatewayConfig) -> Relo
 class GatewayTokenProvider:
     """Provider of the gateway's own token, for nodes that share its auth file.
 
-    The gateway signs a new token when half of the lifetime has passed or the signing key changes.
+    The gateway signs a new token when half of the lifetime has passed or the signing key changes. It measures the age
+    on the wall clock, as the nodes do, because the monotonic clock stops while the machine is suspended. It also
+    replaces a token whose issue time is in the future because the clock was set back.
     """
 
     def __init__(self, security: Security, clock: Clock) -> None:
@@ -151,8 +153,10 @@ class GatewayTokenProvider:
     def __call__(self) -> str:
         """Return the current token. If the auth file no longer has a signing key, return the last token."""
         key = self._security.signing_key
-        now_ms = self._clock.monotonic_ms()
-        if key is not None and (key != self._key or now_ms - self._issued_at_ms > TOKEN_TTL_S * 1000 / 2):
+        now_ms = self._clock.wall_ms()
+        age_s = (now_ms - self._issued_at_ms) / 1000
+        is_fresh = 0 <= age_s <= TOKEN_TTL_S / 2
+        if key is not None and (key != self._key or not is_fresh):
             self._token = tokens.mint(
                 key, all=["*", "__ds/"], allow=["admin"], subject=GATEWAY_SUBJECT, ttl_s=TOKEN_TTL_S
             )

@@ -220,12 +220,29 @@ async def test_token_is_renewed_before_expiry_and_after_key_rotation(
     security = Security(str(file), None, clock=clock, supervisor=Supervisor(Metrics()))
     token = GatewayTokenProvider(security, clock)
     assert (token(), token()) == ("a0", "a0")
-    clock.ms += int(TOKEN_TTL_S * 500) + 1
+    wall_ms = clock.wall_ms() + int(TOKEN_TTL_S * 500) + 1
+    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms)
     assert (token(), token()) == ("a1", "a1")
     file.write_text(f'[signing]\nkeys = ["{32 * "b"}", "{32 * "a"}"]')
     watching = asyncio.create_task(security.watch(Supervisor(Metrics()), lambda _: asyncio.sleep(0)))
     await wait_until(lambda: token() == "b2")
     watching.cancel()
+
+
+@pytest.mark.parametrize("jump_s", [TOKEN_TTL_S, -120], ids=["suspend", "clock set back"])
+def test_token_is_renewed_after_wall_clock_jump(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, jump_s: float) -> None:
+    minted = iter(["first", "second"])
+    monkeypatch.setattr(tokens, "mint", lambda _key, **_: next(minted))
+    file = tmp_path / "auth.toml"
+    file.write_text(f'[signing]\nkeys = ["{32 * "a"}"]')
+    clock = ManualClock()
+    security = Security(str(file), None, clock=clock, supervisor=Supervisor(Metrics()))
+    token = GatewayTokenProvider(security, clock)
+    assert token() == "first"
+
+    wall_ms = clock.wall_ms() + int(jump_s * 1000)
+    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms)
+    assert (token(), token()) == ("second", "second")
 
 
 # --- Shutdown.
