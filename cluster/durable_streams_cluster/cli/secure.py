@@ -3,6 +3,7 @@
 import argparse
 import os
 import secrets
+import stat
 import sys
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -45,7 +46,7 @@ examples:
 
 Clients verify the nodes with --ca DIR/ca.crt, or by adding that file to their system's trust store. Anyone with ca.key
 can impersonate a node, so store it elsewhere. You need it again to renew the certificate for the same hosts:
-durable-streams secure DIR --renew.
+durable-streams secure DIR --renew. The new node.key keeps its owner, its group and the group's read permission.
 
 To replace the CA without downtime, run --add-ca, --renew and --remove-old-cas, in this order. After each step, copy the
 files that it has written to every machine that uses them, and wait five seconds. You do not need the old ca.key.
@@ -194,7 +195,8 @@ def _initialize_directory(directory: Path, now: datetime) -> None:
 def _add_ca(directory: Path, old_cas: Sequence[bytes], now: datetime) -> None:
     # The name is unique, because TLS libraries look up an issuer by its name.
     ca = create_ca(f"durable-streams cluster {secrets.token_hex(4)}", now, timedelta(days=CA_VALIDITY_DAYS))
-    _write_atomically(directory / "ca.key", ca.key, secret=True)
+    # Only the caller gets the CA key. A service user could otherwise obtain it by creating a file with this name.
+    _write_atomically(directory / "ca.key", ca.key, secret=True, keeps_access=False)
     _write_atomically(directory / "ca.crt", b"".join([ca.certificate, *old_cas]))
 
 
@@ -243,10 +245,50 @@ def _load_ca(directory: Path) -> CertKeyPair:
     return ca
 
 
-def _write_atomically(path: Path, content: bytes, *, secret: bool = False) -> None:
-    """Replace the file atomically, because a running node may reload it at any time."""
+def _write_atomically(path: Path, content: bytes, *, secret: bool = False, keeps_access: bool = True) -> None:
+    """Replace the file atomically, because a running node may reload it at any time.
+
+    Root may run this in a directory where a service user can create links. The temporary file is therefore created
+    exclusively, and changed only through its descriptor.
+
+    Args:
+        path: The file to create or replace.
+        content: The new content.
+        secret: Whether to hide the file from other users.
+        keeps_access: Whether a replaced file keeps its owner, its group and the group's read permission.
+    """
     temporary = path.with_name(path.name + ".new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600 if secret else 0o644)
-    with open(descriptor, "wb") as file:
-        file.write(content)
-    temporary.replace(path)
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with open(descriptor, "wb") as file:
+            mode = 0o600 if secret else 0o644
+            if keeps_access and path.exists():
+                _copy_access(path, descriptor, mode)
+            else:
+                os.fchmod(descriptor, mode)
+            file.write(content)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _copy_access(path: Path, descriptor: int, mode: int) -> None:
+    """Give an open file the owner and the group of ``path``, and ``mode`` with that group's read permission.
+
+    Raises:
+        ConfigError: The caller may not set the owner or the group, and one of them would lose access.
+    """
+    previous = path.stat()
+    group_read = previous.st_mode & stat.S_IRGRP
+    try:
+        os.fchown(descriptor, previous.st_uid, previous.st_gid)
+    except PermissionError:
+        is_public = bool(mode & stat.S_IROTH)
+        has_other_readers = previous.st_uid != os.geteuid() or bool(group_read)
+        if has_other_readers and not is_public:
+            raise ConfigError(
+                f"cannot replace {path}: this user may not give the new file the same owner and group "
+                f"({previous.st_uid}:{previous.st_gid}). Next step: run this command as root"
+            ) from None
+    os.fchmod(descriptor, mode | group_read)

@@ -1,9 +1,11 @@
 """Tests for ``durable-streams secure``."""
 
 import asyncio
+import os
 import stat
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -17,6 +19,9 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.net.pki import is_issued_by, split_bundle, subject_alt_names
 from durable_streams_cluster.server.node import run_node
+
+SERVICE_OWNER = (990, 991)
+"""The user ID and the group ID of a service."""
 
 
 def test_generates_and_renews_valid_node_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -90,6 +95,70 @@ def test_ca_replacement_ends_with_storing_the_new_key(tmp_path: Path, capsys: py
     for step in ([], ["--add-ca"], ["--renew"], ["--remove-old-cas"]):
         assert main.main(["secure", str(tmp_path / "secure"), *step]) == 0
     assert "move the new ca.key to a safe place" in capsys.readouterr().out.splitlines()[-1]
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Return a directory that ``secure`` has created."""
+    path = tmp_path / "secure"
+    assert main.main(["secure", str(path)]) == 0
+    return path
+
+
+def read_owner(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_uid, status.st_gid
+
+
+def read_files(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner of a file")
+def test_replaced_files_keep_their_owner_except_for_ca_key(folder: Path) -> None:
+    for path in folder.iterdir():
+        os.chown(path, *SERVICE_OWNER)
+    for step in ("--add-ca", "--renew", "--remove-old-cas"):
+        assert main.main(["secure", str(folder), step]) == 0
+    for name in ("node.key", "node.crt", "ca.crt"):
+        assert read_owner(folder / name) == SERVICE_OWNER
+    assert (folder / "ca.key").stat().st_uid == 0
+
+
+@pytest.mark.parametrize(("before", "after"), [(0o600, 0o600), (0o640, 0o640), (0o4777, 0o640)], ids=oct)
+def test_renewed_files_stay_readable_despite_umask(folder: Path, before: int, after: int) -> None:
+    (folder / "node.key").chmod(before)
+    previous_umask = os.umask(0o077)
+    try:
+        assert main.main(["secure", str(folder), "--renew"]) == 0
+    finally:
+        os.umask(previous_umask)
+    assert stat.S_IMODE((folder / "node.key").stat().st_mode) == after
+    assert stat.S_IMODE((folder / "node.crt").stat().st_mode) == 0o644
+
+
+@pytest.mark.parametrize("name", ["node.key", "node.key.new", "node.crt.new"])
+def test_renewal_does_not_write_through_symlink(folder: Path, tmp_path: Path, name: str) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("unchanged")
+    (folder / name).unlink(missing_ok=True)
+    (folder / name).symlink_to(victim)
+    assert main.main(["secure", str(folder), "--renew"]) == 0
+    assert victim.read_text() == "unchanged"
+
+
+def test_renewal_changes_nothing_if_group_would_lose_key(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "fchown", Mock(side_effect=PermissionError))
+    renew = ["secure", str(folder), "--renew"]
+    assert main.main(renew) == 0, "a group that cannot read the key need not be kept"
+
+    (folder / "node.key").chmod(0o640)
+    before = read_files(folder)
+    assert main.main(renew) == 2
+    assert "Next step: run this command as root" in capsys.readouterr().err
+    assert read_files(folder) == before
 
 
 def test_generated_policy_limits_every_principal_and_tenant(tmp_path: Path) -> None:
