@@ -34,7 +34,7 @@ from durable_streams_cluster.config.value_types import (
     parse_duration,
     split_list,
 )
-from durable_streams_common.parsing import parse_host, parse_size
+from durable_streams_common.parsing import as_ip, parse_host, parse_size
 
 _PUBLIC_HTTPS = "https://*:*"
 
@@ -267,6 +267,8 @@ class Config(ServerConfig):
         if Address(self.advertise, 0).is_wildcard:
             fix = "use a name or address that other hosts can dial"
             self.values.reject("advertise", f"{self.advertise} is a wildcard; {fix}")
+        if warning := self._describe_address_mismatch():
+            config = replace(config, warnings=(*config.warnings, warning))
         if self.advertise:
             return config
         for key in ("peer", "grpc"):
@@ -275,6 +277,24 @@ class Config(ServerConfig):
         host = self.listen.peer.host
         values = self.values.override({"advertise": host}, "default: the host of --peer")
         return replace(config, advertise=host, values=values)
+
+    def _describe_address_mismatch(self) -> str | None:
+        """Return a warning if this node's entry in ``initial-cluster`` is not the address that it will advertise.
+
+        Without ``advertise``, only the ports are compared, because the entry may be a name for the listen address.
+        """
+        listed = {member.node: member.peer for member in self.initial_cluster}.get(self.node)
+        if listed is None:
+            return None
+        advertised = Address(self.advertise or self.listen.peer.host, self.listen.peer.port)
+        hosts_match = not self.advertise or _normalize_host(listed.host) == _normalize_host(advertised.host)
+        if hosts_match and listed.port == advertised.port:
+            return None
+        return (
+            f"initial-cluster: {self.node} is listed as {listed}, but it advertises {advertised}, which its peers "
+            "will dial. Next step: make the entry match --advertise and the port of --peer; NAT must keep the port "
+            "number. If the node has moved, you only need to update its entry"
+        )
 
     def _check_membership(self) -> None:
         reject = self.values.reject
@@ -300,6 +320,14 @@ class Config(ServerConfig):
             reject("directory", "applies only to a sharded deployment; also set --shards and --shard")
         if shard and not self.directory:
             reject("directory", f"is required for shard {shard}; list the peer addresses of the members of shard 0")
+
+
+def _normalize_host(host: str) -> str:
+    """Return the canonical spelling of an IP address or a host name, without resolving it."""
+    ip = as_ip(host)
+    if ip is not None:
+        return str(ip)
+    return host.lower().removesuffix(".")
 
 
 def move_listeners(values: Values, base_port: int) -> Values:

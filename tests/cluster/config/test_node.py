@@ -508,3 +508,33 @@ def test_arguments_are_equivalent_to_file_values() -> None:
 def test_rejects_invalid_argument(arguments: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)):
         Config.from_arguments(arguments)
+
+
+@pytest.mark.parametrize(
+    ("listed", "flags", "advertised"),
+    [
+        ("a:14439", {"advertise": "a"}, "a:4439"),
+        ("other:4439", {"advertise": "a"}, "a:4439"),
+        ("localhost:4439", {"advertise": "127.0.0.1"}, "127.0.0.1:4439"),
+        ("127.0.0.1:14439", {}, "127.0.0.1:4439"),
+    ],
+)
+def test_warns_if_own_entry_differs_from_advertised_address(
+    listed: str, flags: dict[str, str], advertised: str
+) -> None:
+    (warning,) = load({"initial-cluster": f"n2=b:4439,n1={listed}", **flags}).warnings
+    assert f"n1 is listed as {listed}, but it advertises {advertised}" in warning
+    assert "If the node has moved" in warning
+
+
+@pytest.mark.parametrize(
+    ("listed", "flags"),
+    [
+        ("a:4439", {}),
+        ("a:4439", {"advertise": "a"}),
+        ("A.example.:4439", {"advertise": "a.example"}),
+        ("[fd00::1]:4439", {"advertise": "fd00:0::1"}),
+    ],
+)
+def test_does_not_warn_if_own_entry_matches_advertised_address(listed: str, flags: dict[str, str]) -> None:
+    assert load({"initial-cluster": f"n2=b:5439,n1={listed}", **flags}).warnings == ()
