@@ -301,7 +301,8 @@ class Node:
         return server
 
     def _streams_url(self, http: HttpServer) -> str:
-        origin = self._config.public_url or f"http://{Address(self._config.advertise, http.port)}"
+        scheme = "http" if self._config.tls is None else "https"
+        origin = self._config.public_url or f"{scheme}://{Address(self._config.advertise, http.port)}"
         return origin.rstrip("/") + paths.PREFIX[:-1].decode()
 
     def _check_cluster(self) -> tuple[bool, str]:

@@ -1,4 +1,4 @@
-"""Tests for a node's handling of a corrupt data directory, and for its gRPC health status."""
+"""Tests for a node's handling of a corrupt data directory, its webhook URLs and its gRPC health status."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,6 +10,7 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from durable_streams_client import Client, Tls
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.ids import NodeId
@@ -22,6 +23,7 @@ from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentit
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.server.test_open_store import N1, N2, THREE, members
+from tests.support.certificates import CertificateAuthority
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
@@ -100,6 +102,33 @@ async def test_runtime_corruption_reports_one_matching_next_step(
     assert "Next step" not in logged, "only the final error should give the advice"
     assert quarantine.is_marked_corrupt(tmp_path) == has_peers
     assert not has_peers or (tmp_path / "needs-repair").read_text() == "9.sst is damaged\n"
+
+
+# --- Webhook URLs.
+
+
+async def test_webhook_created_over_grpc_has_https_urls_on_tls_node(tmp_path: Path) -> None:
+    files = CertificateAuthority(tmp_path).files("node", verify_peers=True)
+    listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
+    settings = f"""
+        tls.cert = "{files.certificate}"
+        tls.key = "{files.key}"
+        webhooks.allow = ["http://127.0.0.1:1"]
+    """
+    config = Config.load({"in-memory": "true", **listeners}, {}, settings)
+    stopping = asyncio.Event()
+    ready: asyncio.Future[Addresses] = asyncio.get_running_loop().create_future()
+    running = asyncio.create_task(run_node(config, stopping, ready.set_result))
+    try:
+        addresses = await ready
+        async with Client(str(addresses.grpc), tls=Tls(files.ca)) as client:
+            subscription = client.subscription("sub")
+            info = await subscription.create("jobs/*", webhook="http://127.0.0.1:1/hook")
+        # The callback URL has the same prefix.
+        assert info.jwks_url == f"https://{addresses.http}/v1/stream/__ds/jwks.json"
+    finally:
+        stopping.set()
+        await running
 
 
 # --- gRPC health.
