@@ -361,9 +361,13 @@ class MembershipManager:
     async def _transfer_leadership(self, transferee: TransferLeadership) -> MemberChangeResponse:
         if transferee == str(self._stored_identity.node):
             return self._reply(MemberChangeResponse.DONE, f"{transferee} is already the leader")
+        failure = f"leadership transfer to {transferee} failed" if transferee else "leadership transfer failed"
+        if transferee and self._membership.member(NodeId(transferee)) is None:
+            rejection = ConfChangeRejection.UNKNOWN_MEMBER
+            text = f"{failure}: {rejection.value}. Next step: {NEXT_STEPS[rejection]}"
+            return self._reply(MemberChangeResponse.REJECTED, text)
         if await self._driver.transfer_leadership(NodeId(transferee) if transferee else None):
             return self._reply(MemberChangeResponse.DONE, "")
-        failure = f"leadership transfer to {transferee} failed" if transferee else "leadership transfer failed"
         advice = "the transferee must be a reachable voter that has caught up. Next step: check the lag of each member"
         return self._reply(MemberChangeResponse.REJECTED, f"{failure}: {advice}")
 

@@ -56,7 +56,7 @@ def test_status_remove_transfer_and_add(tmp_path: Path) -> None:
         assert admin(remaining_targets, "transfer", other).startswith(f"{other} is the leader in term ")
         assert admin(remaining_targets, "transfer").startswith(f"{new_leader} is the leader in term ")
         error = admin(remaining_targets, "transfer", leader, code=1)
-        assert f"leadership transfer to {leader} failed: the transferee must be a reachable voter" in error
+        assert f"leadership transfer to {leader} failed: no member has this name" in error
 
         add_node_that_cannot_join_by_itself(remaining_targets, tmp_path / "n4")
 

@@ -197,6 +197,14 @@ async def test_leadership_transfer_request(to: str, transferee: NodeId | None, *
             )
 
 
+async def test_leadership_transfer_to_unknown_name_advises_listing_members() -> None:
+    async with running_member(N1) as member:
+        response = await member.change(TransferLeadership("n9"))
+        assert response.result == MemberChangeResponse.REJECTED
+        assert "to n9 failed: no member has this name. Next step: list the members" in response.message
+        assert not member.driver.transferees
+
+
 # --- Member addresses.
 
 
