@@ -326,7 +326,8 @@ def from_rejection(rejection: Rejected, producer: Producer | None = None) -> Res
             message = f"the stream holds {expected}"  # The SDK parses the content type from this text.
             return problem(409, "content_type_mismatch", message, no_retry, field="Content-Type")
         case SeqRegression(last):
-            message = f"Stream-Seq must be greater than {last.decode('latin-1')!r}"
+            # The official PHP client recognizes this error by the words "sequence conflict".
+            message = f"sequence conflict: Stream-Seq must be greater than {last.decode('latin-1')!r}"
             return problem(409, "sequence_regression", message, no_retry, field="Stream-Seq")
         case OffsetMismatch(tail):
             headers = (next_offset(tail), offset_etag(tail))
