@@ -89,6 +89,11 @@ find_python() {
     elif [ -z "$python" ] && [ -n "$supported" ]; then
         missing=", venv and ensurepip for $supported"
         packages=$("$supported" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')
+    elif [ -z "$python" ] && installed=$(/usr/bin/python3 --version 2>/dev/null </dev/null); then
+        # The distribution's python3 package would install the same unsupported version.
+        echo "missing: CPython 3.11 to 3.14 with venv; /usr/bin/python3 is $installed." \
+            "Install a supported version, then run make again with PYTHON=/path/to/python" >&2
+        exit 1
     elif [ -z "$python" ]; then
         missing=", CPython 3.11 to 3.14 with venv"
         packages="python3 python3-venv"

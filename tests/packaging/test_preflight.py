@@ -1,0 +1,39 @@
+"""Tests for the advice that ``make`` prints if it finds no supported Python."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.real_disk  # A tmpfs may be mounted with noexec.
+
+SCRIPT = Path(__file__).parents[1] / "preflight.sh"
+
+
+def write_program(path: Path, command: str) -> None:
+    path.write_text(f"#!/bin/sh\n{command}\n")
+    path.chmod(0o755)
+
+
+def read_advice(programs: Path) -> str:
+    """Run the script as if on a Debian machine that has only the programs in this directory."""
+    write_program(programs / "apt-get", "true")
+    write_program(programs / "id", "echo 0")
+    script = SCRIPT.read_text().replace("/usr/bin/", f"{programs}/")
+    result = subprocess.run(
+        ["/bin/sh", "-c", script], env={"PATH": str(programs)}, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 1
+    return result.stderr
+
+
+def test_advises_another_interpreter_if_system_python_is_unsupported(tmp_path: Path) -> None:
+    write_program(tmp_path / "python3", '[ "$1" = --version ] && echo Python 3.10.12')
+    advice = read_advice(tmp_path)
+    assert "Python 3.10.12" in advice
+    assert "PYTHON=" in advice
+    assert "apt-get" not in advice
+
+
+def test_advises_installing_python_if_there_is_none(tmp_path: Path) -> None:
+    assert "apt-get install -y python3 python3-venv" in read_advice(tmp_path)
