@@ -141,6 +141,7 @@ with running_postgres(5432, {\"fsync\": \"off\"}):
 }
 
 # machines HOST...: create hosts that each have an address and a /var/lib of their own. They share /mnt.
+# Each host resolves its own name to 127.0.1.1, as Debian and Ubuntu often do.
 machines() {
     local host number=1
     cp /etc/hosts "$PAGE_DIR/hosts" && mount --bind "$PAGE_DIR/hosts" /etc/hosts || return
@@ -156,12 +157,15 @@ machines() {
             ip address add 10.0.0.$number/24 dev eth0" || return
         ip link set "to-$host" master lan up
     done
+    for host; do
+        sed "s/^[0-9.]* $host\$/127.0.1.1 $host/" "$PAGE_DIR/hosts" >"$PAGE_DIR/machines/$host.hosts"
+    done
 }
 
 # start_member NAME HOST [FLAG...]: start a member of the cluster n1=a, n2=b, n3=c, without waiting for the others.
 start_member() {
     on "$2" start "$1" . <<<"durable-streams serve --node $1 --initial-cluster n1=a:4439,n2=b:4439,n3=c:4439 \
-        --http $2:4437 --grpc 0.0.0.0:4438 --peer $2:4439 --ops $2:4440 --advertise $2 \
+        --http 0.0.0.0:4437 --grpc 0.0.0.0:4438 --peer 0.0.0.0:4439 --ops 0.0.0.0:4440 --advertise $2 \
         --data-dir /var/lib/durable-streams --allow-unauthenticated ${*:3}"
 }
 
@@ -169,6 +173,20 @@ start_member() {
 start_cluster() {
     start_member n1 a && start_member n2 b && start_member n3 c &&
         await n1 '^ready ' && await n2 '^ready ' && await n3 '^ready '
+}
+
+# start_unit NAME UNIT DIRECTORY [VARIABLE=VALUE...]: run the command of a unit from examples/systemd in a new terminal,
+# without waiting until it is ready. The command gets only the variables from the unit's environment file and from the
+# arguments. DIRECTORY stands in for /etc/durable-streams, and .venv for /opt/durable-streams.
+start_unit() {
+    local unit command environment_file variables
+    unit=$(cat "examples/systemd/$2.service") || return
+    unit=${unit//"/opt/durable-streams"/.venv}
+    unit=${unit//"/etc/durable-streams"/"$3"}
+    command=$(sed -n 's/^ExecStart=//p' <<<"$unit")
+    environment_file=$(sed -n 's/^EnvironmentFile=//p' <<<"$unit")
+    variables=$(xargs <"$environment_file") || return
+    start "$1" . <<<"env --ignore-environment $variables ${*:4} $command"
 }
 
 # newest_backup: print the ID of the newest backup in /mnt/backups.
@@ -179,7 +197,10 @@ newest_backup() {
 # on HOST COMMAND...: run a command on one of the machines.
 on() {
     local machine=$PAGE_DIR/machines/$1
-    nsenter --net="$machine.net" unshare --mount bash -c 'mount --bind "$0" /var/lib && "$@"' "$machine" "${@:2}"
+    nsenter --net="$machine.net" unshare --mount bash -c '
+        mount --bind "$0" /var/lib || exit
+        mount --bind "$0.hosts" /etc/hosts || exit
+        "$@"' "$machine" "${@:2}"
 }
 
 # Only the package managers can reach the network. uv replaces pip, because it is much faster.
