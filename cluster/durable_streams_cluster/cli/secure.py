@@ -24,6 +24,8 @@ from durable_streams_cluster.net.pki import (
 from durable_streams_common.parsing import parse_host
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+NODE_COMMON_NAME = "durable-streams node"
+"""A name that all nodes share. If it changed, a renewed node and an old one could reject each other."""
 WILDCARD_PREFIX = "*."
 CA_VALIDITY_DAYS = 3650
 CERT_VALIDITY_DAYS = 825
@@ -213,7 +215,7 @@ def _remove_old_cas(directory: Path) -> None:
 def _issue_node_certificate(directory: Path, new_hosts: Sequence[str], now: datetime) -> None:
     ca = _load_ca(directory)
     hosts = dict.fromkeys([*LOCAL_HOSTS, *new_hosts, *_existing_hosts(directory / "node.crt")])
-    node_cert = issue_certificate(ca, "durable-streams node", [*hosts], now, timedelta(days=CERT_VALIDITY_DAYS))
+    node_cert = issue_certificate(ca, NODE_COMMON_NAME, [*hosts], now, timedelta(days=CERT_VALIDITY_DAYS))
     _write_atomically(directory / "node.key", node_cert.key, secret=True)
     _write_atomically(directory / "node.crt", node_cert.certificate)
 

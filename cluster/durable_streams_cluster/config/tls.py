@@ -34,7 +34,7 @@ class PeerTlsSettings(TlsSettings):
     """The TLS files for connections between nodes."""
 
     certificate: str | None = LISTEN.setting(
-        "tls.peer-cert", FILE, "", "certificate that this node presents to its peers"
+        "tls.peer-cert", FILE, "", "certificate chain for peers; all nodes need a name in common"
     )
     key: str | None = LISTEN.setting("tls.peer-key", FILE, "", "private key of tls.peer-cert")
-    ca: str | None = LISTEN.setting("tls.peer-ca", FILE, "", "CA for peers; must sign only this cluster's nodes")
+    ca: str | None = LISTEN.setting("tls.peer-ca", FILE, "", "CA that verifies the certificates of peers")

@@ -35,7 +35,8 @@ from durable_streams_cluster.grpc_api.limits import LimitsInterceptor
 from durable_streams_cluster.grpc_api.relay import LOOPBACK, SERVER_COUNT, GrpcRelay
 from durable_streams_cluster.grpc_api.runner import RpcRunner
 from durable_streams_cluster.grpc_api.streams_servicer import LARGE_RESPONSE_METHODS, add_streams_service
-from durable_streams_cluster.net.tls import PemBundle, TlsReloader
+from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.net.tls_contexts import PemBundle
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 

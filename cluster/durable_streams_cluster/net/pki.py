@@ -70,11 +70,6 @@ def subject_alt_names(certificate: bytes) -> list[str]:
     return [str(name.value) for value in values if isinstance(value, x509.SubjectAlternativeName) for name in value]
 
 
-def certificate_expiry_s(certificate: bytes) -> float:
-    """Return the expiry time of the first certificate in Unix seconds, or raise ValueError if the PEM is invalid."""
-    return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
-
-
 def split_bundle(bundle: bytes) -> list[bytes]:
     """Return each certificate of a bundle, or raise ValueError if the PEM is invalid."""
     return [certificate.public_bytes(Encoding.PEM) for certificate in x509.load_pem_x509_certificates(bundle)]

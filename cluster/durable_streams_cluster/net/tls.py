@@ -1,4 +1,4 @@
-"""TLS contexts built from PEM files and reloaded when the files change.
+"""The TLS files of a listener, checked at startup and reloaded when they change.
 
 A connection keeps the context with which it started, so certificates can be rotated without a restart and without
 failed requests.
@@ -6,76 +6,137 @@ failed requests.
 
 import logging
 import ssl
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 
+from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.config.schema import TlsFiles
-from durable_streams_cluster.net.pki import certificate_expiry_s
+from durable_streams_cluster.net.certificates import Certificate
+from durable_streams_cluster.net.tls_contexts import PemBundle, TlsContexts, check_self_handshake
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class PemBundle:
-    """The contents of the PEM files."""
+class Purpose(Enum):
+    """The protocols that a certificate serves. They determine which checks it must pass."""
 
-    certificate: bytes
-    """The certificate, followed by any intermediate certificates."""
-    key: bytes
-    ca: bytes | None
-    """The CA bundle that verifies the remote side, or None if client certificates are not required."""
+    HTTP = auto()
+    HTTP_AND_GRPC = auto()
+    PEERS = auto()
 
 
 class TlsReloader:
-    """The current TLS contexts of one kind of listener."""
+    """The current TLS contexts of one kind of listener.
 
-    def __init__(self, files: TlsFiles) -> None:
-        """Load the files.
+    Attributes:
+        startup_date_error: The reason why the certificate's dates were invalid at startup, or an empty string.
+        last_error: The error of the latest reload, or empty if the files' current contents are in use.
+    """
+
+    def __init__(self, files: TlsFiles, purpose: Purpose = Purpose.HTTP, clock: Clock | None = None) -> None:
+        """Load the files. Invalid dates are accepted, so that a renewal or a corrected clock repairs the process.
 
         Raises:
-            ConfigError: A file is unreadable or invalid, or the certificate does not match the key.
+            ConfigError: A file is unreadable or invalid, or the files cannot work for ``purpose``.
         """
         self._files = files
+        self._purpose = purpose
+        self._clock = clock or SystemClock()
         self._reads = BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
+        self.startup_date_error = ""
+        self.last_error = ""
         try:
-            self.pems = self._reads.run_at_startup(partial(_read, files))
-            build = partial(_build_contexts, files, self.pems)
-            self.server_context, self._client_context = self._reads.run_at_startup(build)
+            pems = self._reads.run_at_startup(partial(_read, files))
+            self._contexts = self._reads.run_at_startup(partial(TlsContexts, pems, files))
+            self._reads.run_at_startup(partial(self._check_purpose, self._contexts))
         except (OSError, ValueError) as error:
             raise ConfigError(f"{files.certificate}: {_describe_error(error)}") from None
-        self.last_error = ""
-        """The error of the latest reload, or empty if the files' current contents are in use."""
+        try:
+            self._reads.run_at_startup(partial(self._check_dates, self._contexts))
+        except (OSError, ValueError) as error:
+            self.startup_date_error = f"{files.certificate}: {_describe_error(error)}"
 
     @property
-    def expires_at_s(self) -> float:
-        """The expiry time of the current certificate, in Unix seconds."""
-        return certificate_expiry_s(self.pems.certificate)
+    def pems(self) -> PemBundle:
+        """The contents of the files that are in use."""
+        return self._contexts.pems
+
+    @property
+    def certificate(self) -> Certificate:
+        """The certificate that new connections present."""
+        return self._contexts.certificate
+
+    @property
+    def server_context(self) -> ssl.SSLContext:
+        """The context for the next accepted connection."""
+        return self._contexts.server
 
     @property
     def client_context(self) -> ssl.SSLContext:
-        """The context for connections to peers.
-
-        It does not check host names: ``transport.handshake`` identifies a peer by its node name, at any address.
-        """
-        assert self._client_context is not None, "a client context requires a CA bundle"
-        return self._client_context
+        """The context for the next connection to a peer."""
+        return self._contexts.client
 
     async def reload(self) -> None:
-        """Reload changed files for new connections. Invalid files are logged and ignored."""
-        paths = (self._files.certificate, self._files.key, self._files.ca)
+        """Reload changed files for new connections.
+
+        Files that fail a check are logged and ignored, unless the CA file has changed, because the removal of a CA must
+        always take effect. If the certificate or the key cannot be loaded at all, only the CA file is reloaded.
+        """
         try:
-            pems = await self._reads.read_files(paths, partial(_read, self._files))
-            if pems != self.pems:
-                build = partial(_build_contexts, self._files, pems)
-                self.server_context, self._client_context = await self._reads.read_files(paths, build)
-                self.pems = pems
-                log.info("reloaded TLS certificate", extra={"fields": {"path": self._files.certificate}})
-            self._set_error("")
+            await self._reload_all()
         except (OSError, ValueError) as error:
             self._set_error(_describe_error(error))
+            with suppress(OSError, ValueError):  # The CA file itself is unreadable or invalid.
+                await self._reload_ca()
+        else:
+            self._set_error("")
+
+    async def _reload_all(self) -> None:
+        files = self._files
+        paths = (files.certificate, files.key, files.ca)
+        pems = await self._reads.read_files(paths, partial(_read, files))
+        if pems == self.pems:
+            return
+        contexts = await self._reads.read_files(paths, partial(TlsContexts, pems, files))
+        try:
+            await self._reads.read_files(paths, partial(self._check_purpose, contexts))
+            await self._reads.read_files(paths, partial(self._check_dates, contexts))
+        except ValueError as error:
+            if pems.ca == self.pems.ca:
+                raise
+            log.error(  # noqa: TRY400  # A traceback would not help the operator.
+                "TLS files failed a check; loading them because the CA file has changed",
+                extra={"fields": {"path": files.certificate, "error": str(error)}},
+            )
+        self._contexts = contexts
+        log.info("reloaded TLS certificate", extra={"fields": {"path": files.certificate}})
+
+    async def _reload_ca(self) -> None:
+        path = self._files.ca
+        if path is None:
+            return
+        ca = await self._reads.read_files([path], Path(path).read_bytes)
+        if ca != self.pems.ca:
+            self._contexts = await self._reads.run(TlsContexts, replace(self.pems, ca=ca), files=None)
+            log.info("reloaded CA file", extra={"fields": {"path": path}})
+
+    def _check_purpose(self, contexts: TlsContexts) -> None:
+        contexts.certificate.check_server_usage()
+        if self._purpose is Purpose.HTTP_AND_GRPC:
+            contexts.certificate.check_grpc_key_type()
+        if self._purpose is Purpose.PEERS:
+            contexts.certificate.check_has_name()
+            check_self_handshake(contexts.pems, self._files, checks_dates=False)
+
+    def _check_dates(self, contexts: TlsContexts) -> None:
+        contexts.certificate.check_dates(self._clock.wall_ms() / 1000)
+        if self._purpose is Purpose.PEERS:
+            check_self_handshake(contexts.pems, self._files, checks_dates=True)  # This covers the dates of the CAs.
 
     def _set_error(self, error: str) -> None:
         if error and error != self.last_error:
@@ -89,32 +150,6 @@ class TlsReloader:
 def _read(files: TlsFiles) -> PemBundle:
     ca = Path(files.ca).read_bytes() if files.ca is not None else None
     return PemBundle(Path(files.certificate).read_bytes(), Path(files.key).read_bytes(), ca)
-
-
-def _build_contexts(files: TlsFiles, pems: PemBundle) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
-    """Build the server context and, if there is a CA bundle, the client context for peer connections."""
-    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server_context.set_alpn_protocols(["http/1.1"])
-    _configure(server_context, files, pems)
-    if pems.ca is None:
-        return server_context, None
-    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client_context.check_hostname = False
-    _configure(client_context, files, pems)
-    return server_context, client_context
-
-
-def _configure(context: ssl.SSLContext, files: TlsFiles, pems: PemBundle) -> None:
-    """Load the certificate, key and CA bundle into a context.
-
-    Python loads certificates only from files, so they are read again here. If they were replaced since ``pems`` was
-    read, the new certificate either matches its key or is rejected.
-    """
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.load_cert_chain(files.certificate, files.key, password=lambda: "")
-    if pems.ca is not None:
-        context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(cadata=pems.ca.decode("ascii"))
 
 
 def _describe_error(error: Exception) -> str:

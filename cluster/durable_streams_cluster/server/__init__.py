@@ -10,7 +10,7 @@ Modules:
     environment: The clock, random source, disk thread and features that a node is built with.
     features: The feature registry.
     security: TLS and auth files. The only place that decides whether authentication is enabled.
-    readiness: The checks behind ``/readyz``.
+    readiness, leader_check: The checks behind ``/readyz``.
     preflight: The startup checks that ``config check`` also runs.
     store_check: Those of them that read the store.
     open_store: Opens and validates the data directory.

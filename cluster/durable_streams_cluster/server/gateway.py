@@ -91,7 +91,10 @@ async def run_gateway(
     """
     clock = SystemClock()
     metrics = Metrics()
-    security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
+    security = Security(
+        config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics), serves_grpc=config.grpc is not None
+    )
+    security.log_date_errors()
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
     transport = GrpcTransport(config.target, token, load_target_tls(config), reloads_tls=False)
     transport.pin.accept(deployment)

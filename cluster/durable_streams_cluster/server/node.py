@@ -74,6 +74,7 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
     security = Security(
         config.auth_file, config.tls, config.peer_tls, clock=SystemClock(), supervisor=Supervisor(metrics)
     )
+    security.log_date_errors()
     node = await open_node(config, security, metrics)
     try:
         # Startup may wait indefinitely for a quorum, so it has to be interruptible.

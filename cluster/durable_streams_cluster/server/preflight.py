@@ -29,8 +29,9 @@ from durable_streams_cluster.telemetry.tracing import create_span_factory
 
 
 def check_node(config: Config) -> None:
-    """Run :func:`check_files`, try the bucket, and compare the identity and the store of each data directory."""
-    check_files(config)
+    """Run :func:`check_files`, and check the certificates' dates, the bucket, and each data directory's store."""
+    security = check_files(config)
+    _check_dates(security)
     try:
         bucket = None
         if config.bucket is not None:
@@ -63,21 +64,21 @@ def _check_directory(config: Config, bucket: Bucket | None) -> None:
             check_store(config, identity, bucket)
 
 
-def check_files(config: Config) -> None:
-    """Check the files and the data directory of a node, or of all shards of a host.
+def check_files(config: Config) -> Security:
+    """Check the files and the data directory of a node, or of all shards of a host, and return the loaded files.
 
     Raises:
         ConfigError: A file is invalid, or the data directory does not match the configuration.
         StorageError: The data directory is unusable.
     """
-    _check_server(config, config.peer_tls)
-    if config.in_memory:
-        return
-    check_layout(config)
+    security = _check_server(config, config.peer_tls, serves_grpc=True)
+    if not config.in_memory:
+        check_layout(config)
     for process_config in _list_store_configs(config):
         directory = Path(process_config.data_dir)
         check_writable(directory)
         IdentityFile(directory).read_for_node(config.node)
+    return security
 
 
 def _list_store_configs(config: Config) -> list[Config]:
@@ -163,7 +164,8 @@ def _check_sibling_shards(config: Config) -> None:
 
 def check_gateway(config: GatewayConfig) -> None:
     """Raise ConfigError if a file of a gateway is invalid."""
-    _check_server(config, None)
+    security = _check_server(config, None, serves_grpc=config.grpc is not None)
+    _check_dates(security)
     load_target_tls(config)
 
 
@@ -184,6 +186,16 @@ def load_target_tls(config: GatewayConfig) -> Tls | None:
     return tls
 
 
-def _check_server(config: ServerConfig, peer_tls: TlsFiles | None) -> None:
-    Security(config.auth_file, config.tls, peer_tls, clock=SystemClock(), supervisor=Supervisor(Metrics()))
+def _check_server(config: ServerConfig, peer_tls: TlsFiles | None, *, serves_grpc: bool) -> Security:
+    supervisor = Supervisor(Metrics())
+    security = Security(
+        config.auth_file, config.tls, peer_tls, clock=SystemClock(), supervisor=supervisor, serves_grpc=serves_grpc
+    )
     create_span_factory(enabled=config.traces)
+    return security
+
+
+def _check_dates(security: Security) -> None:
+    """Raise ConfigError if a certificate has expired or is not yet valid. A starting server only logs this."""
+    if security.date_errors:
+        raise ConfigError(security.date_errors[0])

@@ -1,6 +1,7 @@
 """The TLS and auth files of a process, loaded at startup and reloaded when they change."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 
@@ -9,9 +10,11 @@ from durable_streams_cluster.auth.reloader import AuthFileReloader
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits, UnauthenticatedLimits
 from durable_streams_cluster.config.schema import TlsFiles
-from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.net.tls import Purpose, TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 1.0
 """Interval between checks for changed files.
@@ -37,20 +40,22 @@ class Security:
         *,
         clock: Clock,
         supervisor: Supervisor,
+        serves_grpc: bool = True,
     ) -> None:
-        """Load the files. Raises ConfigError if one is invalid."""
+        """Load the files. Raises ConfigError if one is invalid. A gRPC listener supports fewer types of keys."""
         self._auth = AuthFileReloader(auth_file, clock, supervisor) if auth_file is not None else None
         if self._auth is not None:
             # A node serves Admin RPCs before it has joined a cluster, from which it could read the list.
             self._auth.authenticator.revocation_list.mark_outdated()
-        self.client_certificates = TlsReloader(tls) if tls is not None else None
+        purpose = Purpose.HTTP_AND_GRPC if serves_grpc else Purpose.HTTP
+        self.client_certificates = TlsReloader(tls, purpose, clock) if tls is not None else None
         """Certificates of the HTTP and gRPC listeners. None disables TLS."""
-        self.ops_certificates = TlsReloader(replace(tls, ca=None)) if tls is not None else None
+        self.ops_certificates = TlsReloader(replace(tls, ca=None), purpose, clock) if tls is not None else None
         """The same certificates for the ops listener, without client verification.
 
         Health probes do not present a client certificate.
         """
-        self.peer_certificates = TlsReloader(peer_tls) if peer_tls is not None else None
+        self.peer_certificates = TlsReloader(peer_tls, Purpose.PEERS, clock) if peer_tls is not None else None
 
     @property
     def authenticator(self) -> Authenticator | None:
@@ -61,6 +66,18 @@ class Security:
     def signing_key(self) -> str | None:
         """The current key for signing tokens, or None if the auth file has none."""
         return self._auth.policy.signing_key if self._auth is not None else None
+
+    @property
+    def date_errors(self) -> list[str]:
+        """The errors of the certificates that had expired or were not yet valid at startup."""
+        reloaders = (self.client_certificates, self.peer_certificates)
+        errors = {reloader.startup_date_error for reloader in reloaders if reloader is not None}
+        return sorted(errors - {""})
+
+    def log_date_errors(self) -> None:
+        """Log ``date_errors``. They do not prevent a start, because a renewal or a corrected clock repairs them."""
+        for error in self.date_errors:
+            log.error("TLS certificate is not valid at this time; starting anyway", extra={"fields": {"error": error}})
 
     def unauthenticated_limits(self, limits: Limits) -> UnauthenticatedLimits | None:
         """Return the HTTP listener's budget for clients without credentials, or None if authentication is disabled."""
@@ -76,7 +93,11 @@ class Security:
         if self.authenticator is not None:
             yield from self.authenticator.collect_metrics()
         certificates = {"clients": self.client_certificates, "peers": self.peer_certificates}
-        expiry = {name: certs.expires_at_s for name, certs in certificates.items() if certs is not None}
+        expiry = {
+            name: reloader.certificate.expires_at.timestamp()
+            for name, reloader in certificates.items()
+            if reloader is not None
+        }
         yield gauge("certificate_expiry_timestamp_seconds", "Certificate expiry (Unix time).", expiry, "listener")
 
     async def watch(

@@ -5,6 +5,7 @@ Modules:
     peers: The implementation, which manages the connections to all members.
     dialer, listener: Outbound and inbound connections.
     connection: Framing, liveness detection and dialing.
+    failures: Descriptions of failing connections, for logs and readiness checks.
     handshake: Identity checks when a connection opens.
     send_queue: The bounded send queue of each connection.
     transfers: Tracking of slow transfers on slow networks.

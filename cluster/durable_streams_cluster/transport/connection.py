@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.limits import KIB, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
+from durable_streams_cluster.net.certificates import Certificate
 from durable_streams_cluster.net.listener import limit_unsent_bytes
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.transport.failures import SETTINGS_HINT, TlsHandshakeError, describe_dial_error
@@ -37,6 +38,8 @@ READ_YIELD_BYTES = 64 * KIB
 """After a read of this size, yield to the event loop. Otherwise uvloop reads up to 8 MB at once (measured: 15 ms)."""
 MAX_TIMER_LAG_S = 0.1
 """A keepalive timer that fires this late indicates a stall in this process, not a dead peer."""
+HANDSHAKE_FLUSH_S = 0.1
+"""Time for the end of a dialer's TLS handshake to be sent before the dialer aborts the connection to a stranger."""
 REJECTED_PREFIX = "rejected: "
 """Prefix of a close reason that quotes the listener's rejection."""
 _PROTOCOL_ERROR_PREFIX = "protocol error: "
@@ -128,6 +131,10 @@ class Connection(asyncio.Protocol):
         self.limits = limits
         self.decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self.transport: asyncio.Transport
+        self.certificates: TlsReloader | None = None
+        """This node's certificates. With TLS, they must be set before the connection is made."""
+        self.certificate_error: ValueError | None = None
+        """The reason why the other end is not a node. No frame is then sent or handled, and the owner must abort."""
         self.is_write_paused = False
         """Whether the socket's send buffer is full. Callers should stop writing until it drains (backpressure)."""
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -184,16 +191,29 @@ class Connection(asyncio.Protocol):
     # ----------------------------------------------------------------------------------------------- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Limit write buffering and start the keepalive timer."""
+        """Check the peer's certificate, limit write buffering and start the keepalive timer."""
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass.
+        try:
+            self._check_certificate()
+        except ValueError as error:
+            self.certificate_error = error
+            self.closed.set_result(str(error))
+            return
         # Keep buffers small, so that a backlog stays in the send queue, where it is bounded and batched.
         self.transport.set_write_buffer_limits(high=1, low=0)  # Not 0: see ``http_server.connection``.
         limit_unsent_bytes(transport.get_extra_info("socket"), self.limits.kernel_unsent_bytes)
         self._last_received_s = self._loop.time()
         self._schedule_keepalive(self.limits.keepalive_s)
 
+    def _check_certificate(self) -> None:
+        if self.certificates is not None:
+            der = self.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            self.certificates.certificate.check_shares_name(Certificate.from_der(der))
+
     def data_received(self, data: bytes) -> None:
         """Decode frames, answer pings, and dispatch all other frames."""
+        if self.certificate_error is not None:
+            return  # The event loop may still deliver the data that arrived with the end of the TLS handshake.
         self._last_received_s = self._loop.time()
         if len(data) >= READ_YIELD_BYTES:
             self.transport.pause_reading()
@@ -317,7 +337,7 @@ async def dial(
     """Open a connection, with mutual TLS if ``certificates`` is given.
 
     Raises:
-        TlsHandshakeError: The TLS handshake failed.
+        TlsHandshakeError: The TLS handshake failed, or the certificates share no name.
         OSError, UnicodeError: See ``connect``.
     """
     loop = asyncio.get_running_loop()
@@ -335,8 +355,10 @@ async def dial(
 
 
 async def _start_tls(connection: Connection, sock: socket.socket, timeout_s: float, certificates: TlsReloader) -> None:
+    loop = asyncio.get_running_loop()
+    connection.certificates = certificates
     try:
-        await asyncio.get_running_loop().create_connection(
+        await loop.create_connection(
             lambda: connection,
             sock=sock,
             ssl=certificates.client_context,
@@ -345,6 +367,13 @@ async def _start_tls(connection: Connection, sock: socket.socket, timeout_s: flo
         )
     except OSError as error:
         raise TlsHandshakeError(error) from error
+    if connection.certificate_error is not None:
+        # In TLS 1.3, the dialer sends its certificate last. The listener needs it to log the mismatch too.
+        try:
+            await asyncio.sleep(HANDSHAKE_FLUSH_S)
+        finally:
+            connection.transport.abort()
+        raise TlsHandshakeError(connection.certificate_error)
 
 
 async def connect(address: Address, timeout_s: float) -> socket.socket:

@@ -16,15 +16,15 @@ SETTINGS_HINT = "if this persists, check that this is the peer port, and that bo
 
 
 class TlsHandshakeError(OSError):
-    """The TCP connection opened, but its TLS handshake failed.
+    """The TCP connection opened, but its TLS handshake failed, or the listener's certificate is not that of a node.
 
     Attributes:
         was_interrupted: Whether the peer closed the connection or did not respond, as a stopping node may do.
     """
 
-    def __init__(self, error: OSError) -> None:
+    def __init__(self, error: OSError | ValueError) -> None:
         super().__init__(f"TLS handshake failed: {_describe_tls_error(error)}")
-        self.was_interrupted = not isinstance(error, ssl.SSLError)
+        self.was_interrupted = not isinstance(error, ssl.SSLError | ValueError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +64,13 @@ def describe_dial_error(error: OSError | ValueError) -> str:
     return str(error) or "connect timed out"
 
 
-def _describe_tls_error(error: OSError) -> str:
+def _describe_tls_error(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"certificate verify failed: {error.verify_message} (check the peer's certificate and tls.peer-ca)"
     if isinstance(error, ssl.SSLError):
         return f"{error.reason or error} ({SETTINGS_HINT})"
+    if isinstance(error, ValueError):
+        return str(error)
     if isinstance(error, ConnectionAbortedError):  # The event loop raises this for ``ssl_handshake_timeout``.
         return "the peer did not respond in time"
     return f"connection closed by peer, which may not use TLS ({SETTINGS_HINT})"

@@ -69,6 +69,8 @@ class RejectionReason(Enum):
     """The reason for a rejected handshake. The value is a metric label and the prefix of the error text."""
 
     MALFORMED = "malformed"
+    CERTIFICATE = "certificate"
+    """The peer's certificate is not that of a node. This reason is only logged, and never sent."""
     CLUSTER = "cluster"
     TARGET = "target"
     SELF_CONNECTION = "self_connection"

@@ -36,6 +36,7 @@ from durable_streams_cluster.transport.handshake import (
     Hello,
     PeerIdentity,
     PeerValidator,
+    RejectionReason,
     encode_hello,
     validate_inbound_handshake,
 )
@@ -167,8 +168,8 @@ class PeerListener:
         """Bind and accept connections. Raises ConfigError if the address is unavailable."""
         sockets = await listen("peer", self._address.host, self._address.port, lambda _: None)
         self.port = sockets[0].getsockname()[1]
-        protocol_factory = partial(_InboundConnection, self, self._limits)
         certificates = self._certificates
+        protocol_factory = partial(_InboundConnection, self, self._limits, certificates)
         self._acceptors = [
             Acceptor(
                 "peer",
@@ -203,6 +204,12 @@ class PeerListener:
                 connection.close("peer is no longer a member")
 
     # ------------------------------------------------------------------------------------------ connection callbacks
+
+    def refuse_certificate(self, connection: "_InboundConnection") -> None:
+        """Abort a connection whose certificate is not that of a node, without sending a frame."""
+        rejection = HandshakeError(RejectionReason.CERTIFICATE, str(connection.certificate_error))
+        connection.close(str(rejection))
+        self._record_rejection(connection.host, rejection)
 
     def on_opened(self, connection: "_InboundConnection") -> None:
         """Register a new connection, which may evict another one that has not sent its first frame."""
@@ -314,8 +321,9 @@ class PeerListener:
 class _InboundConnection(Connection):
     """The listener's end of a peer connection."""
 
-    def __init__(self, listener: PeerListener, limits: PeerLimits) -> None:
+    def __init__(self, listener: PeerListener, limits: PeerLimits, certificates: TlsReloader | None) -> None:
         super().__init__(limits)
+        self.certificates = certificates
         self._listener = listener
         self.key = NO_PEER
         """The peer and the lane, once the handshake has succeeded."""
@@ -332,6 +340,9 @@ class _InboundConnection(Connection):
         """Register the connection and start the handshake timeout."""
         super().connection_made(transport)
         self.host = str((transport.get_extra_info("peername") or ("unknown",))[0])
+        if self.certificate_error is not None:
+            self._listener.refuse_certificate(self)
+            return
         self._first_frame_timer = asyncio.get_running_loop().call_later(
             FIRST_FRAME_TIMEOUT_S, self.close, "handshake timed out"
         )

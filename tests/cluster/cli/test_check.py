@@ -3,10 +3,12 @@
 import logging
 import os
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import msgspec
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from durable_streams_client.cli.main import main
 from durable_streams_cluster.common.ids import NodeId
@@ -14,10 +16,12 @@ from durable_streams_cluster.raft import Member
 from durable_streams_cluster.routing.directory import Directory, ShardEntry
 from durable_streams_cluster.storage.data_dir import DataDir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+from tests.support.certificates import CertificateAuthority
 
 NODE = ("serve", "check")
 GATEWAY = ("gateway", "check-gateway")
 PEER_TLS = {"TLS_PEER_CERT": "text", "TLS_PEER_KEY": "text", "TLS_PEER_CA": "text"}
+ED25519 = {"TLS_CERT": "ed25519.crt", "TLS_KEY": "ed25519.key"}
 COMMON_FAULTS = [
     ({"AUTH_FILE": "missing"}, 2, "auth-file missing: "),
     ({"AUTH_FILE": "short-key.toml"}, 2, "auth-file short-key.toml: "),
@@ -25,6 +29,8 @@ COMMON_FAULTS = [
     ({"TLS_CERT": "text", "TLS_KEY": "text"}, 2, "text: invalid certificate"),
 ]
 NODE_FAULTS = [
+    (ED25519, 2, "gRPC does not support"),
+    ({"TLS_PEER_CERT": "localhost.crt", "TLS_PEER_KEY": "localhost.key", "TLS_PEER_CA": "ca.crt"}, 2, "has no name"),
     (PEER_TLS, 2, "text: invalid certificate"),
     ({"DATA_DIR": "two-shards"}, 2, "was created with --shards 2, not 1"),
     ({"DATA_DIR": "two-shards", "SHARDS": "3"}, 2, "was created with --shards 2, not 3"),
@@ -36,6 +42,7 @@ NODE_FAULTS = [
     ({"DATA_DIR": "text"}, 1, "not a directory"),
 ]
 GATEWAY_FAULTS = [
+    ({**ED25519, "GRPC": "127.0.0.1:0"}, 2, "gRPC does not support"),
     ({"TARGET_CA": "missing"}, 2, "target-ca: "),
     ({"TARGET_CA": "text"}, 2, "invalid TLS files (text)"),
 ]
@@ -46,6 +53,10 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Create the files that the tests name, and restore the logging configuration, which a server replaces."""
     monkeypatch.chdir(tmp_path)
     Path("text").write_text("not PEM")
+    authority = CertificateAuthority(tmp_path)
+    authority.write("localhost", authority.issue("localhost"))
+    authority.write("ed25519", authority.issue("node", key=ed25519.Ed25519PrivateKey.generate()))
+    authority.write("expired", authority.issue("node", timedelta(minutes=-1)))
     Path("auth.toml").write_text(f'[signing]\nkeys = ["{"a" * 64}"]\n')
     Path("short-key.toml").write_text('[signing]\nkeys = ["short"]\n')
     for name in ("one-shard", "two-shards/shard-0-of-2", "two-shards/shard-1-of-2"):
@@ -90,6 +101,7 @@ def test_refuses_what_the_server_refuses(
         ("check", {"DATA_DIR": "two-shards", "SHARDS": "2"}),
         ("check", {"DATA_DIR": "two-shards", "IN_MEMORY": "true"}),
         ("check-gateway", {}),
+        ("check-gateway", ED25519),
     ],
 )
 def test_accepts_usable_files_and_changes_nothing(
@@ -103,6 +115,12 @@ def test_accepts_usable_files_and_changes_nothing(
         running_node.close()
     assert 'auth-file = "auth.toml"' in capsys.readouterr().out
     assert set(Path().rglob("*")) == before
+
+
+@pytest.mark.parametrize("check", ["check", "check-gateway"])
+def test_refuses_expired_certificate(check: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["config", check], environment({"TLS_CERT": "expired.crt", "TLS_KEY": "expired.key"})) == 2
+    assert "expired.crt: the certificate has expired" in capsys.readouterr().err
 
 
 def test_refuses_bucket_endpoint_without_scheme(

@@ -220,8 +220,11 @@ async def test_serves_tls_on_two_addresses_without_an_auth_file(tmp_path: Path) 
         await client.stream("s", content_type="text/plain").create()
 
 
-async def test_client_certificate_authenticates_without_token(tmp_path: Path) -> None:
-    office = CertificateAuthority(tmp_path)
+@pytest.mark.parametrize("is_intermediate", [False, True])
+async def test_client_certificate_authenticates_without_token(tmp_path: Path, *, is_intermediate: bool) -> None:
+    parent = CertificateAuthority(tmp_path, "root") if is_intermediate else None
+    office = CertificateAuthority(tmp_path, parent=parent)
+    office.ca.write_bytes("# Zürich\n".encode() + office.ca.read_bytes())
     certificates = TlsReloader(office.files("node", verify_peers=True))
     worker = office.files("worker.test")
     async with grpc_node(authenticator=make_authenticator(), certificates=certificates) as node:

@@ -4,7 +4,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +15,9 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.net import listener
+from durable_streams_cluster.net.pki import create_ca, issue_certificate
 from durable_streams_cluster.net.tls import TlsReloader
-from tests.support.certificates import CertificateAuthority
+from tests.support.certificates import YEAR, CertificateAuthority
 from tests.support.http_stack import http_server
 
 LARGE = b"x" * 3_000_000
@@ -71,6 +72,32 @@ async def test_sends_repeated_large_responses(tmp_path: Path) -> None:
     async with serving(TlsReloader(ca.files("node"))) as server:
         body, server_cert = await get(server, client_context(ca), times=5)
         assert (body, server_cert["subject"]) == (b"()", ((("commonName", "node"),),))
+
+
+async def test_certificates_of_private_ca_pass_strict_verification(tmp_path: Path) -> None:
+    now = datetime.now(UTC)
+    private_ca = create_ca("private", now, YEAR)
+    ca = CertificateAuthority(tmp_path)
+    ca.ca.write_bytes(private_ca.certificate)
+    files = ca.files("node", pair=issue_certificate(private_ca, "node", ["127.0.0.1"], now, YEAR))
+    async with serving(TlsReloader(files)) as server:
+        await get(server, client_context(ca))
+
+
+async def test_intermediate_in_client_ca_does_not_admit_its_sibling(tmp_path: Path) -> None:
+    root = CertificateAuthority(tmp_path)
+    ours = CertificateAuthority(tmp_path, "ours", parent=root)
+    theirs = CertificateAuthority(tmp_path, "theirs", parent=root)
+
+    def present(files: TlsFiles) -> ssl.SSLContext:
+        context = client_context(root)
+        context.load_cert_chain(files.certificate, files.key)
+        return context
+
+    async with serving(TlsReloader(ours.files("node", verify_peers=True))) as server:
+        await get(server, present(ours.files("worker")))
+        with pytest.raises((OSError, asyncio.IncompleteReadError)):
+            await get(server, present(theirs.files("worker")))
 
 
 async def test_requires_trusted_client_certificate(tmp_path: Path) -> None:

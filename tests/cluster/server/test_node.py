@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.node import Addresses, Config
-from durable_streams_cluster.server import open_store
+from durable_streams_cluster.server import open_store, preflight
 from durable_streams_cluster.server.node import Node, open_node, run_node
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage import quarantine
@@ -129,6 +130,22 @@ async def test_webhook_created_over_grpc_has_https_urls_on_tls_node(tmp_path: Pa
     finally:
         stopping.set()
         await running
+
+
+# --- Certificates.
+
+
+async def test_starts_with_expired_certificate(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    authority = CertificateAuthority(tmp_path)
+    files = authority.files("node", pair=authority.issue("node", timedelta(minutes=-1)))
+    listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
+    environment = {"DURABLE_STREAMS_TLS_CERT": files.certificate, "DURABLE_STREAMS_TLS_KEY": files.key}
+    config = Config.load({"in-memory": "true", **listeners}, environment, None)
+    preflight.check_files(config)  # The supervisor of several shards runs this at startup.
+    stopping = asyncio.Event()
+    await run_node(config, stopping, lambda _: stopping.set())
+    (error,) = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert "the certificate has expired" in vars(error)["fields"]["error"]
 
 
 # --- gRPC health.
