@@ -1,7 +1,6 @@
 """The transports that connect the SDK to a cluster.
 
 - ``base``: the ``Transport`` interface, which ``grpc`` and ``http`` implement.
-- ``ca_reloader``: the reloading of the CA bundle in HTTP clients.
 - ``clock``: the event loop's time, for timeouts and deadlines.
 - ``deployment``: the pinning of a client to the first deployment that answers it.
 - ``flush_timer``: the timer that lets a client's lingering producers flush together.

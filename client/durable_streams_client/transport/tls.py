@@ -14,12 +14,15 @@ class Tls:
     """Paths of the PEM files for TLS. ``Tls()`` trusts the system's CAs and presents no client certificate."""
 
     ca: str | None = None
-    """The CA bundle that verifies servers, or None for the system's CAs.
+    """The CA bundle that verifies servers, or None for the system's CAs. An intermediate CA works without its root.
 
     A running client trusts a CA that you add to the file. It may trust a removed CA until it restarts.
     """
     certificate: str | None = None
-    """The client certificate, for mutual TLS. Requires ``key``."""
+    """The client certificate, for mutual TLS. Requires ``key``.
+
+    A running client reloads a renewed certificate and its key. It keeps the previous pair until the new files match.
+    """
     key: str | None = None
     """The private key of the client certificate."""
 
@@ -70,4 +73,9 @@ class Tls:
         except ssl.SSLError as error:
             files = ", ".join(path for path in (self.ca, self.certificate, self.key) if path is not None)
             raise ssl.SSLError(error.errno, f"invalid TLS files ({files}): {error}") from error
+        if self.ca:
+            # Accept the same CAs as gRPC on every Python version: an intermediate CA without its root, and a CA without
+            # the key usage extension, as ``openssl req`` creates it.
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context

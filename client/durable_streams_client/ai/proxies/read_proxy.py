@@ -30,9 +30,9 @@ from durable_streams_client.ai.proxies.multiplex_filter import (
 )
 from durable_streams_client.ai.proxies.user_limits import BufferMeter, Usage, UserLimits
 from durable_streams_client.errors import UnavailableError
-from durable_streams_client.transport.ca_reloader import create_ca_hooks
 from durable_streams_client.transport.http.bodies import is_close_delimited
 from durable_streams_client.transport.http.sse import split_events
+from durable_streams_client.transport.http.tls_reloader import TlsReloader
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
 
@@ -125,8 +125,7 @@ class ReadProxy:
         self._limits = UserLimits(max_reads_per_user)
         self._token = validate_token(token) if isinstance(token, str) else token
         self._headers = dict(headers or {})
-        self._ssl_context = tls.for_http() if tls is not None else None
-        self._ca_hooks = create_ca_hooks(tls, self._ssl_context) if self._ssl_context is not None else []
+        self._tls_reloader = TlsReloader(tls) if tls is not None else None
         self._client: httpx.AsyncClient | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -273,8 +272,8 @@ class ReadProxy:
             UnavailableError: No node responded, or the proxy has no valid token.
         """
         client = self._client = self._client or httpx.AsyncClient(
-            verify=self._ssl_context or True,
-            event_hooks={"request": [*self._ca_hooks]},
+            verify=self._tls_reloader.context if self._tls_reloader is not None else True,
+            event_hooks={"request": [self._tls_reloader] if self._tls_reloader is not None else []},
             timeout=httpx.Timeout(10.0, read=READ_TIMEOUT_S),
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=100),
         )

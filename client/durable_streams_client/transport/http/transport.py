@@ -20,7 +20,6 @@ from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
 from durable_streams_client.transport.base import EmitEvent, OnChange
-from durable_streams_client.transport.ca_reloader import create_ca_hooks
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
@@ -29,6 +28,7 @@ from durable_streams_client.transport.http.multiplexer import Multiplexer
 from durable_streams_client.transport.http.pool import PooledClient
 from durable_streams_client.transport.http.prefix import PrefixRead, Send, ends_outage, read_changes, starts_outage
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
+from durable_streams_client.transport.http.tls_reloader import TlsReloader
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
@@ -146,13 +146,15 @@ class HttpTransport:
         """The common headers, or None if a function provides them for each request."""
         self._ssl_context: ssl.SSLContext | None = None
         if client is None:
-            ssl_context = self._ssl_context = tls.for_http() if tls is not None else _default_ssl_context()
+            reloader = TlsReloader(tls) if tls is not None else None
+            ssl_context = reloader.context if reloader is not None else _default_ssl_context()
+            self._ssl_context = ssl_context
             self._client = _create_client(ssl_context, MAX_CONNECTIONS)
             lease_client = _create_client(ssl_context, MAX_CONNECTIONS)
             live_client = _create_client(ssl_context, None)
-            ca_hooks = create_ca_hooks(tls, ssl_context)
-            for pool in (self._client, lease_client, live_client):
-                pool.event_hooks["request"].extend(ca_hooks)
+            if reloader is not None:
+                for pool in (self._client, lease_client, live_client):
+                    pool.event_hooks["request"].append(reloader)
         else:
             self._client = lease_client = live_client = client
         if follow_redirects:
