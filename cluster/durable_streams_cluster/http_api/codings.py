@@ -33,6 +33,9 @@ _GZIP_PART_LEVEL = 1
 """Streamed responses are large and cannot use zstd, so they trade some compression for CPU time."""
 _ZSTD_LEVEL = 3
 """Its window of 2 MiB is within the 8 MB that HTTP clients must support (RFC 9659)."""
+_SAMPLE_BYTES = 4 * KIB
+_SAMPLE_INTERVAL_BYTES = 128 * KIB
+"""The size and the spacing of the samples that show whether a part is compressible."""
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
 _GZIP_MAGIC = b"\x1f\x8b"
 _GZIP_HEADER = _GZIP_MAGIC + b"\x08\0\0\0\0\0\0\xff"
@@ -135,16 +138,24 @@ def _select(accept_encoding: bytes, *, offers_zstd: bool = True) -> Selection | 
 
 def compress(body: bytes, selection: Selection) -> bytes | None:
     """Compress a body, releasing the GIL. Return None if it is incompressible and may be sent as it is."""
+    if selection.is_part:
+        return _compress_part(body)
     max_bytes = sys.maxsize if selection.is_required else len(body) * MAX_COMPRESSED_FRACTION
     # zstd also serves as a probe for gzip, which is many times slower on incompressible data.
     compressed = zstd.compress(body, _ZSTD_LEVEL)
-    if selection.is_part:
-        level = _GZIP_PART_LEVEL if len(compressed) <= len(body) * MAX_COMPRESSED_FRACTION else 0
-        deflater = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
-        return deflater.compress(body) + deflater.flush(zlib.Z_SYNC_FLUSH)
     if selection.coding == "gzip" and len(compressed) <= max_bytes:
         compressed = zlib.compress(body, _GZIP_LEVEL, _GZIP_WBITS)
     return compressed if len(compressed) <= max_bytes else None
+
+
+def _compress_part(part: bytes) -> bytes:
+    """Return the deflate blocks of a part. They are uncompressed if zstd cannot shrink a sample of the part."""
+    starts = range(0, len(part), _SAMPLE_INTERVAL_BYTES)
+    sample = b"".join(part[start : start + _SAMPLE_BYTES] for start in starts)
+    is_compressible = len(zstd.compress(sample, _ZSTD_LEVEL)) <= len(sample) * MAX_COMPRESSED_FRACTION
+    level = _GZIP_PART_LEVEL if is_compressible else zlib.Z_NO_COMPRESSION
+    deflater = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
+    return deflater.compress(part) + deflater.flush(zlib.Z_SYNC_FLUSH)
 
 
 def gunzip(body: bytes, max_bytes: int) -> bytes | None:

@@ -1,13 +1,17 @@
 """Negotiation of content codings, and strict gzip decoding."""
 
 import gzip
+import zlib
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.http_api import codings
 from durable_streams_cluster.http_api.codings import MAX_GZIP_MEMBERS, MIN_COMPRESS_BYTES, Selection, gunzip, negotiate
 
 GZIP = Selection("gzip", is_required=False)
@@ -80,3 +84,14 @@ def test_gunzip_rejects_every_truncation() -> None:
     for size in range(2, len(HELLO)):
         with pytest.raises(BadRequest, match="is truncated"):
             gunzip(HELLO[:size], 100)
+
+
+@pytest.mark.parametrize(("random_bytes", "is_compressed"), [(0, True), (256 * KIB, True), (MIB, False)])
+def test_chooses_level_of_part_from_samples(random_bytes: int, *, is_compressed: bool) -> None:
+    part = Random(0).randbytes(random_bytes).ljust(MIB)
+    with patch.object(codings.zstd, "compress", wraps=codings.zstd.compress) as probe:
+        blocks = codings.compress(part, codings.GZIP_PART)
+    assert blocks is not None
+    assert zlib.decompressobj(-zlib.MAX_WBITS).decompress(blocks) == part
+    assert (len(blocks) < len(part)) == is_compressed
+    assert sum(len(call.args[0]) for call in probe.call_args_list) == 32 * KIB
