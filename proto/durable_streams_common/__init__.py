@@ -1,6 +1,7 @@
 """Helpers that the server and the SDK share. They are not a public API.
 
 - ``fsync``: a portable fsync, and atomic replacement of small files.
+- ``grpc_wakeups``: a workaround for a stall of ``grpc.aio`` on a busy event loop.
 - ``log_format``: the text and JSON log formatters.
 - ``output``: standard output and standard error that never block the writer.
 - ``parsing``: parsers for addresses, durations and sizes.

@@ -5,7 +5,7 @@ import functools
 import selectors
 from collections.abc import Awaitable, Callable
 
-from durable_streams_cluster.net.event_loop import ServerEventLoop
+import uvloop
 
 MAX_THREAD_WAIT_S = 30
 
@@ -48,7 +48,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
-    "uvloop": ServerEventLoop,
+    "uvloop": uvloop.new_event_loop,
     "virtual": VirtualTimeLoop,
 }
 

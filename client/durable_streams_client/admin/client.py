@@ -23,6 +23,7 @@ from durable_streams_client.transport.grpc.process import find_grpc_obstacle, pr
 from durable_streams_client.transport.grpc.transport import create_metadata_provider
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
+from durable_streams_common.grpc_wakeups import install_wakeup_drain
 from durable_streams_proto.v1.admin_pb2 import (
     CheckpointManifest,
     CheckpointRequest,
@@ -581,10 +582,11 @@ class Admin:
         if self._tls is not None:
             with contextlib.suppress(OSError):  # Keep the previous files while they are replaced.
                 self._credentials = self._tls.for_grpc()
-        if self._credentials is None:
-            new_channel = grpc.aio.insecure_channel(target, options=options)
-        else:
-            new_channel = grpc.aio.secure_channel(target, self._credentials, options=options)
+        with install_wakeup_drain():
+            if self._credentials is None:
+                new_channel = grpc.aio.insecure_channel(target, options=options)
+            else:
+                new_channel = grpc.aio.secure_channel(target, self._credentials, options=options)
         async with new_channel as channel:
             yield channel
 

@@ -174,9 +174,9 @@ def silence_grpc_core() -> None:
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     # Not at the top, because `config check` works in the base install, which lacks uvloop.
-    from durable_streams_cluster.net.event_loop import ServerEventLoop
+    import uvloop
 
-    return ServerEventLoop
+    return uvloop.new_event_loop
 
 
 def _fit_open_files(limits: Limits, *, has_store: bool, relays_grpc: bool) -> Limits:

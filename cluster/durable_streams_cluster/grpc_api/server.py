@@ -39,6 +39,7 @@ from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.net.tls_contexts import PemBundle
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_common.grpc_wakeups import install_wakeup_drain
 
 UNBOUNDED = -1
 HEALTH_POLL_S = 0.5
@@ -294,7 +295,8 @@ class GrpcServer:
         return await relay.listen(self._address, server_ports, reuse_port=self._reuse_port)
 
     def _create_server(self, call_limits: LimitsInterceptor, options: Sequence[tuple[str, int]]) -> grpc.aio.Server:
-        server = grpc.aio.server(interceptors=[call_limits], options=options, maximum_concurrent_rpcs=GRPC_CALLS)
+        with install_wakeup_drain():
+            server = grpc.aio.server(interceptors=[call_limits], options=options, maximum_concurrent_rpcs=GRPC_CALLS)
         service_names = [service.full_name for service in self._feature_services]
         if self._admin is not None:
             add_admin_service(server, self._admin, self._runner)

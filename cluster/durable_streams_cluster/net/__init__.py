@@ -1,7 +1,6 @@
 """Sockets and TLS, shared by the HTTP, gRPC and peer listeners.
 
 Modules:
-    event_loop: The event loop of a server process.
     listener: Listening sockets and the accept loop.
     unauthenticated: The budget of connections that have not presented credentials.
     tls: The TLS files of a listener, checked at startup and reloaded when they change.

@@ -57,6 +57,7 @@ from durable_streams_client.types import (
     Token,
     TrimRequest,
 )
+from durable_streams_common.grpc_wakeups import install_wakeup_drain
 from durable_streams_proto.topology import pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
@@ -410,11 +411,12 @@ class GrpcTransport:
         if channel is None:
             # By default, all channels of a process with the same target and options share one connection.
             options = [*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", int(number > 0))]
-            if self._tls_files is not None:
-                credentials = grpc.ssl_channel_credentials(*self._tls_files)
-                channel = grpc.aio.secure_channel(target, credentials, options=options)
-            else:
-                channel = grpc.aio.insecure_channel(target, options=options)
+            with install_wakeup_drain():
+                if self._tls_files is not None:
+                    credentials = grpc.ssl_channel_credentials(*self._tls_files)
+                    channel = grpc.aio.secure_channel(target, credentials, options=options)
+                else:
+                    channel = grpc.aio.insecure_channel(target, options=options)
             self._channels[target, number] = channel
             self._discovery.start()
         elif self._reloads_tls and self._tls_reload is None and _has_failed(channel):
