@@ -67,7 +67,8 @@ function onFinish(context) {
 function getHandler(frontend, request) {
   const key = `${frontend} ${request.headers.get("x-cluster")}`;
   if (!handlers.has(key)) {
-    const { url, timeoutSeconds, prefix, token = process.env.TOKEN } = JSON.parse(request.headers.get("x-cluster"));
+    const settings = JSON.parse(request.headers.get("x-cluster"));
+    const { url, timeoutSeconds, prefix, limits, token = process.env.TOKEN } = settings;
     class ClusterWithTimeout extends Cluster {
       send(method, target, options) {
         return super.send(method, target, { ...options, timeoutMs: options?.timeoutMs ?? 1000 * timeoutSeconds });
@@ -76,6 +77,7 @@ function getHandler(frontend, request) {
     const handler = MODULES[frontend].createChatHandler({
       cluster: new ClusterWithTimeout({ url, token }),
       prefix,
+      limits,
       api: `/${frontend}/chat`,
       authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
       clientTools: ["locate"],

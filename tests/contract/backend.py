@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from durable_streams_client import Client
-from durable_streams_client.ai import AiSdkChats, AnswerJob, GenerateContext, SendContext, TanStackChats
+from durable_streams_client.ai import AiSdkChats, AnswerJob, ChatLimits, GenerateContext, SendContext, TanStackChats
 
 CLASSES = {"ai-sdk": AiSdkChats, "tanstack": TanStackChats}
 handlers: dict[tuple[str, str], Any] = {}
@@ -104,8 +104,12 @@ async def get_handler(request: Request) -> Any:
         cluster = json.loads(key[1])
         token = cluster.get("token", os.environ["TOKEN"])
         client = Client(cluster["grpc"], token=token, timeout_s=cluster["timeoutSeconds"])
+        limits = {to_snake(name): value for name, value in cluster.get("limits", {}).items()}
         handlers[key] = CLASSES[key[0]](
-            client, prefix=cluster.get("prefix"), drain_timeout_s=cluster.get("drainSeconds", 20)
+            client,
+            prefix=cluster.get("prefix"),
+            drain_timeout_s=cluster.get("drainSeconds", 20),
+            limits=ChatLimits(**limits),
         )
         await resources.enter_async_context(client)
         await resources.enter_async_context(handlers[key])

@@ -14,6 +14,8 @@ pytestmark = pytest.mark.integration
 
 SCOPES = ("create", "append", "read", "delete", "subscribe")
 THROW = {"throw": "overloaded"}
+NEVER_DUE_S = 3600
+"""A retry delay that outlasts the test, which then creates each due job itself."""
 OpenPage = Callable[..., Page]
 
 
@@ -35,12 +37,20 @@ def open_page(backend: Backend) -> Iterator[OpenPage]:
 
     yield open_page
     for page in pages:
-        page.call("close")
+        page.call("close", timeoutMs=0)
 
 
 @pytest.fixture
 def page(open_page: OpenPage) -> Page:
     return open_page()
+
+
+@pytest.fixture
+def limited_page(open_page: OpenPage) -> Page:
+    """Return a page whose user may run one attempt at a time, and whose answers have one attempt each."""
+    page = open_page(limits={"maxAnswers": 1}, drainSeconds=0)
+    recover(page, retryDelaySeconds=NEVER_DUE_S, maxAttempts=1, onExhausted=True)
+    return page
 
 
 def recover(page: Page, **options: Any) -> None:
@@ -53,6 +63,43 @@ def list_jobs(client: sync.Client, page: Page) -> list[str]:
 
 def wait_for_end_of_jobs(client: sync.Client, page: Page) -> None:
     wait_until(lambda: not list_jobs(client, page), lambda: f"a job remains: {page.errors()}")
+
+
+def deliver_jobs(client: sync.Client, page: Page, *chat_ids: str) -> int:
+    """Have the worker process a job for question ``q`` of each chat, and return the number of jobs that it leaves."""
+    earlier_count = len(list_jobs(client, page))
+    paths = set()
+    for chat_id in chat_ids:
+        stream = client.stream(f"answer-jobs/{page.cluster['prefix']}/{new_id()}", content_type="application/json")
+        stream.create()
+        stream.append({"chatId": chat_id, "questionId": "q", **page.login}, close=True)
+        paths.add(stream.path)
+    wait_until(lambda: paths.isdisjoint(list_jobs(client, page)), lambda: f"a delivery has failed: {page.errors()}")
+    return len(list_jobs(client, page)) - earlier_count
+
+
+def add_questions(page: Page, *chat_ids: str) -> None:
+    for chat_id in chat_ids:
+        page.call("addQuestion", chat_id, "Pay", user=page.login["user"], messageId="q")
+
+
+def has_answer(page: Page, chat_id: str) -> bool:
+    return len(page.call("messages", chat_id)) == 2
+
+
+def start_attempt(client: sync.Client, page: Page, chat_id: str, *last_steps: Json) -> str:
+    """Deliver jobs until the worker starts an attempt. Return the gate for which that attempt waits."""
+    gate = new_id()
+    page.set_script([*page.answer("Working", gate=gate), *last_steps])
+    add_questions(page, chat_id)
+
+    def try_to_start() -> bool:
+        deliver_jobs(client, page, chat_id)
+        return has_answer(page, chat_id)
+
+    wait_until(try_to_start, "the worker starts no attempt")
+    wait_until(lambda: "Working" in str(page.call("messages", chat_id)), "the attempt writes nothing")
+    return gate
 
 
 def send_failing_question(page: Page) -> None:
@@ -124,6 +171,74 @@ def test_delivery_replaces_its_job_while_answer_runs(page: Page, client: sync.Cl
     page.backend.open_gate(gate)
     wait_for_end_of_jobs(client, page)
     assert len(page.calls("generate")) == 1
+
+
+def test_postpones_attempts_beyond_limit_of_user(limited_page: Page, client: sync.Client) -> None:
+    page = limited_page
+    chat_ids = ["a", "b", "c"]
+    page.set_script([{"wait": new_id()}])
+    add_questions(page, *chat_ids)
+    assert deliver_jobs(client, page, *chat_ids) == len(chat_ids)
+    assert sum(has_answer(page, chat_id) for chat_id in chat_ids) == 1
+    assert page.errors() == []
+
+
+def test_postponed_ask_keeps_its_only_attempt(open_page: OpenPage, client: sync.Client) -> None:
+    page = open_page(limits={"maxAnswers": 1}, drainSeconds=0)
+    recover(page, maxAttempts=1)
+    gate = start_attempt(client, page, "running")
+    page.call("ask", "c", "Pay", user="ann")
+    jobs = set(list_jobs(client, page))
+    wait_until(lambda: jobs.isdisjoint(list_jobs(client, page)), "a job was not delivered")
+    assert not has_answer(page, "c")
+    page.backend.open_gate(gate)
+    page.wait_for("onFinish", 2)
+    assert read_status(page) == "finished"
+
+
+def test_limit_of_attempts_spares_other_users_pages_and_direct_calls(limited_page: Page, client: sync.Client) -> None:
+    page = limited_page
+    start_attempt(client, page, "running")
+    start_attempt(client, page.as_member("bob"), "other-user")
+    start_attempt(client, replace(page, login={"tenant": new_id(), "user": "ann"}), "other-tenant")
+    page.set_script(page.answer("Done"))
+    add_questions(page, "direct")
+    assert page.call("completeAnswer", "direct", "q", user="ann")["status"] == "finished"
+    assert page.complete("c", [page.question("Pay")], script=page.answer("Done"))["status"] == "finished"
+
+
+def test_ended_answers_release_permits_and_end_their_jobs_at_limit(limited_page: Page, client: sync.Client) -> None:
+    page = limited_page
+    gate = start_attempt(client, page, "finished")
+    page.backend.open_gate(gate)
+    gate = start_attempt(client, page, "exhausted", THROW)
+    page.backend.open_gate(gate)
+    gate = start_attempt(client, page, "stopped")
+    page.stop("stopped")
+    page.backend.open_gate(gate)
+    gate = start_attempt(client, page, "deleted")
+    page.request("DELETE", "/deleted")
+    page.backend.open_gate(gate)
+
+    start_attempt(client, page, "running")
+    assert deliver_jobs(client, page, "finished", "exhausted", "stopped", "deleted") == 0
+    assert [call["chatId"] for call in page.calls("onExhausted")] == ["exhausted"]
+
+
+def test_attempt_that_cannot_be_stored_releases_its_permit(open_page: OpenPage, client: sync.Client) -> None:
+    owner = open_page()
+    prefix = owner.cluster["prefix"]
+    add_questions(owner, "read-only")
+    writable = ["answer-jobs/", "wakes/", f"tenants/{owner.tenant}/{prefix}/c", f"tenants/{owner.tenant}/{prefix}/c/"]
+    token = tokens.mint(KEY, all=writable, read="tenants/", subject="backend")
+    page = open_page(prefix=prefix, token=token, limits={"maxAnswers": 1}, drainSeconds=0)
+    page.login = owner.login
+    recover(page, retryDelaySeconds=NEVER_DUE_S)
+    page.call("ask", "read-only", "Pay", user="ann", messageId="q")
+    with sync.Client(page.backend.node.url, token=token) as subscriber:
+        subscription = subscriber.subscription(f"answers-{prefix}")
+        wait_until(lambda: any(job.checkpoint.error for job in subscription.read().streams), "no delivery has failed")
+    start_attempt(client, page, "c")
 
 
 def test_repeated_ask_answers_once(page: Page, client: sync.Client) -> None:

@@ -1,5 +1,6 @@
 // A chat backend for Vercel's AI SDK, as specified in docs/reference/ai-sdk.md.
 // SPDX-License-Identifier: Apache-2.0
+import { AttemptLimiter } from "./ai-sdk/attempt-limiter.js";
 import { ChangeChecker } from "./ai-sdk/changes.js";
 import { compactResponse } from "./ai-sdk/compaction.js";
 import { findAnswerState, MAX_DIRECT_ATTEMPTS } from "./ai-sdk/completion.js";
@@ -32,6 +33,7 @@ export { ChatBusyError } from "./chats/members.js";
 /** @import { UIMessage, UIMessageChunk } from "ai" */
 /** @import { AnswerStatus } from "./ai-sdk/completion.js" */
 /** @import { Chunk, Message } from "./ai-sdk/messages.js" */
+/** @import { JobStatus } from "./ai-sdk/recovery.js" */
 /** @import { ChatContext, UserContext } from "./chats/backend.js" */
 /** @import { Chat } from "./chats/store.js" */
 /** @import { LeaseKeeper } from "./lease-keeper.js" */
@@ -138,7 +140,7 @@ export { ChatBusyError } from "./chats/members.js";
  * The options of `recover`.
  * @typedef {object} RecoveryOptions
  * @property {number} [maxAttempts] The number of responses that the workers may start for one answer. Progress does not
- *   reset the count. The default is 5, because one rolling deployment can use two attempts.
+ *   reset the count. The default is 5, because one rolling deployment can use several attempts.
  * @property {number} [retryDelaySeconds] The interval at which the worker checks an attempt, and starts the next one if
  *   it has failed. It is from 1 to 3,600. The default is 20.
  * @property {(job: AnswerJob) => unknown} [onExhausted] Receives an answer that has failed and has no attempt left. It
@@ -157,7 +159,8 @@ export { ChatBusyError } from "./chats/members.js";
  * @property {(chatId: string, text: string, options: {tenant: string, user: string, messageId?: string}) =>
  *   Promise<string>} ask Stores a question like `addQuestion`, lets the worker answer it, and returns the question's ID
  *   without waiting for the answer. It throws unless `recover` has been called. After an error of the cluster, the
- *   question may still be stored and answered.
+ *   question may still be stored and answered. While the worker runs `maxAnswers` attempts for the user, the question
+ *   waits for its answer.
  */
 
 /** @typedef {((request: Request) => Promise<Response>) & ChatMethods & MessageMethods & RecoveryMethods} ChatHandler */
@@ -183,6 +186,7 @@ export function createChatHandler(options) {
   const { store, clientTools, leaseSeconds } = backend;
   const { cluster, generate, beforeSend, onFinish, readUrl } = options;
   const changeChecker = new ChangeChecker(store);
+  const attemptLimiter = new AttemptLimiter(backend.maxAnswers);
   /** @type {AnswerRecovery | undefined} */
   let recovery;
 
@@ -223,8 +227,8 @@ export function createChatHandler(options) {
    * @param {ChatLog} log
    * @param {(responseId: string) => Promise<Message[]>} change As for `ChatLog.commit`.
    * @param {Pick<GenerateContext, "user" | "body" | "request">} origin
-   * @returns {Promise<{answer: Message, ending: Promise<unknown>}>} The message that the response extends, and the end
-   *   of the background work, which includes `onFinish`.
+   * @returns {Promise<{answer: Message, writing: Promise<void>, ending: Promise<unknown>}>} The message that the
+   *   response extends, the end of the response, and the end of the background work, which includes `onFinish`.
    */
   async function startResponse(chat, log, change, origin) {
     const { tenant, meter } = chat;
@@ -271,7 +275,7 @@ export function createChatHandler(options) {
       // Until the response ends, neither its writer nor a page uses the log.
       backend.track(keepAlive(cluster, chat.path, writing, retained)),
     ]);
-    return { answer, ending };
+    return { answer, writing, ending };
   }
 
   /**
@@ -297,19 +301,25 @@ export function createChatHandler(options) {
   }
 
   /**
-   * Act like `completeAnswer`, but return as soon as the answer is running.
+   * Act like `completeAnswer` within the user's limit, but return as soon as the answer is running.
    * @param {AnswerJob} job
    * @param {number} maxAttempts
    * @param {AbortSignal} signal
-   * @returns {Promise<AnswerStatus>}
+   * @returns {Promise<JobStatus>}
    */
   async function recoverAnswer({ chatId, questionId, tenant, user }, maxAttempts, signal) {
     const chat = store.open(tenant, chatId);
     const log = await ChatLog.read(store, chat);
+    const state = findAnswerState(log.transcript, questionId, user, maxAttempts);
+    if (state !== "startable") return state;
+    if (!attemptLimiter.tryAcquire(tenant, user)) return "postponed";
+    const release = () => attemptLimiter.release(tenant, user);
     try {
-      await startAttempt(chat, log, { questionId, user, maxAttempts, signal });
+      const { writing } = await startAttempt(chat, log, { questionId, user, maxAttempts, signal });
+      writing.then(release, release);
       return "streaming";
     } catch (error) {
+      release();
       if (!(error instanceof NotStartableError)) throw error;
       return error.state;
     }

@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from durable_streams_client._internal.tasks import discard_exception, wait_shielded
+from durable_streams_client.ai.ai_sdk.attempt_limiter import AttemptLimiter
 from durable_streams_client.ai.ai_sdk.changes import ChangePoller
 from durable_streams_client.ai.ai_sdk.compaction import Compactor
 from durable_streams_client.ai.ai_sdk.completion import MAX_DIRECT_ATTEMPTS, AnswerStatus, Completion, find_answer_state
@@ -23,7 +24,7 @@ from durable_streams_client.ai.ai_sdk.interruptions import Message, is_pending_t
 from durable_streams_client.ai.ai_sdk.log import MAX_COPIED_BYTES, Change, ChatLog
 from durable_streams_client.ai.ai_sdk.messages import error_chunk, pick, replay_chunks
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
-from durable_streams_client.ai.ai_sdk.recovery import AnswerJob, AnswerRecovery
+from durable_streams_client.ai.ai_sdk.recovery import AnswerJob, AnswerRecovery, JobStatus
 from durable_streams_client.ai.ai_sdk.requests import (
     append_question,
     apply_attempt,
@@ -66,6 +67,9 @@ from durable_streams_client.errors import ModelError, RetentionGoneError, Stream
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
+
+_StartingAttempt = asyncio.Task[tuple[Message, asyncio.Task[None]]]
+"""A task that stores an attempt. It returns the message that the response extends, and the task that writes it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,6 +120,10 @@ class AiSdkChats(ChatBackend):
     @cached_property
     def _poller(self) -> ChangePoller:
         return ChangePoller(self._watcher)
+
+    @cached_property
+    def _attempt_limiter(self) -> AttemptLimiter:
+        return AttemptLimiter(self._limits.max_answers)
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
@@ -205,7 +213,7 @@ class AiSdkChats(ChatBackend):
         Args:
             generate: The function that you pass to ``dispatch_request``. In an attempt, its context has no request.
             max_attempts: The number of responses that the workers may start for one answer. Progress does not reset
-                the count. One rolling deployment can use two attempts.
+                the count. One rolling deployment can use several attempts.
             retry_delay_s: The interval at which the worker checks an attempt, and starts the next one if it has failed.
                 It is from 1 to 3,600 seconds.
             on_finish: As for ``dispatch_request``. It is called only for the responses that the worker starts.
@@ -244,7 +252,8 @@ class AiSdkChats(ChatBackend):
     async def ask(self, chat_id: str, text: str, *, tenant: str, user: str, message_id: str | None = None) -> str:
         """Store a user's question, and let the worker of ``recover`` answer it. The call does not wait for the answer.
 
-        Like a page's question, it stops the same user's response in flight.
+        Like a page's question, it stops the same user's response in flight. While the worker runs ``max_answers``
+        attempts for the user, the question waits for its answer.
 
         Args:
             chat_id: The chat ID. The chat is created if it does not exist, even if its user has deleted it.
@@ -498,7 +507,7 @@ class AiSdkChats(ChatBackend):
     async def _complete_answer(self, chat: Chat, job: AnswerJob, hooks: Hooks[AiSdkFinishContext]) -> Completion:
         log = await self._read_log(chat)
         try:
-            message, writing = await self._start_attempt(log, job, hooks, MAX_DIRECT_ATTEMPTS)
+            message, writing = await wait_shielded(self._start_attempt(log, job, hooks, MAX_DIRECT_ATTEMPTS))
         except _NotStartableError as refusal:
             state = refusal.state
         else:
@@ -511,21 +520,40 @@ class AiSdkChats(ChatBackend):
             return Completion(state, repair_surrogates(log.transcript.messages[-1]))
         return Completion(state)
 
-    async def _recover_answer(
-        self, hooks: Hooks[AiSdkFinishContext], max_attempts: int, job: AnswerJob
-    ) -> AnswerStatus:
-        """Act like ``complete_answer``, but return as soon as the answer is running."""
+    async def _recover_answer(self, hooks: Hooks[AiSdkFinishContext], max_attempts: int, job: AnswerJob) -> JobStatus:
+        """Act like ``complete_answer`` within the user's limit, but return as soon as the answer is running."""
         log = await self._read_log(self._store.open(job.tenant, job.chat_id))
+        state = find_answer_state(log.transcript, job.question_id, job.user, max_attempts)
+        if state != "startable":
+            return state
+        if not self._attempt_limiter.try_acquire(job.tenant, job.user):
+            return "postponed"
+        starting = self._start_attempt(log, job, hooks, max_attempts)
+        # The attempt continues if this delivery is cancelled, so its tasks release the permit.
+        starting.add_done_callback(partial(self._release_after_attempt, job))
         try:
-            await self._start_attempt(log, job, hooks, max_attempts)
+            await wait_shielded(starting)
         except _NotStartableError as refusal:
             return refusal.state
         return "streaming"
 
-    async def _start_attempt(
+    def _release_after_attempt(self, job: AnswerJob, starting: _StartingAttempt) -> None:
+        """Release an attempt's permit when its response has ended, or at once if it has failed to start."""
+        release = partial(self._attempt_limiter.release, job.tenant, job.user)
+        if starting.cancelled() or starting.exception() is not None:
+            release()
+            return
+        _, writing = starting.result()
+        writing.add_done_callback(lambda _: release())
+
+    def _start_attempt(
         self, log: ChatLog, job: AnswerJob, hooks: Hooks[AiSdkFinishContext], max_attempts: int
-    ) -> tuple[Message, "asyncio.Task[None]"]:
-        """Start a response without a request. Raise ``_NotStartableError`` if the answer must not get one."""
+    ) -> _StartingAttempt:
+        """Start a response without a request. The task raises ``_NotStartableError`` if the answer must not get one.
+
+        Await the task with ``wait_shielded``. A cancellation during the commit would use up an attempt, and leave its
+        response without a writer.
+        """
 
         async def change(response_id: str) -> list[Message]:
             state = find_answer_state(log.transcript, job.question_id, job.user, max_attempts)
@@ -536,10 +564,9 @@ class AiSdkChats(ChatBackend):
             return await asyncio.to_thread(apply_attempt, log.transcript, response_id, job.user)
 
         origin = Origin(chat_id=job.chat_id, tenant=job.tenant, user=job.user, body={}, request=None)
-        # A cancellation during the commit would use up an attempt, and leave its response without a writer.
         starting = self._writer.run_in_background(self._start_response(log, change, hooks, origin), "chat attempt")
         starting.add_done_callback(discard_exception)
-        return await wait_shielded(starting)
+        return starting
 
     async def _read_log(self, chat: Chat) -> ChatLog:
         log = ChatLog(chat, self._writer, self._compactor)

@@ -2,7 +2,7 @@
 
 An answer has a job until a worker has seen that it needs no further attempt. A job is the final message of a leased
 stream, so the cluster appends it even if its process dies. A subscription delivers it to a worker, which starts an
-attempt if the answer has failed, and leaves the next job if the answer is then running.
+attempt if the answer has failed, and leaves the next job if the answer is then running or has to wait.
 
 A job has only IDs. The chat's log decides what it does, so a duplicate job can only start an attempt early.
 """
@@ -15,7 +15,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 from uuid import uuid4
 
 from durable_streams_client._internal.retry import RequestKind
@@ -54,6 +54,9 @@ MIN_RESTART_DELAY_S = 1.0
 MAX_RESTART_DELAY_S = 30.0
 RESERVED_CHARACTERS = "*%~"
 """The characters that have a special meaning in the pattern or the name of a subscription."""
+
+JobStatus = AnswerStatus | Literal["postponed"]
+"""A job is ``postponed`` if its answer needs an attempt, but its user already runs ``max_answers`` attempts."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +129,7 @@ class AnswerRecovery:
         self,
         client: Client,
         generate: Generate,
-        start_attempt: Callable[[AnswerJob], Awaitable[AnswerStatus]],
+        start_attempt: Callable[[AnswerJob], Awaitable[JobStatus]],
         *,
         prefix: str,
         answer_lease_s: float,
@@ -243,7 +246,7 @@ class AnswerRecovery:
         """Process a job. It must not wait for the answer, because deliveries run one at a time after a crash."""
         job = _decode_job(work)
         status = await self._start_attempt(job)
-        if status == "streaming":
+        if status in ("streaming", "postponed"):
             await self._schedule(job, self._retry_delay_s)
         elif status == "exhausted":
             await resolve(self._on_exhausted(job))

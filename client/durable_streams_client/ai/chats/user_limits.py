@@ -73,7 +73,7 @@ class ChatLimits:
     max_open_requests: int = 100
     """Requests that are being served or sent, except waiting polls."""
     max_answers: int = 32
-    """Answers in flight."""
+    """Answers in flight. The attempts of ``recover`` have a separate limit of this size, at which they wait."""
     max_bytes: int = 512 * 1024 * 1024
     """The estimated memory of the requests and answers."""
 
@@ -299,6 +299,11 @@ class UserLimits:
         self._usages: WeakValueDictionary[tuple[str, str], Usage] = WeakValueDictionary()
         self._normal_queues = SharedQueues()
         self._urgent_queues = SharedQueues()
+
+    @property
+    def max_answers(self) -> int:
+        """The number of answers that each user may have in flight."""
+        return self._limits.max_answers
 
     @asynccontextmanager
     async def admit(self, tenant: str, user: str, *, is_urgent: bool) -> AsyncIterator[RequestMeter]:

@@ -2,7 +2,7 @@
 //
 // An answer has a job until a worker has seen that it needs no further attempt. A job is the final message of a leased
 // stream, so the cluster appends it even if its process dies. A subscription delivers it to a worker, which starts an
-// attempt if the answer has failed, and leaves the next job if the answer is then running.
+// attempt if the answer has failed, and leaves the next job if the answer is then running or has to wait.
 //
 // A job has only IDs. The chat's log decides what it does, so a duplicate job can only start an attempt early.
 import { sleep } from "../../connection/abort.js";
@@ -18,7 +18,12 @@ import { createSubscription, runWorker } from "../worker.js";
 /** @import { ChatBackend } from "../chats/backend.js" */
 /** @import { AnswerStatus } from "./completion.js" */
 
-/** One rolling deployment can use two attempts. */
+/**
+ * A job is `postponed` if its answer needs an attempt, but its user already runs `maxAnswers` attempts.
+ * @typedef {AnswerStatus | "postponed"} JobStatus
+ */
+
+/** One rolling deployment can use several attempts. */
 const DEFAULT_MAX_ATTEMPTS = 5;
 const DEFAULT_RETRY_DELAY_SECONDS = 20;
 /** The range of a writer lease that the cluster accepts. */
@@ -62,7 +67,7 @@ export class AnswerRecovery {
 
   /**
    * @param {ChatBackend} backend
-   * @param {(job: AnswerJob, maxAttempts: number, signal: AbortSignal) => Promise<AnswerStatus>} startAttempt Starts
+   * @param {(job: AnswerJob, maxAttempts: number, signal: AbortSignal) => Promise<JobStatus>} startAttempt Starts
    *   an attempt if the answer needs one, and does not wait for its end.
    * @param {RecoveryOptions} options
    * @throws {TypeError} An option or the handler's prefix is invalid.
@@ -242,7 +247,7 @@ export class AnswerRecovery {
     /** @type {AnswerJob} */
     const job = work.json();
     const status = await this.#startAttempt(job, this.#maxAttempts, work.signal);
-    if (status === "streaming") {
+    if (status === "streaming" || status === "postponed") {
       await this.#create(this.#newPath(), job, this.#retryDelaySeconds);
     } else if (status === "exhausted") {
       await this.#onExhausted(job);

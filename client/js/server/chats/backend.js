@@ -126,6 +126,7 @@ export class ChatBackend {
     }
     this.#options = options;
     this.#limits = new UserLimits(options.limits);
+    this.maxAnswers = this.#limits.maxAnswers;
     this.#api = api.replace(/\/$/, "");
     const prefix = options.prefix ?? defaultPrefix;
     this.store = new ChatStore(cluster, prefix, options.ttlSeconds);

@@ -11,7 +11,8 @@ import { Turn } from "./turn.js";
 /**
  * @typedef {object} ChatLimits The limits of each user in one process. A request that exceeds one gets status 429.
  * @property {number} [maxOpenRequests] Requests that are being served or sent, except waiting polls. The default is 100.
- * @property {number} [maxAnswers] Answers in flight. The default is 32.
+ * @property {number} [maxAnswers] Answers in flight. The default is 32. The attempts of `recover` have a separate limit
+ *   of this size, at which they wait.
  * @property {number} [maxBytes] The estimated memory of the requests and answers. The default is 512 MiB.
  */
 
@@ -118,6 +119,11 @@ export class UserLimits {
     if (Object.keys(unknown).length > 0 || !(Math.min(maxOpenRequests, maxAnswers, maxBytes) >= 1)) {
       throw new TypeError(`"limits" can set only ${Object.keys(this.#limits).join(", ")}, each to at least 1`);
     }
+  }
+
+  /** The number of answers that each user may have in flight. */
+  get maxAnswers() {
+    return this.#limits.maxAnswers;
   }
 
   /**

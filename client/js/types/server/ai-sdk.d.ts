@@ -173,7 +173,7 @@ export type AnswerJob = {
 export type RecoveryOptions = {
     /**
      * The number of responses that the workers may start for one answer. Progress does not
-     * reset the count. The default is 5, because one rolling deployment can use two attempts.
+     * reset the count. The default is 5, because one rolling deployment can use several attempts.
      */
     maxAttempts?: number;
     /**
@@ -199,7 +199,8 @@ export type RecoveryMethods = {
     /**
      * Stores a question like `addQuestion`, lets the worker answer it, and returns the question's ID
      * without waiting for the answer. It throws unless `recover` has been called. After an error of the cluster, the
-     * question may still be stored and answered.
+     * question may still be stored and answered. While the worker runs `maxAnswers` attempts for the user, the question
+     * waits for its answer.
      */
     ask: (chatId: string, text: string, options: {
         tenant: string;

@@ -157,6 +157,7 @@ export type RouteTable = {
 /** The state of one chat handler. Any process of the application can serve any request. */
 export declare class ChatBackend {
     #private;
+    maxAnswers: number;
     store: ChatStore;
     /** Aborted as the first step of `close`. */
     closeSignal: AbortSignal;

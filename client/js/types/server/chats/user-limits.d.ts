@@ -5,7 +5,8 @@ export type ChatLimits = {
      */
     maxOpenRequests?: number;
     /**
-     * Answers in flight. The default is 32.
+     * Answers in flight. The default is 32. The attempts of `recover` have a separate limit
+     * of this size, at which they wait.
      */
     maxAnswers?: number;
     /**
@@ -69,6 +70,8 @@ export declare class UserLimits {
     #private;
     /** @param {ChatLimits} [limits] */
     constructor({ maxOpenRequests, maxAnswers, maxBytes, ...unknown }?: ChatLimits);
+    /** The number of answers that each user may have in flight. */
+    get maxAnswers(): number;
     /**
      * Serve a request within the limits of a user. It is open until its page has received the HTTP response.
      * @param {string} name Its digest fits the length limit and the character set of `Stream-User`.
