@@ -6,6 +6,11 @@ import { isStreaming, metadataOf } from "./conversation.js";
 
 /** @import { UIMessage } from "ai" */
 
+/** @param {UIMessage} answer */
+function hasFailed(answer) {
+  return metadataOf(answer).responseStatus === "failed";
+}
+
 /** The answers that the user has stopped. A page names the answers that it requests, so it can stop unseen ones. */
 export class PendingStop {
   /** @type {Set<string>} The IDs of the answers that the page has requested since its last load. */
@@ -31,7 +36,8 @@ export class PendingStop {
   /** @param {UIMessage | undefined} answer The newest answer that the page knows of. */
   recordStop(answer) {
     for (const id of this.#requestedIds) this.#stoppedIds.add(id);
-    if (answer && isStreaming(answer)) this.#stoppedIds.add(answer.id);
+    if (!answer) return;
+    if (isStreaming(answer) || hasFailed(answer)) this.#stoppedIds.add(answer.id);
   }
 
   /** @param {string} answerId An answer that another member has continued, which is no longer the page's request. */
@@ -59,7 +65,7 @@ export class PendingStop {
     this.#deferred = undefined;
     if (deferred && deferred.requestedResponseId === requestedResponseId) this.#stoppedIds.add(deferred.answerId);
     if (this.findResponseId(answer)) return;
-    if (answer && this.#stoppedIds.has(answer.id) && metadataOf(answer).responseStatus === "failed") {
+    if (answer && this.#stoppedIds.has(answer.id) && hasFailed(answer)) {
       this.#deferred = { answerId: answer.id, requestedResponseId };
     }
     this.clear();

@@ -914,6 +914,32 @@ scenario("a late Stop does not end another member's Continue that overtakes it",
   await assertFollowsContinuation(page);
 });
 
+/** Return a page whose user has clicked Stop while it displayed the failure of its answer. */
+async function stopDisplayedFailure(tabs) {
+  await missFailure(tabs);
+  const page = await tabs.synced().waitUntilWatching();
+  assert.equal(page.chat.status, "error");
+  await page.chat.stop();
+  await eventually(() => assert.equal(page.network.count("stop"), 1));
+  await eventually(() => assert.ok(page.chat.error && page.isWatching));
+  return page;
+}
+
+scenario("a Stop during a displayed failure ends the next attempt", VERSIONS, async (tabs) => {
+  const page = await stopDisplayedFailure(tabs);
+  assert.equal(await completeAnswer(tabs.id, page.chat.messages[0].id), "stopped");
+  await eventually(() => assert.deepEqual([statusOf(page.chat.messages), page.chat.status], ["stopped", "ready"]));
+});
+
+for (const [name, user] of [["the same page"], ["another tab", "ann"]]) {
+  scenario(`a Stop during a displayed failure does not end a Continue by ${name}`, LATEST, async (tabs) => {
+    const page = await stopDisplayedFailure(tabs);
+    const sender = user ? await tabs.synced({ user }).waitUntilWatching() : page;
+    sender.chat.sendMessage();
+    await assertFollowsContinuation(page);
+  });
+}
+
 scenario("Continue sends a question again whose request has failed", VERSIONS, async (tabs) => {
   const page = tabs.synced();
   await page.send(question(0));
