@@ -4,6 +4,7 @@ import asyncio
 import ssl
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -18,7 +19,6 @@ from grpc_health.v1 import health, health_pb2_grpc
 from durable_streams_client import Client, Tls, sync
 from durable_streams_client.ai.proxies.read_proxy import ReadProxy
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_client.transport.http import tls_reloader
 from tests.support import certificates
 from tests.support.certificates import CertificateAuthority
 
@@ -82,11 +82,6 @@ each_http_client = pytest.mark.parametrize("connect", [connect_async, connect_bl
 def create_client_tls(authority: CertificateAuthority) -> Tls:
     files = authority.files("client")
     return Tls(str(authority.ca), files.certificate, files.key)
-
-
-@pytest.fixture(autouse=True)
-def _disable_reload_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls_reloader, "RELOAD_TIMEOUT_S", None)
 
 
 @pytest.fixture(params=["intermediate", "no key usage"])
@@ -173,21 +168,16 @@ async def test_trusts_added_ca_while_key_is_invalid(tmp_path: Path) -> None:
     assert names == ["client"]
 
 
-async def test_uses_previous_files_while_read_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reloads_while_default_executor_is_busy(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path)
     released = threading.Event()
-    loop_thread = threading.current_thread()
-
-    def hang(_tls: Tls) -> None:
-        assert threading.current_thread() is not loop_thread
-        released.wait()
-        raise OSError("the disk has failed")
-
+    executor = ThreadPoolExecutor(max_workers=1)
+    asyncio.get_running_loop().set_default_executor(executor)
     async with serve_https(authority) as (url, names), connect_async(url, create_client_tls(authority)) as send:
-        monkeypatch.setattr(Tls, "read", hang)
-        monkeypatch.setattr(tls_reloader, "RELOAD_TIMEOUT_S", 0)
+        authority.write("client", authority.issue("renewed"))
+        executor.submit(released.wait)
         try:
             await send()
         finally:
             released.set()
-    assert names == ["client"]
+    assert names == ["renewed"]
