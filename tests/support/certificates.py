@@ -64,10 +64,11 @@ class CertificateAuthority:
         alt_names: Sequence[x509.GeneralName] = (),
         usages: Sequence[x509.ObjectIdentifier] = (SERVER_AUTH, CLIENT_AUTH),
         key: PrivateKey | None = None,
+        extra_extensions: Sequence[x509.ExtensionType] = (),
     ) -> CertKeyPair:
         """Issue a certificate with the common name ``name``, for ``LOCAL_NAMES`` and ``alt_names``."""
         key = key or ec.generate_private_key(ec.SECP256R1())
-        extensions: list[x509.ExtensionType] = [x509.SubjectAlternativeName([*LOCAL_NAMES, *alt_names])]
+        extensions = [x509.SubjectAlternativeName([*LOCAL_NAMES, *alt_names]), *extra_extensions]
         if usages:
             extensions.append(x509.ExtendedKeyUsage(usages))
         certificate = self._sign(name, key, extensions, starts_in, lifetime)

@@ -8,10 +8,12 @@ because it would split a cluster when an intermediate CA gets a new key.
 import ipaddress
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 LOCAL_NAMES = ("localhost", "localhost.localdomain")
@@ -26,7 +28,6 @@ class Certificate:
     """The properties of an X.509 certificate that the rules use. Each check raises ValueError with the cause.
 
     Attributes:
-        names: The common names, lowercase DNS names and URIs, except for ``LOCAL_NAMES`` and IP addresses.
         expires_at: The end of the validity period.
     """
 
@@ -34,7 +35,6 @@ class Certificate:
         self._certificate = certificate
         self._starts_at = certificate.not_valid_before_utc
         self.expires_at = certificate.not_valid_after_utc
-        self.names = frozenset(filter(_identifies_service, _list_names(certificate)))
 
     @classmethod
     def from_pem(cls, pem: bytes) -> "Certificate":
@@ -48,13 +48,24 @@ class Certificate:
         with _translate_parse_errors():
             return cls(x509.load_der_x509_certificate(der))
 
+    @cached_property
+    def names(self) -> frozenset[str]:
+        """The common names, DNS names and URIs, except for ``LOCAL_NAMES`` and IP addresses."""
+        with _translate_parse_errors():
+            attributes = self._certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        names = [str(attribute.value) for attribute in attributes]
+        names += self._list_alt_names(x509.DNSName)
+        names += self._list_alt_names(x509.UniformResourceIdentifier)
+        return frozenset(filter(_identifies_service, names))
+
     def check_shares_name(self, peer: "Certificate") -> None:
         """Require a name in common with a peer's certificate. Whole names are compared, so ``*`` matches only ``*``."""
-        if self.names.isdisjoint(peer.names):
-            raise ValueError(
-                f"the certificates share no name: the peer has {_format_names(peer.names)}, and this node has "
-                f"{_format_names(self.names)}"
-            )
+        if self.names & peer.names or self._has_dns_name_in(peer.names) or peer._has_dns_name_in(self.names):
+            return
+        raise ValueError(
+            f"the certificates share no name: the peer has {_format_names(peer.names)}, and this node has "
+            f"{_format_names(self.names)}"
+        )
 
     def check_has_name(self) -> None:
         """Require a name that the certificate could share with a peer's."""
@@ -66,7 +77,10 @@ class Certificate:
 
     def check_server_usage(self) -> None:
         """Require ``serverAuth`` if the certificate has an extended key usage (RFC 5280 4.2.1.12)."""
-        usages = _find_extension(self._certificate, x509.ExtendedKeyUsage)
+        try:
+            usages = self._find_extension(x509.ExtendedKeyUsage)
+        except ValueError:
+            return  # Clients accept some extensions that are not strict DER, so the certificate may still work.
         if usages is not None and ExtendedKeyUsageOID.SERVER_AUTH not in usages:
             raise ValueError(
                 "the certificate's extended key usage excludes serverAuth. Next step: issue a certificate that has it"
@@ -79,10 +93,13 @@ class Certificate:
         with _translate_parse_errors():
             key = self._certificate.public_key()
         if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1):
-            return
+            # gRPC needs the standard encoding, which names the curve instead of listing its parameters.
+            standard_encoding = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+            if standard_encoding in self._certificate.tbs_certificate_bytes:
+                return
         raise ValueError(
-            "gRPC does not support the certificate's type of key. Next step: issue a certificate with an RSA, P-256 or "
-            "P-384 key"
+            "gRPC does not support the certificate's type of key. Next step: issue a certificate with an RSA key, or "
+            "with a key on the named curve P-256 or P-384"
         )
 
     def check_dates(self, now_s: float) -> None:
@@ -98,29 +115,30 @@ class Certificate:
                 "machine's clock"
             )
 
+    def _has_dns_name_in(self, names: frozenset[str]) -> bool:
+        """Return whether one of ``names`` is a DNS name of this certificate, without regard to case (RFC 4343)."""
+        dns_names = {name.lower() for name in self._list_alt_names(x509.DNSName)}
+        return any(name.isascii() and name.lower() in dns_names for name in names)
+
+    def _list_alt_names(self, kind: type[x509.DNSName] | type[x509.UniformResourceIdentifier]) -> list[str]:
+        alt_names = self._find_extension(x509.SubjectAlternativeName)
+        return [] if alt_names is None else alt_names.get_values_for_type(kind)
+
+    def _find_extension(self, kind: type[ExtensionT]) -> ExtensionT | None:
+        with _translate_parse_errors():
+            extensions = self._certificate.extensions
+        try:
+            return extensions.get_extension_for_class(kind).value
+        except x509.ExtensionNotFound:
+            return None
+
 
 @contextmanager
 def _translate_parse_errors() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # The parse errors of ``cryptography`` have no common base class.
-        raise ValueError(f"invalid certificate: {error}") from error
-
-
-def _find_extension(certificate: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT | None:
-    try:
-        return certificate.extensions.get_extension_for_class(kind).value
-    except x509.ExtensionNotFound:
-        return None
-
-
-def _list_names(certificate: x509.Certificate) -> list[str]:
-    names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-    alt_names = _find_extension(certificate, x509.SubjectAlternativeName)
-    if alt_names is not None:
-        names += [name.lower() for name in alt_names.get_values_for_type(x509.DNSName)]
-        names += alt_names.get_values_for_type(x509.UniformResourceIdentifier)
-    return names
+        raise ValueError(f"invalid certificate: {error}. Next step: reissue it") from error
 
 
 def _identifies_service(name: str) -> bool:

@@ -4,6 +4,7 @@ A connection keeps the context with which it started, so certificates can be rot
 failed requests.
 """
 
+import codecs
 import logging
 import ssl
 from contextlib import suppress
@@ -52,7 +53,7 @@ class TlsReloader:
         self.last_error = ""
         try:
             pems = self._reads.run_at_startup(partial(_read, files))
-            self._contexts = self._reads.run_at_startup(partial(TlsContexts, pems, files))
+            self._contexts = self._reads.run_at_startup(partial(self._load, pems))
             self._reads.run_at_startup(partial(self._check_purpose, self._contexts))
         except (OSError, ValueError) as error:
             raise ConfigError(f"{files.certificate}: {_describe_error(error)}") from None
@@ -102,7 +103,7 @@ class TlsReloader:
         pems = await self._reads.read_files(paths, partial(_read, files))
         if pems == self.pems:
             return
-        contexts = await self._reads.read_files(paths, partial(TlsContexts, pems, files))
+        contexts = await self._reads.read_files(paths, partial(self._load, pems))
         try:
             await self._reads.read_files(paths, partial(self._check_purpose, contexts))
             await self._reads.read_files(paths, partial(self._check_dates, contexts))
@@ -120,15 +121,20 @@ class TlsReloader:
         path = self._files.ca
         if path is None:
             return
-        ca = await self._reads.read_files([path], Path(path).read_bytes)
+        ca = await self._reads.read_files([path], partial(read_pem, path))
         if ca != self.pems.ca:
             self._contexts = await self._reads.run(TlsContexts, replace(self.pems, ca=ca), files=None)
             log.info("reloaded CA file", extra={"fields": {"path": path}})
 
+    def _load(self, pems: PemBundle) -> TlsContexts:
+        contexts = TlsContexts(pems, self._files)
+        if self._purpose is Purpose.HTTP_AND_GRPC:
+            # Never pass such a key on. If gRPC cannot load it, gRPC also keeps its previous CA bundle.
+            contexts.certificate.check_grpc_key_type()
+        return contexts
+
     def _check_purpose(self, contexts: TlsContexts) -> None:
         contexts.certificate.check_server_usage()
-        if self._purpose is Purpose.HTTP_AND_GRPC:
-            contexts.certificate.check_grpc_key_type()
         if self._purpose is Purpose.PEERS:
             contexts.certificate.check_has_name()
             check_self_handshake(contexts.pems, self._files, checks_dates=False)
@@ -147,9 +153,14 @@ class TlsReloader:
         self.last_error = error
 
 
+def read_pem(path: str) -> bytes:
+    """Read a PEM file, and remove its byte order marks, which OpenSSL accepts but gRPC does not."""
+    return Path(path).read_bytes().replace(codecs.BOM_UTF8, b"")
+
+
 def _read(files: TlsFiles) -> PemBundle:
-    ca = Path(files.ca).read_bytes() if files.ca is not None else None
-    return PemBundle(Path(files.certificate).read_bytes(), Path(files.key).read_bytes(), ca)
+    ca = read_pem(files.ca) if files.ca is not None else None
+    return PemBundle(read_pem(files.certificate), read_pem(files.key), ca)
 
 
 def _describe_error(error: Exception) -> str:

@@ -94,7 +94,11 @@ def _configure(context: ssl.SSLContext, pems: PemBundle, files: TlsFiles | None)
     if pems.ca is not None:
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Trust an intermediate CA without its root.
-        context.load_verify_locations(cadata=pems.ca.decode("ascii", "ignore"))  # Only comments can be non-ASCII.
+        try:
+            # Python accepts only ASCII here, but comments may contain other characters.
+            context.load_verify_locations(cadata=pems.ca.decode("ascii", "backslashreplace"))
+        except (ssl.SSLError, ValueError) as error:
+            raise ValueError(f"the CA file is empty or has an invalid certificate ({error})") from None
 
 
 def _refuse_encrypted_key() -> NoReturn:

@@ -16,7 +16,6 @@ from durable_streams_client.transport.grpc.writer import current_traceparent
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import GrpcLimits
-from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
@@ -26,6 +25,7 @@ from durable_streams_cluster.gateway.admin import RemoteAdmin
 from durable_streams_cluster.gateway.control import ControlClient
 from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.shards import ShardConnections
+from durable_streams_cluster.gateway.target_tls import TargetTlsReloader
 from durable_streams_cluster.gateway.topology import GatewayTopology, TopologyWatcher
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
@@ -114,28 +114,6 @@ async def run_gateway(
         starting.cancel()
         stopped.cancel()
         await gateway.stop()
-
-
-def _build_tls_reloader(transport: GrpcTransport, config: GatewayConfig) -> Reloader:
-    """Return a reloader for the transport's TLS files. It logs a persistent error only once."""
-    reads = BlockingRunner("reading the TLS files", FILE_READ_TIMEOUT_S, MAX_READ_THREADS)
-    paths = [config.target_ca]
-    if config.tls is not None:
-        paths += [config.tls.certificate, config.tls.key]
-    last_error = ""
-
-    async def reload() -> None:
-        nonlocal last_error
-        error_text = ""
-        try:
-            await transport.reload_tls(partial(reads.read_files, paths))
-        except OSError as error:
-            error_text = f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}"
-        if error_text and error_text != last_error:
-            log.error("failed to reload target-ca; keeping the previous files", extra={"fields": {"error": error_text}})
-        last_error = error_text
-
-    return reload
 
 
 class GatewayTokenProvider:
@@ -304,9 +282,7 @@ class Gateway:
         tasks: dict[str, Task] = {
             "topology": self._topology.run,
             "shard-links": self._shards.run,
-            "file-reload": partial(
-                self._security.watch, self._supervisor, reloaders=[_build_tls_reloader(self._transport, self._config)]
-            ),
+            "file-reload": partial(self._security.watch, self._supervisor, reloaders=self._build_reloaders()),
             "broadcast": self._exchange_broadcasts,
             **self._features.tasks,
         }
@@ -324,6 +300,13 @@ class Gateway:
             await self._shards.first_connection.wait()
         http, ops = (Address(server.host, server.port) for server in (self.http, self.ops))
         on_ready(Addresses(http=http, grpc=grpc, ops=ops))
+
+    def _build_reloaders(self) -> list[Reloader]:
+        ca_path = self._config.target_ca
+        if ca_path is None:
+            return []
+        reloader = TargetTlsReloader(ca_path, self._security.client_certificates, self._transport.replace_tls)
+        return [reloader.reload]
 
     def _streams_url(self) -> str:
         public_url = self._config.public_url

@@ -1,12 +1,17 @@
 """Authentication and authorization on the gRPC listener."""
 
 import asyncio
+import codecs
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 from grpc.aio import AioRpcError
+from grpc_health.v1.health_pb2 import HealthCheckRequest
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from durable_streams_client import Tls, tokens
 from durable_streams_client.admin.client import Admin
@@ -16,7 +21,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.net.tls import Purpose, TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -233,3 +238,33 @@ async def test_client_certificate_authenticates_without_token(tmp_path: Path, *,
             await client.stream("jobs/1", content_type="text/plain").append(b"x")
             with pytest.raises(PermissionDeniedError):
                 await client.stream("jobs/1").read()
+
+
+@pytest.mark.parametrize("change", ["byte order marks", "unsupported key"])
+async def test_removal_of_client_ca_takes_effect(tmp_path: Path, change: str) -> None:
+    """Regression: gRPC could not load the new files, and kept the previous CA bundle."""
+    office = CertificateAuthority(tmp_path)
+    removed = CertificateAuthority(tmp_path, "removed")
+    remaining = office.ca.read_bytes()
+    office.ca.write_bytes(remaining + removed.ca.read_bytes())
+    files = office.files("node", verify_peers=True)
+    certificates = TlsReloader(files, Purpose.HTTP_AND_GRPC)
+
+    async def call(target: str, issuer: CertificateAuthority) -> None:
+        pair = issuer.issue("worker")
+        credentials = grpc.ssl_channel_credentials(remaining, pair.key, pair.certificate)
+        async with grpc.aio.secure_channel(target, credentials) as channel:
+            await HealthStub(channel).Check(HealthCheckRequest())
+
+    async with grpc_node(certificates=certificates) as node:
+        await call(node.target, removed)
+        office.ca.write_bytes(remaining)
+        if change == "unsupported key":
+            office.write("node", office.issue("node", key=ec.generate_private_key(ec.BrainpoolP256R1())))
+        else:
+            for path in (office.ca, Path(files.certificate)):
+                path.write_bytes(codecs.BOM_UTF8 + path.read_bytes())
+        await certificates.reload()
+        await call(node.target, office)
+        with pytest.raises(grpc.aio.AioRpcError):
+            await call(node.target, removed)

@@ -29,6 +29,8 @@ def compare(folder: Path, first: Name, second: Name) -> None:
     [
         ("streams node", "streams node"),
         ("streams.example", DNSName("streams.example")),
+        ("Streams.Example", DNSName("streams.EXAMPLE")),
+        (DNSName("streams.EXAMPLE"), "Streams.Example"),
         (DNSName("Streams.Example"), DNSName("streams.example")),
         (DNSName("*.streams.example"), DNSName("*.streams.example")),
         (Uri("spiffe://example/streams"), Uri("spiffe://example/streams")),

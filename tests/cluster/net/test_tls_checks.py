@@ -5,6 +5,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
@@ -15,6 +16,8 @@ from tests.support.certificates import CLIENT_AUTH, SERVER_AUTH, CertificateAuth
 
 Issue = Callable[[CertificateAuthority], CertKeyPair]
 PAST = timedelta(minutes=-1)
+NOT_STRICT_DER = x509.UnrecognizedExtension(x509.BasicConstraints.oid, bytes.fromhex("3003010100"))
+"""An extension that encodes its default value, ``CA:FALSE``."""
 
 
 def issue_encrypted(ca: CertificateAuthority) -> CertKeyPair:
@@ -30,6 +33,7 @@ def issue_without_intermediate(ca: CertificateAuthority) -> CertKeyPair:
 
 
 UNUSABLE = [
+    (Purpose.PEERS, lambda ca: ca.issue("node", extra_extensions=[NOT_STRICT_DER]), "reissue"),
     (Purpose.PEERS, lambda ca: ca.issue("localhost"), "has no name"),
     (Purpose.PEERS, lambda ca: ca.issue("node", usages=[SERVER_AUTH]), "clientAuth"),
     (Purpose.PEERS, lambda ca: ca.issue("node", PAST, usages=[SERVER_AUTH]), "clientAuth"),
@@ -52,6 +56,7 @@ WRONG_DATES = [
     ),
 ]
 USABLE = [
+    (Purpose.HTTP_AND_GRPC, lambda ca: ca.issue("node", extra_extensions=[NOT_STRICT_DER])),
     (Purpose.PEERS, lambda ca: ca.issue("node", usages=[])),
     (Purpose.PEERS, lambda ca: ca.issue("node", key=ed25519.Ed25519PrivateKey.generate())),
     (Purpose.HTTP, lambda ca: ca.issue("localhost", usages=[SERVER_AUTH])),

@@ -125,7 +125,7 @@ class GrpcTransport:
             token: A bearer token, or a function that is called before each call to provide one.
             tls: The CA and client certificate, or None for plaintext.
             reloads_tls: Whether to reload the TLS files when a connection has failed. Pass False if you call
-                ``reload_tls`` yourself.
+                ``replace_tls`` yourself.
         """
         self._credentials = create_metadata_provider(token)
         self._seeds = tuple(targets)
@@ -445,26 +445,28 @@ class GrpcTransport:
             return
         raise failures[-1]
 
-    async def reload_tls(
-        self, run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = asyncio.to_thread
-    ) -> bool:
+    async def reload_tls(self) -> bool:
         """Reload the TLS files, and return whether they changed. New calls use the new credentials.
-
-        Args:
-            run_in_thread: Runs the file reads outside the event loop.
 
         Raises:
             OSError: A file cannot be read, or the key does not match the certificate. The old credentials stay in use.
         """
-        if self._tls is None or (files := await run_in_thread(self._tls.read)) == self._tls_files:
+        if self._tls is None or (files := await asyncio.to_thread(self._tls.read)) == self._tls_files:
             return False
         # Validate the pair: during a rotation, the key and the certificate may not match yet.
-        await run_in_thread(self._tls.for_http)
+        await asyncio.to_thread(self._tls.for_http)
+        self.replace_tls(*files)
+        return True
+
+    def replace_tls(self, ca: bytes | None, key: bytes | None, certificate: bytes | None) -> None:
+        """Make new calls use these contents of PEM files, which the caller has validated."""
+        files = (ca, key, certificate)
+        if files == self._tls_files:
+            return
         self._tls_files = files
         self._retired_channels += self._channels.values()  # Closing a channel would cancel its calls.
         self._channels = {}
         self._follower.retire_calls()
-        return True
 
     async def aclose(self) -> None:
         """Stop the live reads, the writers and discovery, and close all channels."""
