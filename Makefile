@@ -116,7 +116,7 @@ test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed
 		unit-group-1 unit-group-2 unit-rest lint conformance types sim SEEDS=1 ARGS=
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
-	@$(REQUIRE) chromium=chromium nginx=nginx-light $(COMPILER) $(NETNS) $(POSTGRES)
+	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(COMPILER) $(NETNS) $(POSTGRES)
 	@$(MAKE) --jobs 2 --output-sync types-tests sim SEEDS=4 ARGS=
 	$(PYTEST) -m '$(INTEGRATION) and not serial' --seeds 10 -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 LOCAL_NAMES = ("localhost", "localhost.localdomain")
@@ -86,9 +86,10 @@ class Certificate:
                 "the certificate's extended key usage excludes serverAuth. Next step: issue a certificate that has it"
             )
 
-    def check_grpc_key_type(self) -> None:
+    def check_grpc_key_type(self, private_key: bytes) -> None:
         """Require a type of key with which gRPC can complete a handshake."""
         if self._certificate.public_key_algorithm_oid == PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5:
+            _check_rsa_key(private_key)
             return
         with _translate_parse_errors():
             key = self._certificate.public_key()
@@ -139,6 +140,17 @@ def _translate_parse_errors() -> Iterator[None]:
         yield
     except Exception as error:  # The parse errors of ``cryptography`` have no common base class.
         raise ValueError(f"invalid certificate: {error}. Next step: reissue it") from error
+
+
+def _check_rsa_key(pem: bytes) -> None:
+    """Refuse a key with more than two primes. OpenSSL loads it, but neither gRPC nor ``cryptography`` does."""
+    try:
+        load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)  # The key is only parsed, and never used.
+    except ValueError:
+        raise ValueError(
+            "gRPC does not support this form of RSA key. Next step: issue a certificate for a standard RSA key with "
+            "two primes"
+        ) from None
 
 
 def _identifies_service(name: str) -> bool:

@@ -130,7 +130,7 @@ class TlsReloader:
         contexts = TlsContexts(pems, self._files)
         if self._purpose is Purpose.HTTP_AND_GRPC:
             # Never pass such a key on. If gRPC cannot load it, gRPC also keeps its previous CA bundle.
-            contexts.certificate.check_grpc_key_type()
+            contexts.certificate.check_grpc_key_type(pems.key)
         return contexts
 
     def _check_purpose(self, contexts: TlsContexts) -> None:

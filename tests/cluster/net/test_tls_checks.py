@@ -1,5 +1,6 @@
 """Tests for the checks of TLS files at startup and at a reload."""
 
+import subprocess
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -10,6 +11,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.net.pki import CertKeyPair, load_key, split_bundle
 from durable_streams_cluster.net.tls import Purpose, TlsReloader
 from tests.support.certificates import CLIENT_AUTH, SERVER_AUTH, CertificateAuthority
@@ -135,3 +137,21 @@ async def test_removal_of_ca_always_takes_effect(
     assert len(reloader.server_context.get_ca_certs()) == len(reloader.client_context.get_ca_certs()) == 1
     (error,) = logged_errors(caplog)
     assert cause in error
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "key",
+    [
+        "rsa:2048 -pkeyopt rsa_keygen_primes:3",
+        "rsa-pss",
+        "ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit",
+    ],
+)
+def test_refuses_variant_of_key_that_grpc_cannot_load(tmp_path: Path, key: str) -> None:
+    command = f"openssl req -x509 -nodes -subj /CN=node -out node.crt -keyout node.key -newkey {key}"
+    subprocess.run(command.split(), cwd=tmp_path, check=True)
+    files = TlsFiles(str(tmp_path / "node.crt"), str(tmp_path / "node.key"), None)
+    # Older versions of ``cryptography`` refuse explicit parameters themselves.
+    with pytest.raises(ConfigError, match=r"gRPC does not support|explicit parameters are unsupported"):
+        TlsReloader(files, Purpose.HTTP_AND_GRPC)
