@@ -383,6 +383,7 @@ async def test_killed_backend_fails_its_runs_and_continues_them_after_restart(ex
         await example.kill("backend")
         await expect(tab, RUN_STATUSES, ["failed", "failed"])
         await tab.wait_until(f"{ERRORS}.length && {IS_IDLE}")
+        await expect(tab, texts(".stop"), ["Stop"])
         await save_screenshot(tab, "error")
         (shown,) = await tab.evaluate(ANSWERS)
 

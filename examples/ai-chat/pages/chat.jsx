@@ -34,6 +34,12 @@ export function Conversation({ chat }) {
               </article>
             ))}
             {error && <p role="alert">{error.message}</p>}
+            {/* The backend's worker continues a failed answer unless the user stops it. */}
+            {status === "error" && (
+              <button type="button" className="stop" onClick={stop}>
+                Stop
+              </button>
+            )}
             {hasFailed && !isBusy && (
               <button type="button" className="continue" onClick={() => sendMessage()}>
                 Continue
