@@ -292,8 +292,8 @@ class Config(ServerConfig):
             return None
         return (
             f"initial-cluster: {self.node} is listed as {listed}, but it advertises {advertised}, which its peers "
-            "will dial. Next step: make the entry match --advertise and the port of --peer; NAT must keep the port "
-            "number. If the node has moved, you only need to update its entry"
+            "will dial. Next step: correct --advertise, the port of --peer or the entry, so that they match; NAT must "
+            "keep the port number. If the node has moved, you only need to update its entry"
         )
 
     def _check_membership(self) -> None:
