@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.support.raw_http import Connection, RequestError
 from tests.support.server_process import LISTENERS, LOOPBACK, Process, Server
 
-RAFT_STATE_PATTERN = re.compile(rb"\]leader: (\S+) in term (\d+), (?:led by (\S+)|no leader)")
+RAFT_STATE_PATTERN = re.compile(rb"\]leader: (\S+) in term (\d+), (?:led by ([^\s;]+)|no leader)")
 START_TIMEOUT_S = 60.0
 CONNECT_TIMEOUT_S = 1.0
 

@@ -19,7 +19,7 @@ STOP_TIMEOUT_S = 20.0
 PROBE_INTERVAL_S = 0.5
 """The interval between polls for the leader."""
 PROBE_TIMEOUT_S = 1.0
-_LEADER_PATTERN = re.compile(rb"\bleader in term (\d+), led by \S+$", re.MULTILINE)
+_LEADER_PATTERN = re.compile(rb"\]leader: leader in term (\d+), led by ")
 _REQUEST = b"GET /readyz?verbose HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 
 
@@ -48,7 +48,7 @@ async def _probe_leader(node: LocalNode) -> tuple[int, str] | None:
                 writer.close()
     except (OSError, TimeoutError):
         return None
-    match = _LEADER_PATTERN.search(response.replace(b"\r", b""))
+    match = _LEADER_PATTERN.search(response)
     return (int(match[1]), node.label) if match else None
 
 
