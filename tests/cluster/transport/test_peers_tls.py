@@ -1,7 +1,9 @@
 """Tests for mutual TLS between peers: a node needs a certificate from a trusted CA, with a name in common."""
 
 import asyncio
+import logging
 import ssl
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -129,11 +131,16 @@ async def test_each_end_logs_names_of_both_certificates_once(tmp_path: Path, cap
     listener = Node("n1", certificates=load_certificates(authority, "n1"))
     dialer = Node("n2", "n1", certificates=TlsReloader(authority.files("shop", verify_peers=True)))
     async with started(listener, dialer):
+        await dialer.until(lambda: all("share no name" in dialer.error("n1", lane) for lane in Lane))
         await dialer.until(lambda: len(dialer.backoffs) >= 3 * len(Lane))
         await wait_until_async(lambda: "rejected peer handshake" in caplog.messages)
-    assert caplog.messages.count("rejected peer handshake") == 1
-    assert caplog.messages.count("peer connection failed; retrying") == len(Lane)
-    for record in caplog.records:
+        # The dialer logs other causes while the listener starts or stops.
+        warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
+    assert Counter(record.getMessage() for record in warnings) == {
+        "rejected peer handshake": 1,
+        "peer connection failed; retrying": len(Lane),
+    }
+    for record in warnings:
         assert "['shop']" in vars(record)["fields"]["error"]
         assert "['n1', 'streams.example']" in vars(record)["fields"]["error"]
 
