@@ -21,7 +21,7 @@ from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.features import GRPC_SERVICES
-from durable_streams_cluster.server.leader_check import JOINING_NODE_HINT
+from durable_streams_cluster.server.leader_check import QUORUM_LOSS_HINT
 from durable_streams_cluster.server.readiness import Readiness
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -122,6 +122,6 @@ class NodeCore:
             raise ConfigError(f"the store is corrupt, and {Relocation(previous.address).explanation}")
         log.warning(
             "requesting to rejoin the cluster; the corrupt store is left untouched until then",
-            extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": JOINING_NODE_HINT}},
+            extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": QUORUM_LOSS_HINT}},
         )
         return await self.peers.bootstrap_or_join({}, seeds, previous.cluster)

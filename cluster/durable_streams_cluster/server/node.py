@@ -29,7 +29,7 @@ from durable_streams_cluster.routing.peer_link import PeerLinkDialer
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.environment import Environment
-from durable_streams_cluster.server.leader_check import JOINING_NODE_HINT
+from durable_streams_cluster.server.leader_check import QUORUM_LOSS_HINT
 from durable_streams_cluster.server.open_store import CorruptStore, NodeStorage
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
 from durable_streams_cluster.server.security import Security
@@ -312,7 +312,7 @@ class Node:
             wait_reason = self._peers.wait_reason if self._peers is not None else "starting"
             if isinstance(self._store, CorruptStore):
                 text = f"waiting to rejoin the cluster ({wait_reason}) because the store is corrupt"
-                return False, f"{text}: {self._store.reason}. {JOINING_NODE_HINT}"
+                return False, f"{text}: {self._store.reason}. {QUORUM_LOSS_HINT}"
             return False, wait_reason
         conflict = services.membership.cluster_conflict if services.membership is not None else ""
         problem = services.driver.status().removal_notice or conflict

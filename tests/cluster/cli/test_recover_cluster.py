@@ -179,7 +179,7 @@ def assert_no_node_serves(servers: dict[str, Server]) -> None:
             assert "preserve this directory" not in process.stderr
             assert f"seeds={LOOPBACK}:{servers['n1'].ports['peer']}" in process.stderr
         message = not_ready_reason(servers["n1"])
-        assert "no leader (a majority of n1, n2, n3 is needed). Next step: " in message
+        assert "no leader (a majority of n1, n2, n3 is needed)" in message
         assert "see durable-streams admin recover" in message
     for name in ("n2", "n3"):
         data = servers[name].folder / "data"
