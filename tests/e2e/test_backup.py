@@ -5,6 +5,7 @@ import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import boto3
 import durable_streams as official
@@ -174,7 +175,8 @@ def test_restores_destroyed_cluster_from_backup(bucket: str, tmp_path: Path) -> 
         for _ in range(2):
             before = [writer.acknowledged for writer in writers]
             create = ["admin", "backup", "create", bucket, "--target", targets[1], "--keep", "1"]
-            assert main.main(create) == 0
+            with mock.patch("os.setpriority"):  # A backup would permanently lower this process's priority.
+                assert main.main(create) == 0
         for writer in writers:
             writer.stop()
     for node in nodes.values():

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import httpx
 import pytest
@@ -37,7 +38,8 @@ def target(server: Server) -> str:
 
 
 def admin(server: Server, *arguments: str) -> int:
-    return main.main(["admin", *arguments, "--target", target(server)])
+    with mock.patch("os.setpriority"):  # A backup would permanently lower this process's priority.
+        return main.main(["admin", *arguments, "--target", target(server)])
 
 
 def metric(server: Server, name: str) -> float:
