@@ -2,6 +2,8 @@
 
 import argparse
 import json
+import os
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -32,14 +34,14 @@ _EPILOG = """\
 With --unsafe, the chosen directory gets a new cluster ID, and its node becomes the only member. Reads at offsets in the
 lost data get 410, and those offsets are never reused. Start the node as before, and let the others join with empty
 directories: their old ones can never rejoin. Interrupting the command is safe: the directory is then either unchanged
-or recovered.
+or recovered. Run it as the user that owns the directories: --unsafe refuses to run as root for another user's store.
 
 examples:
   durable-streams admin recover /mnt/n1 /mnt/n2 /mnt/n3
   durable-streams admin recover --unsafe /mnt/n1 /mnt/n2 /mnt/n3
   durable-streams admin recover --unsafe --yes c-0123456789abcdef /var/lib/durable-streams
 
-exit codes: 0 success, 1 rejected, 2 usage error, or a directory that is not a data directory or is in use
+exit codes: 0 success, 1 rejected, 2 usage error, wrong user, or a directory that is not a data directory or is in use
 """
 
 
@@ -58,8 +60,11 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     options = parser.parse_args(argv)
     if options.yes is not None and not options.unsafe:
         parser.error("--yes requires --unsafe")
+    directories = list(dict.fromkeys(map(Path, options.directories)))
+    if options.unsafe and os.geteuid() == 0:
+        _check_owned_by_root(directories, argv)
     try:
-        reports = [inspect_data_dir(path) for path in dict.fromkeys(map(Path, options.directories))]
+        reports = [inspect_data_dir(path) for path in directories]
         plan = plan_recovery(reports, str(Path(options.source)) if options.source is not None else None)
         as_json = options.output == "json"
         if not as_json:
@@ -81,6 +86,25 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
         )
     is_rejected = plan.source is None or (options.unsafe and recovered is None)
     return EXIT_FAULT if is_rejected else EXIT_OK
+
+
+def _check_owned_by_root(directories: Sequence[Path], argv: Sequence[str]) -> None:
+    """Raise ConfigError if another user owns a store, because that user could not use the files that root creates."""
+    for directory in directories:
+        db = directory / "db"
+        try:
+            status = db.stat()
+        except OSError:  # The inspection reports a missing or inaccessible store.
+            continue
+        if status.st_uid != 0:
+            # Unlike runuser and sudo, setpriv accepts a user ID that has no account.
+            as_owner = ["setpriv", f"--reuid={status.st_uid}", f"--regid={status.st_gid}", "--clear-groups"]
+            command = shlex.join([*as_owner, sys.argv[0], "admin", "recover", *argv])
+            raise ConfigError(
+                f"refusing to recover as root, because {db} belongs to user ID {status.st_uid}, which could not use "
+                "the new files. Nothing was changed. Next step: make sure that this user owns every directory that "
+                f"you have named, and run: {command}"
+            )
 
 
 def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult | None:

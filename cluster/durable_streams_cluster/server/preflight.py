@@ -4,6 +4,8 @@
 """
 
 import asyncio
+import os
+import shlex
 from pathlib import Path
 
 from durable_streams_client.transport.tls import Tls
@@ -21,7 +23,13 @@ from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage import quarantine
 from durable_streams_cluster.storage.bucket import Bucket, check_access
-from durable_streams_cluster.storage.data_dir import check_shard_count, check_usable, check_writable, shard_data_dir
+from durable_streams_cluster.storage.data_dir import (
+    check_shard_count,
+    check_usable,
+    check_writable,
+    find_inaccessible_file,
+    shard_data_dir,
+)
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -128,13 +136,28 @@ def _check_not_moved(config: Config, identity: StoredIdentity) -> None:
 
 
 def check_layout(config: Config) -> None:
-    """Raise ConfigError if the data directory's layout does not match the configuration.
+    """Raise ConfigError if the data directory has the wrong layout, or a file in a store has the wrong owner.
 
     Every process runs this before it opens a store. Add new checks of the directory here or to ``check_identity``.
     """
     check_shard_count(Path(config.data_dir), config.shards, is_one_process=not config.is_supervisor)
+    _check_file_owners(config)
     if config.is_supervisor:
         _check_sibling_shards(config)
+
+
+def _check_file_owners(config: Config) -> None:
+    """Raise ConfigError if another user, usually root, has left a file in a store that this user cannot use."""
+    for process_config in _list_store_configs(config):
+        path = find_inaccessible_file(Path(process_config.data_dir))
+        if path is not None:
+            user_id = os.geteuid()
+            # The path is resolved because chown does not follow a symbolic link to the directory.
+            command = shlex.join(["chown", "-R", f"{user_id}:{os.getegid()}", str(Path(config.data_dir).resolve())])
+            raise ConfigError(
+                f"{path} belongs to another user, and user ID {user_id} cannot both read and write it. Next step: if "
+                f"the node should run as user ID {user_id}, run this command as root: {command}"
+            )
 
 
 def _check_sibling_shards(config: Config) -> None:

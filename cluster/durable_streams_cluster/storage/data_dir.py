@@ -207,6 +207,24 @@ def check_writable(path: Path) -> None:
         raise StorageError(_describe_error(path, PermissionError(f"no write access to {existing}")))
 
 
+def find_inaccessible_file(directory: Path) -> Path | None:
+    """Return a file of the store that another user owns and this user cannot both read and write, if there is one.
+
+    A node could start with such a file, but its backups would fail: with ``fs.protected_hardlinks``, Linux refuses to
+    link the file into a checkpoint. The result can also be the store's directory itself.
+    """
+    db = directory / "db"
+    try:
+        files = sorted(path for path in db.iterdir() if path.is_file())
+    except OSError:  # The store is new, or its directory is inaccessible.
+        files = []
+    for path in (db, *files):
+        with contextlib.suppress(OSError):  # A running node may delete a file at any time.
+            if not os.access(path, os.R_OK | os.W_OK) and path.stat().st_uid != os.geteuid():
+                return path
+    return None
+
+
 def record_feature_level(directory: Path, level: int) -> None:
     """Record that feature level ``level`` was applied, so that builds with a lower level reject the directory.
 
@@ -305,7 +323,8 @@ def write_file_atomic(path: Path, content: bytes) -> None:
 
 def _acquire_lock(path: Path) -> int:
     lock_path = path / "lock"
-    fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+    # Without O_NOFOLLOW, the directory's owner could make a command that root runs overwrite any file.
+    fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o640)
     try:
         with annotate_errors(lock_path):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -358,6 +377,8 @@ def _describe_error(path: Path, error: OSError) -> str:
                 f"the data directory {path} is not writable by user ID {os.geteuid()}: {error}. Next step: grant this "
                 "user write access, or choose another path with --data-dir."
             )
+        case OSError(errno=errno.ELOOP):
+            return f"cannot use the data directory {path}: {error}. Next step: remove the symbolic link."
         case _:
             advice = io_errors.FREE_SPACE_ADVICE if io_errors.is_disk_full(error) else io_errors.ACCESS_ADVICE
             return f"cannot use the data directory {path}: {error}. {advice}"

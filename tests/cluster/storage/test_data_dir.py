@@ -223,3 +223,14 @@ def test_new_store_does_not_inherit_completed_purges(tmp_path: Path) -> None:
         (tmp_path / "erased").write_text('{"started_ms": 1, "purge": 5}')
         DataDir.open(tmp_path).close()
         assert (tmp_path / "erased").exists() != is_new
+
+
+def test_does_not_follow_symbolic_link_at_lock_file(tmp_path: Path) -> None:
+    target = tmp_path / "target"
+    target.write_text("unchanged")
+    directory = tmp_path / "data"
+    directory.mkdir()
+    (directory / "lock").symlink_to(target)
+    with pytest.raises(StorageError, match=r"data/lock.*remove the symbolic link"):
+        DataDir.lock(directory)
+    assert target.read_text() == "unchanged"
