@@ -55,7 +55,7 @@ def status_failure(response: StatusResponse) -> str | None:
                 problem = f"storage is stalled on {row.member.node} ({printable(row.report.overdue_operation)})"
                 return describe(problem, [group], "check that node's disk, and do not restart other members meanwhile")
     if leaderless := [group for group in _groups(response) if not group.leader_confirmed]:
-        return describe("no confirmed leader", leaderless, "start the unreachable members")
+        return describe("no confirmed leader", leaderless, _advise_on_missing_leader(leaderless))
     if sealed := [group for group in _groups(response) if _write_mode(group) == "sealed"]:
         next_step = "switch to the successor, or see --unseal in durable-streams admin read-only --help"
         return describe("sealed for a final backup", sealed, next_step)
@@ -64,6 +64,13 @@ def status_failure(response: StatusResponse) -> str | None:
     if rejecting := [group for group in _groups(response) if _is_rejecting_appends(group)]:
         return describe("appends are rejected", rejecting, "remove the cause that the status reports")
     return bucket_failure(response)
+
+
+def _advise_on_missing_leader(groups: Sequence[StatusResponse]) -> str:
+    # A shard from which no member has responded has no rows.
+    if all(group.members and all(row.reachable for row in group.members) for group in groups):
+        return "all members are reachable, so repeat this command; if there is still no leader, check their logs"
+    return "start the unreachable members"
 
 
 def bucket_failure(response: StatusResponse) -> str | None:

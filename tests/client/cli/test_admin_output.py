@@ -215,3 +215,16 @@ def test_status_lists_unused_prefixes() -> None:
     response.unused_prefixes.append("s3://b/p/objects-0")
     assert "no longer needs s3://b/p/objects-0\n" in admin_output.status_text(response)
     assert json.loads(admin_output.status_json(response))["unused_prefixes"] == ["s3://b/p/objects-0"]
+
+
+def test_advises_starting_members_only_if_some_are_unreachable() -> None:
+    advice = "start the unreachable members"
+    response = status(leader_confirmed=False)
+    assert advice in str(admin_output.status_failure(response))
+
+    response.members[1].reachable = True
+    assert "no confirmed leader. Next step: all members are reachable" in str(admin_output.status_failure(response))
+
+    response.shard = 0
+    silent_shard = StatusResponse(shard=1, error="shard 1 is unavailable: no member has responded")
+    assert advice in str(admin_output.status_failure(StatusResponse(shards=[response, silent_shard])))
