@@ -214,7 +214,8 @@ gateway:
   # -- Serve HTTPS on the gateways. The ingress must then use HTTPS for its backend.
   tls: false
   # -- Name of a Secret with the gateways' own `tls.crt` and `tls.key`. Defaults to `tls.existingSecret`, which gives
-  # the gateways the nodes' private key. Their own certificate must share no name with the nodes' certificate.
+  # the gateways the nodes' private key. Their own certificate must share no name with the nodes' certificate. The
+  # ServiceMonitor expects it to have the full DNS name of the gateways' Service, and to be from the nodes' CA.
   tlsSecret: ""
   # -- External base URL. Set it if the ingress rewrites the host or the path.
   publicUrl: ""

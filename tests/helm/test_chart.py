@@ -289,6 +289,19 @@ def test_probes_and_scrapes_use_https_for_pods_with_tls() -> None:
     assert {gateway[f"{kind}Probe"]["httpGet"]["scheme"] for kind in ("startup", "liveness", "readiness")} == {"HTTPS"}
 
 
+@pytest.mark.parametrize(("secret", "service"), [("", "rel-durable-streams"), ("web", "rel-durable-streams-gateway")])
+def test_scrapes_verify_gateways_under_the_name_in_their_certificate(secret: str, service: str) -> None:
+    objects = render(values=CHART / "ci" / "secure-values.yaml", settings={"gateway.tlsSecret": secret})
+    monitor = find_one(objects, "ServiceMonitor")
+    names = {
+        endpoint["relabelings"][0]["regex"]: endpoint["tlsConfig"]["serverName"]
+        for endpoint in monitor["spec"]["endpoints"]
+        if "tlsConfig" in endpoint
+    }
+    domain = f"{monitor['metadata']['namespace']}.svc.cluster.local"
+    assert names == {"node": f"rel-durable-streams.{domain}", "gateway": f"{service}.{domain}"}
+
+
 def test_monitoring_objects_contain_the_alerts_and_the_dashboard() -> None:
     objects = render(values=CHART / "ci" / "ha-values.yaml")
     assert find_one(objects, "PrometheusRule")["spec"] == yaml.safe_load((CHART / "files" / "alerts.yaml").read_text())

@@ -40,7 +40,11 @@ spec:
       scheme: https
       tlsConfig:
         ca: {secret: {name: {{ $.Values.tls.existingSecret | quote }}, key: ca.crt}}
-        serverName: {{ printf "%s.%s.svc.%s" (include "ds.fullname" $) $.Release.Namespace $.Values.clusterDomain | quote }}
+        {{- $service := include "ds.fullname" $ }}
+        {{- if and (eq $component "gateway") $.Values.gateway.tlsSecret }}
+        {{- $service = include "ds.gatewayName" $ }}
+        {{- end }}
+        serverName: {{ printf "%s.%s.svc.%s" $service $.Release.Namespace $.Values.clusterDomain | quote }}
       {{- end }}
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], regex: {{ $component }}, action: keep}
