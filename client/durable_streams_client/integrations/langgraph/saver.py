@@ -89,7 +89,10 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
             client: A blocking client, even if the graph runs with ``ainvoke``. The caller closes it.
             prefix: The path under which the threads' streams are created.
             ttl_s: Delete a whole thread this many seconds after its last run, read or write. It applies to new threads.
-            serde: The serializer. Defaults to LangGraph's.
+            serde: The serializer. Defaults to LangGraph's, which calls any function that a checkpoint names, so anyone
+                who may write under ``prefix`` can run code in this process.
+                ``JsonPlusSerializer(allowed_msgpack_modules=None)`` prevents that, but loads your own classes as
+                dictionaries unless you list them in place of ``None``.
 
         Raises:
             TypeError: ``client`` is not a ``durable_streams_client.sync.Client``.
