@@ -91,6 +91,7 @@ class DataDir:
         directory = cls.lock(path)
         try:
             check_usable(directory.path)
+            _check_not_symlink(directory.db / "rocksdict-config.json")  # Even a read-only open overwrites this file.
             for leftover in (directory.checkpoint, directory.path / INSPECT_DIR):
                 if leftover.exists():  # A process exited during a backup or during crash recovery.
                     shutil.rmtree(leftover)
@@ -319,6 +320,12 @@ def write_file_atomic(path: Path, content: bytes) -> None:
         full_fsync(file.fileno())
     temp_path.replace(path)
     sync_directory(path.parent)
+
+
+def _check_not_symlink(path: Path) -> None:
+    """Raise the error of ``O_NOFOLLOW`` for a file that a library opens without that flag."""
+    if path.is_symlink():
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
 
 
 def _acquire_lock(path: Path) -> int:

@@ -225,12 +225,15 @@ def test_new_store_does_not_inherit_completed_purges(tmp_path: Path) -> None:
         assert (tmp_path / "erased").exists() != is_new
 
 
-def test_does_not_follow_symbolic_link_at_lock_file(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["lock", "db/rocksdict-config.json"])
+def test_refuses_symbolic_link_at_file_that_is_overwritten(tmp_path: Path, name: str) -> None:
     target = tmp_path / "target"
     target.write_text("unchanged")
     directory = tmp_path / "data"
-    directory.mkdir()
-    (directory / "lock").symlink_to(target)
-    with pytest.raises(StorageError, match=r"data/lock.*remove the symbolic link"):
-        DataDir.lock(directory)
+    DataDir.open(directory).close()
+    (directory / "db").mkdir()
+    (directory / name).unlink(missing_ok=True)
+    (directory / name).symlink_to(target)
+    with pytest.raises(StorageError, match=f"data/{name}.*remove the symbolic link"):
+        DataDir.open(directory)
     assert target.read_text() == "unchanged"
