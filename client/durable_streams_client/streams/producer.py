@@ -126,9 +126,9 @@ class _Batch:
     is_sent: bool = False
     """Whether the batch has been sent in the current epoch."""
     needs_resend: bool = False
-    """Whether the batch was rejected for a sequence gap. It is resent once the missing batch is committed."""
+    """Whether the batch was rejected for a sequence gap, or its request was cancelled."""
     maybe_applied: bool = False
-    """Whether an attempt before that rejection has an unknown outcome."""
+    """Whether an attempt before that resend has an unknown outcome."""
 
 
 class Producer:
@@ -605,11 +605,13 @@ class Producer:
     # -------------------------------------------------------------------------------------------------------- outcomes
 
     def _on_response(self, batch: _Batch, done: "asyncio.Future[AppendResult]") -> None:
-        error = ClientClosedError("the append was cancelled") if done.cancelled() else done.exception()
+        error = None if done.cancelled() else done.exception()
         self._in_flight -= 1
         if self._failure is not None:
             return
-        if error is None:
+        if done.cancelled():
+            self._on_cancelled(batch)
+        elif error is None:
             self._on_committed(batch, done.result())
         elif isinstance(error, SequenceGapError) and self._is_gap_recoverable(batch, error.expected_seq):
             batch.needs_resend = self._has_gap = True
@@ -619,6 +621,16 @@ class Producer:
         else:
             failure = _as_stream_error(error)
             self._fail(to_unknown_outcome(failure) if batch.maybe_applied else failure, batch)
+
+    def _on_cancelled(self, batch: _Batch) -> None:
+        """Resend a batch whose request was cancelled by other code, such as ``asyncio.run`` at its end."""
+        if not self._has_committed:  # A recreated stream would store a first batch again.
+            self._fail(OutcomeUnknownError("the first batch was cancelled; it may or may not have been stored"), batch)
+            return
+        batch.needs_resend = True
+        batch.maybe_applied = True
+        self._has_gap = False  # This may be the missing batch.
+        self._send_queued()
 
     def _is_gap_recoverable(self, batch: _Batch, expected: int) -> bool:
         """Return whether the batch that the server expects is still unacknowledged, so that a retry fills the gap."""

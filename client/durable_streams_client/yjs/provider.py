@@ -116,8 +116,7 @@ class YjsProvider:
             raise ClientClosedError("the provider is closed; create a new one")
         if self._task is None:
             self._subscription = self._doc.observe(self._on_update)
-            self._task = asyncio.create_task(self._run())
-            self._task.add_done_callback(self._on_task_done)
+            self._start_task()
 
     async def wait_synced(self) -> None:
         """Wait until all local changes are stored, and all remote changes committed before this call are applied.
@@ -189,6 +188,10 @@ class YjsProvider:
                 await self._awareness_sync.aclose()
             await self._client.aclose()
 
+    def _start_task(self) -> None:
+        self._task = asyncio.create_task(self._run())
+        self._task.add_done_callback(self._on_task_done)
+
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             self._error = task.exception()
@@ -198,6 +201,8 @@ class YjsProvider:
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
             self._check_open()
+            if self._task is not None and self._task.cancelled():
+                self._start_task()  # Other code has cancelled it, such as `asyncio.run` at its end.
             self._progress.clear()
             await self._progress.wait()
 
@@ -219,14 +224,8 @@ class YjsProvider:
         self._has_unsent.set()
 
     async def _run(self) -> None:
-        if not read_sources(self._doc, self._path):
-            # An unknown outcome is not final here: the provider starts over, as a new provider would.
-            await call_with_retries(partial(ensure_document, self._stream), inf)
-        try:
-            await self._load()
-        except StreamNotFoundError:
-            self._check_sources()  # The server's advice to create the document does not apply to a copy.
-            raise
+        if not self._is_loaded:
+            await self._create_and_load()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._receive_loop())
@@ -235,6 +234,16 @@ class YjsProvider:
                     tasks.create_task(self._awareness_sync.run())
         except ExceptionGroup as errors:  # The first failure cancels the other tasks.
             raise errors.exceptions[0] from None
+
+    async def _create_and_load(self) -> None:
+        if not read_sources(self._doc, self._path):
+            # An unknown outcome is not final here: the provider starts over, as a new provider would.
+            await call_with_retries(partial(ensure_document, self._stream), inf)
+        try:
+            await self._load()
+        except StreamNotFoundError:
+            self._check_sources()  # The server's advice to create the document does not apply to a copy.
+            raise
 
     async def _load(self) -> None:
         """Download the document, and exchange the differences between it and the local document."""
@@ -285,9 +294,10 @@ class YjsProvider:
 
     async def _send_loop(self) -> None:
         while True:
-            await self._has_unsent.wait()
+            while not self._unsent:
+                self._has_unsent.clear()
+                await self._has_unsent.wait()
             await asyncio.sleep(LINGER_S)
-            self._has_unsent.clear()
             self._check_sources()  # An update can be a stored copy that has loaded late.
             for batch in split_batches(list(self._unsent)):
                 await append_updates(self._client, self._stream.path, self._stream_id, batch)

@@ -1,4 +1,4 @@
-"""A producer against a model of PROTOCOL 5.2.1, over a transport that rejects, loses responses and retries."""
+"""A producer against a model of PROTOCOL 5.2.1, with requests that are rejected, lost, retried and cancelled."""
 
 import asyncio
 from dataclasses import replace
@@ -59,6 +59,11 @@ class ServerModel:
             if self.rng.random() < 0.5:
                 self.apply(self.fake.appends[index][0])  # The request arrived, but its response was lost.
             return True
+        if roll < 0.6 and self.fake.seqs()[index] > 0:
+            if self.rng.random() < 0.5:
+                self.apply(self.fake.appends[index][0])
+            self.fake.appends[index][1].cancel()
+            return True
         response = self.apply(self.fake.appends[index][0])
         if self.resent.get(index):
             if isinstance(response, AppendResult):
@@ -96,3 +101,14 @@ async def test_stores_records_once_in_order_or_raises(seed: int, case: int) -> N
         assert len(stored) <= len(server.stored)
         if isinstance(error, e.ProducerFencedError):
             assert server.stored == []
+
+
+async def test_cancelled_first_batch_is_not_resent() -> None:
+    fake = FakeTransport()
+    producer = make_client(fake).stream("s", content_type="text/plain").producer()
+    await producer.append(b"first")
+    await settle()
+    fake.appends[0][1].cancel()
+    with pytest.raises(e.OutcomeUnknownError, match="the first batch was cancelled"):
+        await producer.flush()
+    assert fake.seqs() == [0]

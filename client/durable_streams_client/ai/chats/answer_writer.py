@@ -212,9 +212,10 @@ class ResponseWriter:
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            # The application is shutting down, and the response is marked as failed below. If the event loop has
-            # cancelled the transport's tasks too, no acknowledgement arrives, and the lease ends the response.
-            is_interrupted = not copying.done()  # The source may suppress its cancellation and end normally.
+            # The application is shutting down, and the response is marked as failed below. The source may suppress its
+            # cancellation and end normally. If all tasks were cancelled at once, it may already have done so.
+            is_interrupted = not copying.done() or copying.cancelling() > 0
+            # If the cluster is unreachable, no acknowledgement arrives, and the lease ends the response.
             writing = cast("asyncio.Task[None]", asyncio.current_task())
             asyncio.get_running_loop().call_later(self.lease_duration_s, writing.cancel)
         finally:

@@ -300,7 +300,24 @@ class Writer:
         self._unsent.append(operation)
         self._wakeup.set()
         if self._task is None:
-            self._task = loop.create_task(self._run(), name="durable-streams-writer")
+            self._start_task()
+
+    def _start_task(self) -> None:
+        self._task = asyncio.create_task(self._run(), name="durable-streams-writer")
+        self._task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        """Treat a cancellation by other code, such as ``asyncio.run`` at its end, as a broken RPC.
+
+        ``enqueue`` cannot do this, because the application's ``finally`` blocks may run before the task is done.
+        """
+        if self._closed or not task.cancelled():
+            return
+        self._task = None
+        self._last_error = "the client's tasks were cancelled"
+        self._on_stream_end(ended_cleanly=False)
+        if self._pending:
+            self._start_task()
 
     def pending_paths(self) -> Iterator[str]:
         """Return the path of each operation that has no outcome yet."""

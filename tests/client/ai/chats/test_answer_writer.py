@@ -18,7 +18,7 @@ LEASE_DURATION_S = 5
 
 @pytest.mark.parametrize("backend", [AiSdkChats, TanStackChats])
 async def test_cancelled_response_ends_without_an_acknowledgement(backend: type[Helper], monkeypatch: Any) -> None:
-    """Without a lifespan, ``asyncio.run`` cancels each task once, including the transport's, and waits for them."""
+    """Without a lifespan, ``asyncio.run`` cancels each task once and waits for it, even during an outage."""
     async with virtual_time_client() as client:
         await send(backend(client, lease_duration_s=LEASE_DURATION_S), "chat")
         await wait_until_idle()

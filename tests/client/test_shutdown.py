@@ -1,0 +1,188 @@
+"""Writes of a program whose ``main`` has returned, so that ``asyncio.run`` cancels all tasks, including the SDK's."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from pycrdt import Awareness, Doc, Text
+
+from durable_streams_client import Client, ProducerConfig, Stream
+from durable_streams_client.ai import AiSdkChats, TanStackChats
+from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT
+from durable_streams_client.yjs import YjsDocument, YjsProvider
+from tests.support import chats as page
+from tests.support.server_process import LOOPBACK, Server
+
+pytestmark = pytest.mark.integration
+
+LONG_TIMEOUT_S = 300
+"""The duration of every timeout and lease. A program that waits for one of them is stopped by the watchdog."""
+WATCHDOG_S = 60
+RECORDS = list(range(200))
+
+
+@dataclass
+class Program:
+    """The state that a scenario's work shares with ``main``."""
+
+    target: str
+    client: Client
+    name: str
+    may_exit: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def stream(self) -> Stream:
+        return self.client.stream(self.name, content_type="application/json")
+
+    async def wait_for_cancellation(self) -> None:
+        self.may_exit.set()
+        await asyncio.Event().wait()
+
+    async def read_closed_stream(self) -> list[Any]:
+        assert (await self.stream.head()).closed
+        return [message async for message in self.stream.consume().iter_json()]
+
+
+async def append_plainly(program: Program) -> None:
+    stream = program.stream
+    await stream.create()
+    await stream.append("first")
+    try:
+        program.may_exit.set()
+        await stream.append("in flight")
+        await program.wait_for_cancellation()
+    finally:
+        await stream.append("last", close=True)
+
+
+async def check_plain_appends(program: Program) -> None:
+    assert await program.read_closed_stream() in (["first", "last"], ["first", "in flight", "last"])
+
+
+async def flush_producer(program: Program) -> None:
+    await program.stream.create()
+    producer = program.stream.producer(config=ProducerConfig(batch_records=10, delivery_timeout_s=LONG_TIMEOUT_S))
+    await (await producer.append(RECORDS[0]))
+    try:
+        for record in RECORDS[1:]:
+            await producer.append(record)
+        program.may_exit.set()
+        await producer.flush()
+        await program.wait_for_cancellation()
+    finally:
+        await producer.close_stream()
+
+
+async def check_records(program: Program) -> None:
+    assert await program.read_closed_stream() == RECORDS
+
+
+async def attempt_job(program: Program) -> None:
+    await program.stream.create()
+    async with program.stream.attempt(lease_s=LONG_TIMEOUT_S, retry_on=()) as attempt:
+        await attempt.extend(RECORDS)
+        await attempt.run(program.wait_for_cancellation())
+
+
+async def check_job(program: Program) -> None:
+    _running, *output, end = await program.read_closed_stream()
+    assert output == RECORDS
+    assert (end["status"], end["reason"]) == ("failed", "CancelledError")
+
+
+async def write_answer(backend: type[page.Helper], program: Program) -> None:
+    has_stored_text = asyncio.Event()
+
+    async def call_model(_prompt: list[Any]) -> AsyncIterator[dict[str, Any]]:
+        yield {"choices": [{"index": 0, "delta": {"content": "one;"}}]}
+        await has_stored_text.wait()
+        yield {"choices": [{"index": 0, "delta": {"content": "two;"}}]}
+        with suppress(asyncio.CancelledError):  # The truncated answer must not look complete.
+            await program.wait_for_cancellation()
+
+    async with backend(program.client, lease_duration_s=LONG_TIMEOUT_S) as chats:
+        await page.send(chats, program.name, "Hi", call_model)
+        while "one;" not in str(await chats.messages(program.name, tenant=page.TENANT)):
+            pass
+        has_stored_text.set()
+        await asyncio.Event().wait()
+
+
+async def check_answer(backend: type[page.Helper], program: Program) -> None:
+    async with backend(program.client) as chats:
+        history = bytes((await page.get_history(chats, program.name)).body).decode()
+    assert (history.count("one;"), history.count("two;")) == (1, 1)
+    assert DEFAULT_ERROR_TEXT in history
+
+
+async def edit_document(program: Program, *, is_loaded: bool) -> None:
+    doc: Doc[Any] = Doc()
+    text = doc.get("text", type=Text)
+    async with YjsProvider(doc, f"{program.target}/v1/yjs/test", program.name, awareness=Awareness(doc)) as provider:
+        if is_loaded:
+            await provider.wait_synced()
+        try:
+            text += "first;"
+            await program.wait_for_cancellation()
+        finally:
+            text += "last;"
+
+
+async def check_document(program: Program) -> None:
+    async with YjsDocument(f"{program.target}/v1/yjs/test", program.name) as document:
+        doc = await document.read()
+    assert str(doc.get("text", type=Text)) == "first;last;"
+
+
+Step = Callable[[Program], Awaitable[None]]
+BOTH = ("grpc", "http")
+SCENARIOS: dict[str, tuple[Step, Step, tuple[str, ...]]] = {
+    "plain-append": (append_plainly, check_plain_appends, BOTH),
+    "producer": (flush_producer, check_records, BOTH),
+    "job": (attempt_job, check_job, BOTH),
+    "ai-sdk": (partial(write_answer, AiSdkChats), partial(check_answer, AiSdkChats), BOTH),
+    "tanstack": (partial(write_answer, TanStackChats), partial(check_answer, TanStackChats), BOTH),
+    "yjs": (partial(edit_document, is_loaded=True), check_document, ("http",)),
+    "yjs-loading": (partial(edit_document, is_loaded=False), check_document, ("http",)),
+}
+"""The work that is cancelled, the check of what it has stored, and the transports."""
+
+
+@pytest.mark.parametrize("loop_iterations", [0, 3, 20])
+@pytest.mark.parametrize(
+    ("scenario", "transport"),
+    [(name, transport) for name, (_, _, transports) in SCENARIOS.items() for transport in transports],
+)
+def test_program_stores_its_last_writes_once(
+    server: Server, scenario: str, transport: str, loop_iterations: int
+) -> None:
+    """``loop_iterations`` varies how far the requests in flight have progressed when they are cancelled."""
+    work, check, _ = SCENARIOS[scenario]
+    target = server.url if transport == "http" else f"{LOOPBACK}:{server.ports['grpc']}"
+    name = uuid4().hex
+
+    async def run_step(step: Step, program: Program) -> None:
+        async with program.client:
+            await step(program)
+
+    async def main() -> asyncio.Task[None]:
+        loop = asyncio.get_running_loop()
+        loop.call_later(WATCHDOG_S, loop.stop)
+        program = Program(target, Client(target, timeout_s=LONG_TIMEOUT_S), name)
+        task = asyncio.create_task(run_step(work, program))
+        await program.may_exit.wait()
+        for _ in range(loop_iterations):
+            await asyncio.sleep(0)
+        return task
+
+    task = asyncio.run(main())
+    assert task.cancelled(), task.exception()
+    # gRPC may still await the status of a cancelled call. Its completion queue keeps that task from being destroyed.
+    pending = [other for other in asyncio.all_tasks(task.get_loop()) if "_AioCall." not in repr(other)]
+    assert not pending, "these tasks would be destroyed while they are pending"
+    asyncio.run(run_step(check, Program(target, Client(target), name)))
