@@ -139,7 +139,7 @@ export class ChatRoutes {
     throwIfAborted(init.signal);
     const { fetch = globalThis.fetch } = this.#options;
     const onTimeout = () => closeDeadConnections(fetch, this.#api, init.credentials);
-    const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout };
+    const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout, failsOnPageHide: true };
     const httpResponse = await sendWithTimeouts((limited) => fetch(url, limited), init, timeouts);
     if (httpResponse.ok) return httpResponse;
     const message = (await httpResponse.text()) || `${init.method} ${url} failed with status ${httpResponse.status}`;

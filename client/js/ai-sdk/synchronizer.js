@@ -3,6 +3,7 @@
 // One loop makes all requests, one at a time. A load therefore never races with the page's own request, and a tab holds
 // only one of the six connections that a browser opens to a host over HTTP/1.1.
 import { sleep, throwIfAborted } from "../connection/abort.js";
+import { isPageCached, watchPageCache } from "../connection/page-cache.js";
 import { ConnectionStatus } from "./connection-status.js";
 import { Conversation, isFinal, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
@@ -580,7 +581,12 @@ export class Synchronizer {
   async #receive(signal) {
     // Otherwise, a user who switches between chats would soon use up the browser's connections.
     if (this.#connection.isReleased) this.#delivery?.cancel();
+    // The response fails on `pagehide`. A connected chat resumes it, so the restored page must not show that error.
+    const unwatch = watchPageCache(() => {
+      if (this.#connection.isObserved) this.#delivery?.cancel();
+    });
     await new Promise((resolve) => signal.addEventListener("abort", resolve));
+    unwatch();
   }
 
   /** @param {AbortSignal} signal */
@@ -617,7 +623,7 @@ export class Synchronizer {
     if (request) {
       request.failureCount++;
       if (isDenied || request.failureCount >= MAX_REQUEST_FAILURES) this.#failRequest(request, { error });
-    } else if (!isLoaded && this.#chat.status === "ready") {
+    } else if (!isLoaded && this.#chat.status === "ready" && !isPageCached()) {
       // Without an error, the page would look like an empty chat.
       this.#callbacks.showError(error);
     }

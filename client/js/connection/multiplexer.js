@@ -4,6 +4,7 @@ import { throwIfAborted } from "./abort.js";
 import { backoffMs } from "./backoff.js";
 import { ReadError } from "./errors.js";
 import { StreamRead } from "./fetch.js";
+import { isPageCached, watchPageCache } from "./page-cache.js";
 import { PrefixMember, PrefixRead } from "./prefix.js";
 import { ENTRY_OVERHEAD, MAX_BUFFERED } from "./read.js";
 import { createEventParser } from "./sse.js";
@@ -55,6 +56,7 @@ export class Multiplexer {
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #maxDebounceTimer;
   #onOnline = () => this.#open();
+  #unwatchPageCache = watchPageCache(() => this.#open());
   #transport;
   #init;
 
@@ -97,6 +99,7 @@ export class Multiplexer {
       if (this.#reads.size > 0) return;
       this.#abort();
       globalThis.removeEventListener?.("online", this.#onOnline);
+      this.#unwatchPageCache();
       this.#transport.multiplexers.delete(this);
       this.#transport.reportState();
     };
@@ -125,6 +128,8 @@ export class Multiplexer {
   /** Replace the request with one that has the current reads and offsets, and serve it until it ends. */
   async #open() {
     this.#abort();
+    // A cached page must hold no connection. This method runs again when the page is restored.
+    if (isPageCached()) return;
     const request = new AbortController();
     this.#request = request;
     const transport = this.#transport;

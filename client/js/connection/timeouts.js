@@ -1,5 +1,6 @@
 // The detection of a dead network, on which a request neither fails nor makes progress.
 
+import { isPageCached, waitForRestore, watchPageCache } from "./page-cache.js";
 import { StreamingResponse } from "./response.js";
 
 /** How long a response may be silent. Multiplexed reads and chat backends send a comment every 5 seconds. */
@@ -18,23 +19,38 @@ const PROBE_TIMEOUT_MS = 1000;
  * @param {number} options.responseMs How long to wait for the response, in addition to the time for the upload.
  * @param {number} [options.silenceMs] How long to wait for each part of the response's body.
  * @param {() => void} options.onTimeout
+ * @param {boolean} [options.failsOnPageHide] Whether a read, or the body of any response, also fails when the page
+ *   enters the back/forward cache. A write continues until its response, because the caller must learn its outcome.
  */
-export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout }) {
+export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout, failsOnPageHide = false }) {
+  const isInterruptible = failsOnPageHide && (init.method ?? "GET") === "GET";
+  // A retry can start between `pagehide` and the freeze of the page, and would hold a connection again.
+  if (isInterruptible && isPageCached()) await waitForRestore();
+
   const request = new AbortController();
   const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
   const bodyBytes = typeof init.body === "string" || init.body instanceof Uint8Array ? init.body.length : 0;
   const timeoutMs = responseMs + Math.round(bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
+  /** @type {TypeError | undefined} */
+  let failure;
+  /** @param {TypeError} error */
+  function fail(error) {
+    failure = error;
+    request.abort(error);
+  }
   const timer = setTimeout(() => {
-    request.abort(silenceError(timeoutMs));
+    fail(silenceError(timeoutMs));
     onTimeout();
   }, timeoutMs);
+  const unwatch = isInterruptible ? watchPageCache(() => fail(pageHideError())) : undefined;
   try {
-    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout);
+    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout, failsOnPageHide);
   } catch (error) {
     // `expo/fetch` rejects with its own error instead of the signal's reason.
-    throw request.signal.aborted ? silenceError(timeoutMs) : error;
+    throw failure ?? error;
   } finally {
     clearTimeout(timer);
+    unwatch?.();
   }
 }
 
@@ -43,11 +59,23 @@ export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTi
  * @param {Response} response
  * @returns {Response}
  */
-function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}) {
+function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}, failsOnPageHide = false) {
   if (response.status !== 200 || !response.body) return response;
   const reader = response.body.getReader();
   /** @type {UnderlyingDefaultSource<Uint8Array<ArrayBuffer>>} */
   const source = {
+    start(controller) {
+      if (!failsOnPageHide) return;
+      function failIfCached() {
+        if (!isPageCached()) return;
+        controller.error(pageHideError());
+        reader.cancel().catch(() => {});
+      }
+      const unwatch = watchPageCache(failIfCached);
+      reader.closed.then(unwatch, unwatch);
+      // The response to a write can arrive after `pagehide`.
+      failIfCached();
+    },
     async pull(controller) {
       const timer = setTimeout(() => {
         controller.error(silenceError(silenceMs));
@@ -81,6 +109,10 @@ export function closeDeadConnections(send, url, credentials) {
   for (let count = 0; count < BROWSER_POOL_SIZE; count++) {
     send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {});
   }
+}
+
+function pageHideError() {
+  return new TypeError("network error: the page has entered the back/forward cache");
 }
 
 /** @param {number} durationMs */

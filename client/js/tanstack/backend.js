@@ -170,6 +170,7 @@ export class Backend {
     const timeouts = {
       responseMs: RESPONSE_TIMEOUT_MS,
       onTimeout: () => closeDeadConnections(fetch, this.#api, credentials),
+      failsOnPageHide: true,
     };
     return sendWithTimeouts((limited) => fetch(url, limited), { credentials, ...init }, timeouts).then(checkStatus);
   }

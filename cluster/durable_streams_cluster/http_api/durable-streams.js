@@ -886,33 +886,86 @@ function sortsBefore(path, other) {
   return (path.codePointAt(index) ?? -1) < (other.codePointAt(index) ?? -1);
 }
 
+// client/js/connection/page-cache.js
+var isCached = false;
+var listeners = /* @__PURE__ */ new Set();
+function isPageCached() {
+  trackPage();
+  return isCached;
+}
+function watchPageCache(listener) {
+  trackPage();
+  listeners.add(listener);
+  return () => {
+    listeners.delete(listener);
+  };
+}
+function waitForRestore() {
+  return new Promise((resolve) => {
+    const unwatch = watchPageCache(() => {
+      unwatch();
+      resolve();
+    });
+  });
+}
+function trackPage() {
+  globalThis.addEventListener?.("pagehide", handleTransition);
+  globalThis.addEventListener?.("pageshow", handleTransition);
+}
+function handleTransition({ type, persisted }) {
+  if (!persisted) return;
+  isCached = type === "pagehide";
+  for (const listener of [...listeners]) listener();
+}
+
 // client/js/connection/timeouts.js
 var SILENCE_TIMEOUT_MS = 13e3;
 var MIN_UPLOAD_BYTES_PER_MS = 32;
 var BROWSER_POOL_SIZE = 6;
 var PROBE_TIMEOUT_MS = 1e3;
-async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout }) {
+async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout, failsOnPageHide = false }) {
+  const isInterruptible = failsOnPageHide && (init.method ?? "GET") === "GET";
+  if (isInterruptible && isPageCached()) await waitForRestore();
   const request = new AbortController();
   const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
   const bodyBytes = typeof init.body === "string" || init.body instanceof Uint8Array ? init.body.length : 0;
   const timeoutMs = responseMs + Math.round(bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
+  let failure;
+  function fail(error) {
+    failure = error;
+    request.abort(error);
+  }
   const timer = setTimeout(() => {
-    request.abort(silenceError(timeoutMs));
+    fail(silenceError(timeoutMs));
     onTimeout();
   }, timeoutMs);
+  const unwatch = isInterruptible ? watchPageCache(() => fail(pageHideError())) : void 0;
   try {
-    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout);
+    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout, failsOnPageHide);
   } catch (error) {
-    throw request.signal.aborted ? silenceError(timeoutMs) : error;
+    throw failure ?? error;
   } finally {
     clearTimeout(timer);
+    unwatch?.();
   }
 }
 function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {
-}) {
+}, failsOnPageHide = false) {
   if (response.status !== 200 || !response.body) return response;
   const reader = response.body.getReader();
   const source = {
+    start(controller) {
+      if (!failsOnPageHide) return;
+      function failIfCached() {
+        if (!isPageCached()) return;
+        controller.error(pageHideError());
+        reader.cancel().catch(() => {
+        });
+      }
+      const unwatch = watchPageCache(failIfCached);
+      reader.closed.then(unwatch, unwatch);
+      failIfCached();
+    },
     async pull(controller) {
       const timer = setTimeout(() => {
         controller.error(silenceError(silenceMs));
@@ -936,6 +989,9 @@ function closeDeadConnections(send, url, credentials) {
     send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {
     });
   }
+}
+function pageHideError() {
+  return new TypeError("network error: the page has entered the back/forward cache");
 }
 function silenceError(durationMs) {
   return new TypeError(`network error: the server was silent for ${durationMs} ms`);
@@ -973,6 +1029,7 @@ var Multiplexer = class {
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #maxDebounceTimer;
   #onOnline = () => this.#open();
+  #unwatchPageCache = watchPageCache(() => this.#open());
   #transport;
   #init;
   /**
@@ -1010,6 +1067,7 @@ var Multiplexer = class {
       if (this.#reads.size > 0) return;
       this.#abort();
       globalThis.removeEventListener?.("online", this.#onOnline);
+      this.#unwatchPageCache();
       this.#transport.multiplexers.delete(this);
       this.#transport.reportState();
     };
@@ -1034,6 +1092,7 @@ var Multiplexer = class {
   /** Replace the request with one that has the current reads and offsets, and serve it until it ends. */
   async #open() {
     this.#abort();
+    if (isPageCached()) return;
     const request = new AbortController();
     this.#request = request;
     const transport = this.#transport;
