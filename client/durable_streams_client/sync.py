@@ -1117,8 +1117,8 @@ class Producer(_blocking.Producer):
     def wait_stopped(self) -> DurableStreamError:
         """Wait until the producer fails or is closed.
 
-        With a writer lease, even an idle producer learns within a third of the duration that the lease has expired, or
-        that the stream was closed or deleted.
+        With a writer lease, even an idle producer learns with its next heartbeat that the lease has expired, or that
+        the stream was closed or deleted. That takes a third of the duration, or ``max_heartbeat_interval_s`` if less.
 
         Returns:
             The reason, such as ``LeaseExpiredError`` or ``StreamClosedError``. It is a ``ClientClosedError`` if the

@@ -68,7 +68,7 @@ function getHandler(frontend, request) {
   const key = `${frontend} ${request.headers.get("x-cluster")}`;
   if (!handlers.has(key)) {
     const settings = JSON.parse(request.headers.get("x-cluster"));
-    const { url, timeoutSeconds, prefix, limits, token = process.env.TOKEN } = settings;
+    const { url, timeoutSeconds, prefix, limits, leaseSeconds, token = process.env.TOKEN } = settings;
     class ClusterWithTimeout extends Cluster {
       send(method, target, options) {
         return super.send(method, target, { ...options, timeoutMs: options?.timeoutMs ?? 1000 * timeoutSeconds });
@@ -78,6 +78,7 @@ function getHandler(frontend, request) {
       cluster: new ClusterWithTimeout({ url, token }),
       prefix,
       limits,
+      leaseSeconds,
       api: `/${frontend}/chat`,
       authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
       clientTools: ["locate"],

@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from durable_streams_client import Client
 from durable_streams_client.ai import AiSdkChats, AnswerJob, ChatLimits, GenerateContext, SendContext, TanStackChats
+from durable_streams_client.ai.chats.answer_writer import LEASE_DURATION_S
 
 CLASSES = {"ai-sdk": AiSdkChats, "tanstack": TanStackChats}
 handlers: dict[tuple[str, str], Any] = {}
@@ -110,6 +111,7 @@ async def get_handler(request: Request) -> Any:
             prefix=cluster.get("prefix"),
             drain_timeout_s=cluster.get("drainSeconds", 20),
             limits=ChatLimits(**limits),
+            lease_duration_s=cluster.get("leaseSeconds", LEASE_DURATION_S),
         )
         await resources.enter_async_context(client)
         await resources.enter_async_context(handlers[key])

@@ -73,7 +73,7 @@ async def test_stores_large_message_over_slow_link(backends: dict[str, Backend],
 
     async with slow_link(node.ports["http"]) as url:
         # Over gRPC, the renewals of the lease would wait behind the upload, in the buffers of the same connection.
-        cluster = {"url": url, "grpc": url}
+        cluster = {"url": url, "grpc": url, "leaseSeconds": 5}
         pages = [Page(backend, frontend, cluster=cluster) for backend in backends.values() for frontend in FRONTENDS]
         statuses = await asyncio.gather(*(asyncio.to_thread(send, page) for page in pages))
         for page in pages:

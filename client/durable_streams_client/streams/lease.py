@@ -66,6 +66,7 @@ class LeaseKeeper:
         on_rejected: Callable[[DurableStreamError], object],
         *,
         expected_stream_id: str | None = None,
+        max_interval_s: float = math.inf,
     ) -> None:
         """Initialize the keeper. Call ``keep`` or ``acquire`` to start it.
 
@@ -76,12 +77,14 @@ class LeaseKeeper:
             on_rejected: Called when the acquisition has failed, or a heartbeat was rejected. Heartbeats continue unless
                 it calls ``stop``.
             expected_stream_id: Treat a stream with another ID as missing.
+            max_interval_s: The longest time between two renewals, if a third of the duration is longer.
         """
         self._session = session
         self._stream = stream
         self._on_acquired = on_acquired
         self._on_rejected = on_rejected
         self._expected_stream_id = expected_stream_id
+        self._max_interval_s = max_interval_s
         self.holder: LeaseHolder | None = None
         self.is_held = False
         self._duration_s, self._renewed_at_s = StreamLease()
@@ -179,9 +182,9 @@ class LeaseKeeper:
         request = RenewLeaseRequest(self._stream.path, self.holder)
         failures = 0
         while True:
-            if (
-                wait_s := self._renewed_at_s + self._duration_s / HEARTBEATS_PER_DURATION - loop_time()
-            ) > TIMER_RESOLUTION_S:
+            interval_s = min(self._duration_s / HEARTBEATS_PER_DURATION, self._max_interval_s)
+            wait_s = self._renewed_at_s + interval_s - loop_time()
+            if wait_s > TIMER_RESOLUTION_S:
                 failures = 0
                 await asyncio.sleep(wait_s)
                 continue

@@ -62,6 +62,11 @@ class ProducerConfig:
     """The maximum size of all unacknowledged records, plus 128 bytes each. ``append`` waits when it is reached."""
     delivery_timeout_s: float = 120.0
     """The time in seconds after which an unacknowledged batch fails, and with it the producer."""
+    max_heartbeat_interval_s: float = math.inf
+    """The longest time in seconds between two renewals of the writer lease, if a third of its duration is longer.
+
+    A heartbeat is how an idle producer learns that it was fenced, or that its stream was closed or deleted.
+    """
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is out of range."""
@@ -212,7 +217,12 @@ class Producer:
         self._lease: LeaseKeeper | None = None
         if lease is not None:
             self._lease = LeaseKeeper(
-                session, stream, self._on_lease_acquired, self._on_lease_rejected, expected_stream_id=expected_stream_id
+                session,
+                stream,
+                self._on_lease_acquired,
+                self._on_lease_rejected,
+                expected_stream_id=expected_stream_id,
+                max_interval_s=config.max_heartbeat_interval_s,
             )
             if isinstance(lease, StreamLease):
                 self._lease.keep(lease)
@@ -408,8 +418,8 @@ class Producer:
     async def wait_stopped(self) -> DurableStreamError:
         """Wait until the producer fails or is closed.
 
-        With a writer lease, even an idle producer learns within a third of the duration that the lease has expired, or
-        that the stream was closed or deleted.
+        With a writer lease, even an idle producer learns with its next heartbeat that the lease has expired, or that
+        the stream was closed or deleted. That takes a third of the duration, or ``max_heartbeat_interval_s`` if less.
 
         Returns:
             The reason, such as ``LeaseExpiredError`` or ``StreamClosedError``. It is a ``ClientClosedError`` if the

@@ -10,7 +10,6 @@ A job has only IDs. The chat's log decides what it does, so a duplicate job can 
 import asyncio
 import json
 import logging
-import math
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -20,12 +19,12 @@ from uuid import uuid4
 
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.ai_sdk.completion import AnswerStatus
-from durable_streams_client.ai.chats.answer_writer import OpenSource, resolve
+from durable_streams_client.ai.chats.answer_writer import HEARTBEAT_INTERVAL_S, OpenSource, resolve
 from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.hooks import Generate
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, StreamNotFoundError
-from durable_streams_client.streams.producer import Producer
+from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.transport.clock import loop_time
@@ -36,9 +35,9 @@ log = logging.getLogger(__name__)
 
 JOB_TTL_S = 24 * 3600
 """The longest time for which a job waits for a worker."""
-JOB_LEASE_FACTOR = 1.6
-"""The ratio of a job's lease to its answer's. After a crash, the answer must fail before its job is delivered, even
-though the job's last heartbeat can be a third of its lease old."""
+JOB_LEASE_MARGIN_S = 3
+"""How much longer a job's lease is than its answer's. After a crash, the answer must fail before its job is delivered,
+even though the job's last heartbeat can be ``HEARTBEAT_INTERVAL_S`` old."""
 WRITE_TIMEOUT_S = 5.0
 """The time for which the creation or deletion of a job is retried. It outlasts an election."""
 RELEASE_TIMEOUT_S = 1.0
@@ -92,7 +91,8 @@ class LeasedJob:
     async def hold(self) -> None:
         """Create the stream, and renew its lease until ``append`` or ``stop_heartbeats`` is called."""
         await self.create()
-        self._heartbeats = self._stream.producer(renew_stream_lease=True)
+        config = ProducerConfig(max_heartbeat_interval_s=HEARTBEAT_INTERVAL_S)
+        self._heartbeats = self._stream.producer(config=config, renew_stream_lease=True)
 
     def stop_heartbeats(self) -> None:
         """Let the lease expire."""
@@ -149,7 +149,7 @@ class AnswerRecovery:
         self._job_prefix = f"answer-jobs/{prefix}/"
         self._subscription = client.subscription(f"answers-{prefix}")
         self._wake_path = f"wakes/{self._subscription.id}"
-        self._job_lease_s = min(math.ceil(answer_lease_s * JOB_LEASE_FACTOR), MAX_WRITER_LEASE_S)
+        self._job_lease_s = min(answer_lease_s + JOB_LEASE_MARGIN_S, MAX_WRITER_LEASE_S)
         self._retry_delay_s = retry_delay_s
         self._on_exhausted = on_exhausted or _log_exhausted
         self._worker: asyncio.Task[None] | None = None

@@ -10,7 +10,7 @@ import inspect
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any, Protocol, TypeVar, cast
 
 from durable_streams_client.ai.chats.chunks import Chunk, ResponseSource, iter_chunks
@@ -28,6 +28,7 @@ from durable_streams_client.errors import (
     UnsupportedPartError,
 )
 from durable_streams_client.streams.producer import Producer, ProducerConfig
+from durable_streams_client.transport.clock import loop_time
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +36,12 @@ DELIVERY_TIMEOUT_S = 3600.0
 """The timeout outlasts an outage, because only the producer that sent a batch can resend it safely."""
 DRAIN_TIMEOUT_S = 20.0
 FLUSH_INTERVAL_S = 0.05
-LEASE_DURATION_S = 5.0
+LEASE_DURATION_S = 30.0
+"""The lease outlasts a blocking call or an overload, which are more common than a crash."""
+HEARTBEAT_INTERVAL_S = 1.5
+"""The longest time between two renewals. A heartbeat tells a silent response that another process has stopped it."""
+FAILURE_TIMEOUT_S = 5.0
+"""The time for which a shutdown tries to store the failure of a response. After that, the lease ends the response."""
 CHUNKS_PER_YIELD = 8
 """The number of chunks after which a response yields to the event loop.
 
@@ -116,14 +122,19 @@ class ResponseWriter:
         """Wait for the responses in flight, and fail those that outlast the drain timeout."""
         self.is_shutting_down = True
         # The first cancellation fails a response. The second abandons it to its lease, if the cluster is unreachable.
-        for timeout_s in (self._drain_timeout_s, self.lease_duration_s):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while self._tasks:  # A request that is in progress can start another response.
-                        await asyncio.wait(self._tasks)
+        for timeout_s in (self._drain_timeout_s, FAILURE_TIMEOUT_S):
+            await self._wait_for_tasks(timeout_s)
             for task in self._tasks:
                 task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _wait_for_tasks(self, timeout_s: float) -> None:
+        # Ctrl-C cancels the calling task. In such a task, `asyncio.timeout` raises CancelledError before Python 3.11.3.
+        deadline_s = loop_time() + timeout_s
+        while self._tasks:  # A request that is in progress can start another response.
+            _, pending = await asyncio.wait(self._tasks, timeout=deadline_s - loop_time())
+            if pending:
+                return
 
     def run_in_background(self, work: Coroutine[Any, Any, T], name: str) -> "asyncio.Task[T]":
         """Start a task for which a shutdown waits."""
@@ -134,7 +145,11 @@ class ResponseWriter:
 
     def producer_config(self, ticks_per_append: int) -> ProducerConfig:
         """Return the configuration of a response's producer."""
-        return ProducerConfig(linger_s=self._flush_interval_s * ticks_per_append, delivery_timeout_s=DELIVERY_TIMEOUT_S)
+        return ProducerConfig(
+            linger_s=self._flush_interval_s * ticks_per_append,
+            delivery_timeout_s=DELIVERY_TIMEOUT_S,
+            max_heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
+        )
 
     def format_expiry(self) -> str:
         """Return the error text that readers see if the lease expires."""
@@ -217,7 +232,7 @@ class ResponseWriter:
             is_interrupted = not copying.done() or copying.cancelling() > 0
             # If the cluster is unreachable, no acknowledgement arrives, and the lease ends the response.
             writing = cast("asyncio.Task[None]", asyncio.current_task())
-            asyncio.get_running_loop().call_later(self.lease_duration_s, writing.cancel)
+            asyncio.get_running_loop().call_later(FAILURE_TIMEOUT_S, writing.cancel)
         finally:
             for task in tasks:
                 task.cancel()

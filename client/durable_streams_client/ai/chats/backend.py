@@ -73,6 +73,7 @@ class ChatBackend:
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
                 still running then fail.
             lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
+                They also fail if the event loop is blocked for about this long.
             format_error: A function that converts an exception to the error text for readers. The default returns a
                 generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``. If the
                 source yields an error event, the function receives its text as a ``ModelError``.

@@ -7,7 +7,7 @@ from copy import copy
 from functools import partial
 from uuid import uuid4
 
-from durable_streams_client.ai.chats.answer_writer import ResponseEndedError, ResponseWriter
+from durable_streams_client.ai.chats.answer_writer import HEARTBEAT_INTERVAL_S, ResponseEndedError, ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.fields import get_object, get_text, to_text
@@ -33,6 +33,7 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     UnavailableError,
 )
+from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.types import WriterLease
 
 
@@ -46,7 +47,8 @@ async def mark_generating(writer: ResponseWriter, chat: Chat, response_id: str, 
             # A creation that fails or is cancelled may still have been committed.
             cleanup.push_async_callback(marker_stream.delete, timeout_s=OPTIONAL_TIMEOUT_S)
             await chat.retry_write(lambda: marker_stream.create(ttl_s=ttl_s, lease=lease))
-            producer = marker_stream.producer()  # It renews the lease.
+            config = ProducerConfig(max_heartbeat_interval_s=HEARTBEAT_INTERVAL_S)
+            producer = marker_stream.producer(config=config)  # It renews the lease.
             cleanup.callback(producer.abort)
             await ended.wait()
 

@@ -128,7 +128,7 @@ async def test_answers_question_whose_ask_failed_after_storing_it(node: Server) 
     agent = Agent()
     async with (
         chat_client(node) as (client, prefix),
-        FailingChats(client, prefix=prefix) as chats,
+        FailingChats(client, prefix=prefix, lease_duration_s=3) as chats,
         chats.recover(agent.generate, on_finish=agent.results.put),
     ):
         with pytest.raises(OutcomeUnknownError):

@@ -14,6 +14,7 @@ import pytest
 
 from durable_streams_client import Client, DurableStreamError, Page
 from durable_streams_client.ai import AiSdkChats, TanStackChats, ag_ui_events, ui_message_chunks
+from durable_streams_client.ai.chats.answer_writer import LEASE_DURATION_S
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.types import AsgiApp
@@ -25,7 +26,7 @@ from tests.support.virtual_time_node import start_node
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
 
 CHAT_ID = "c"
-SETTLE_S = 10
+SETTLE_S = LEASE_DURATION_S + 5
 """A duration after which every answer has ended, and every abandoned lease has expired."""
 
 
