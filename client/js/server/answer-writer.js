@@ -5,9 +5,14 @@
 // - The answer's start chunk. Pages show the failure of a later append only if the answer has started.
 // - A chunk for which the user or the source waits: the first text of a part, or a chunk that needs a commit. This
 //   happens at most once between two ticks, so a source with many small parts can at most double the rate of appends.
+//
+// A writer whose timers are late stops reading from the model until its chunks are stored. A backlog is read through
+// promises alone, so the writers would otherwise drain it in one turn of the event loop, during which no request renews
+// a lease. The pause ends with the flush even if the timers are still late, so every answer progresses under overload.
 import { sleep } from "../connection/abort.js";
 import { ChunkBatch } from "./chunk-batch.js";
 import { ClusterError } from "./cluster.js";
+import { LagProbe } from "./lag-probe.js";
 import { WRITE_TIMEOUT_MS } from "./lease-keeper.js";
 
 const FLUSH_INTERVAL_MS = 50;
@@ -118,13 +123,16 @@ export class AnswerWriter {
    */
   async *toSource(generate) {
     const draining = new AbortController();
+    const lagProbe = new LagProbe();
     let copying = Promise.resolve();
     try {
       await this.#runUnderLease(() => {
-        copying = this.#copy(generate, draining.signal);
+        copying = this.#copy(generate, lagProbe, draining.signal);
         return copying;
       });
     } finally {
+      // `#copy` cannot stop the probe, because it never returns if the model hangs.
+      lagProbe.stop();
       const timeoutMs = this.#format.shutdownSignal?.aborted ? SHUTDOWN_DRAIN_TIMEOUT_MS : DRAIN_TIMEOUT_MS;
       await Promise.race([copying, sleep(timeoutMs, draining.signal)]).catch(() => {});
       draining.abort();
@@ -160,9 +168,10 @@ export class AnswerWriter {
 
   /**
    * @param {Generate} generate
+   * @param {LagProbe} lagProbe
    * @param {AbortSignal} drainSignal Aborted when the writer no longer waits for the source.
    */
-  async #copy(generate, drainSignal) {
+  async #copy(generate, lagProbe, drainSignal) {
     const { signal } = this.#sourceController;
     // A finish chunk is held back, so that it is stored atomically with the end of the lease.
     const held = [];
@@ -178,7 +187,7 @@ export class AnswerWriter {
         this.#enqueue(held.splice(0));
         if (chunk.type === this.#format.finishType) held.push(...stored);
         else this.#enqueue(stored);
-        if (this.#format.needsCommit?.(chunk)) await this.#waitForCommit();
+        if (this.#format.needsCommit?.(chunk) || lagProbe.isLagging) await this.#waitForCommit();
         else if (this.#queue.length > MAX_QUEUED_LENGTH) await this.#flushing;
       }
     } catch (error) {

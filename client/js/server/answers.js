@@ -2,7 +2,7 @@
 import { sleep } from "../connection/abort.js";
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
 import { ClusterError, createJsonStream, missingHeaderError, readIdentityHeaders } from "./cluster.js";
-import { LeaseKeeper } from "./lease-keeper.js";
+import { DEFAULT_LEASE_SECONDS, LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";
 import { toPrompt } from "./tanstack/prompt.js";
@@ -10,7 +10,6 @@ import { toPrompt } from "./tanstack/prompt.js";
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./answer-writer.js").Generate} Generate */
 
-const DEFAULT_LEASE_SECONDS = 5;
 const MIN_LEASE_SECONDS = 3;
 /** Pages get this text for every failure, because exceptions can contain secrets. */
 const ERROR_TEXT = "The answer was interrupted.";
@@ -40,7 +39,7 @@ const LATEST_EVENT_COUNT = 20;
  * @param {string} path A new path for each answer, without percent-encoding.
  * @param {Generate} generate Returns UI message chunks.
  * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL}} [options] The answer fails
- *   `leaseSeconds` (by default 5) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
+ *   `leaseSeconds` (by default 30) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
  *   read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's URL.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
  *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
@@ -116,7 +115,7 @@ export async function stopAnswer(cluster, path) {
  *   the model: it is `messages` without the unfinished state of interrupted answers.
  * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
  *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
- *   `leaseSeconds` (by default 5) after the backend's last request. If this call creates the stream, it is deleted
+ *   `leaseSeconds` (by default 30) after the backend's last request. If this call creates the stream, it is deleted
  *   after `ttlSeconds` without a read or write, and by default never.
  * @returns {Promise<{newMessages: any[], responseStream: AsyncIterable<never>, stream: {writeUrl: string,
  *   fetchClient: typeof fetch, createIfMissing: false}}>}

@@ -1,7 +1,9 @@
 // The heartbeats of a writer lease.
 import { sleep } from "../connection/abort.js";
 
-/** A heartbeat also finds out that a silent answer was stopped. */
+/** The lease of an answer. It outlasts a pause of the backend, which is more common than a crash. */
+export const DEFAULT_LEASE_SECONDS = 30;
+/** A heartbeat also finds out that a silent answer was stopped, so the interval does not grow with the lease. */
 const HEARTBEAT_INTERVAL_MS = 1000;
 /** A heartbeat that hangs is repeated in time, on another connection. */
 const HEARTBEAT_TIMEOUT_MS = 1500;

@@ -20,7 +20,7 @@ const TOOL_STEP = step(CALL, RESULTS[0]);
 
 /** Start a response whose appends stay in flight until the test calls `commit`. */
 async function startResponse(context, chunks) {
-  context.mock.timers.enable({ apis: ["setTimeout", "Date"] });
+  context.mock.timers.enable({ apis: ["setTimeout", "setInterval", "Date"] });
   context.mock.method(performance, "now", () => Date.now());
   let acknowledge;
   const response = {

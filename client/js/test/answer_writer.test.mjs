@@ -21,7 +21,8 @@ const FORMATS = {
 
 /** Start a writer. `emit` passes chunks to it, and `tick` advances the clock. Both return the resulting appends. */
 function startWriter(context, ticksPerAppend) {
-  context.mock.timers.enable({ apis: ["setTimeout", "Date"] });
+  context.mock.timers.enable({ apis: ["setTimeout", "setInterval", "Date"] });
+  context.mock.method(performance, "now", () => Date.now());
   const appends = [];
   const cluster = {
     async send(_method, _path, { body }) {

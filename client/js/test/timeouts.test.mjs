@@ -39,6 +39,23 @@ test("protectAnswer completes an answer whose source hangs after its finish chun
   assert.ok(logError.mock.calls.some((call) => /check onFinish/.test(call.arguments[0])));
 });
 
+test("a silent answer with the default lease sends a heartbeat every second", async (context) => {
+  context.mock.method(performance, "now", () => Date.now());
+  let heartbeatCount = 0;
+  async function fetch(_target, { method }) {
+    if (method === "PATCH") heartbeatCount++;
+    return new Response(null, { status: 204 });
+  }
+  const { source } = await protectAnswer(new Cluster({ url, fetch }), "answer", () => new Promise(() => {}));
+  source.next();
+  for (let seconds = 1; seconds <= 3; seconds++) {
+    await advance(999);
+    assert.equal(heartbeatCount, seconds - 1);
+    await advance(1);
+    assert.equal(heartbeatCount, seconds);
+  }
+});
+
 test("Cluster waits for the longest logout of the server", async () => {
   let wasAborted;
   async function fetch(_target, { signal }) {

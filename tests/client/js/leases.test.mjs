@@ -1,7 +1,7 @@
-// The heartbeats that a backend sends before its model call starts, against a real node.
+// The duration of leases, and the heartbeats that a backend sends before its model call starts, against a real node.
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
-import { Cluster, protectChatRun } from "durable-streams-cluster/server";
+import { Cluster, protectAnswer, protectChatRun } from "durable-streams-cluster/server";
 import { createChatHandler as createAiSdkHandler } from "durable-streams-cluster/server/ai-sdk";
 import { createChatHandler as createTanStackHandler } from "durable-streams-cluster/server/tanstack";
 
@@ -139,6 +139,62 @@ describe("writer leases", { concurrency: true, timeout: 120_000 }, () => {
       const messages = [{ ...QUESTION, id: "earlier" }, QUESTION];
       await protectChatRun(network.cluster, crypto.randomUUID(), emptyAnswer, { messages, leaseSeconds });
       await waitForText(network.renewedUrl, "RUN_ERROR");
+    });
+  }
+});
+
+describe("lease durations", { concurrency: true, timeout: 120_000 }, () => {
+  /** Return a cluster that records the durations of the leases that it requests for answers and for recovery jobs. */
+  function recordDurations() {
+    const answerSeconds = new Set();
+    const jobSeconds = [];
+    function send(target, init) {
+      if (isAcquisition(init)) {
+        const seconds = Number(init.headers.get("stream-lease-duration"));
+        if (String(target).includes("/answer-jobs/")) jobSeconds.push(seconds);
+        else answerSeconds.add(seconds);
+      }
+      return fetch(target, init);
+    }
+    return { cluster: new Cluster({ url, fetch: send }), answerSeconds, jobSeconds };
+  }
+
+  function handlerOptions(cluster) {
+    return { cluster, prefix: crypto.randomUUID(), authenticate: () => "ann", generate: emptyAnswer };
+  }
+
+  for (const [name, protect] of Object.entries({ protectAnswer, protectChatRun })) {
+    it(`${name} takes a lease of 30 seconds by default`, async () => {
+      const { cluster, answerSeconds } = recordDurations();
+      await protect(cluster, crypto.randomUUID(), emptyAnswer);
+      assert.deepEqual([...answerSeconds], [30]);
+    });
+  }
+
+  for (const [name, { createHandler, path }] of Object.entries(HANDLERS)) {
+    it(`${name} takes a lease of 30 seconds by default`, async () => {
+      const { cluster, answerSeconds } = recordDurations();
+      const handler = createHandler(handlerOptions(cluster));
+      await (await post(handler, path)).text();
+      await handler.close();
+      assert.deepEqual([...answerSeconds], [30]);
+    });
+  }
+
+  for (const [leaseSeconds, expectedSeconds] of [
+    [undefined, 33],
+    // An application may pass an environment variable without converting it.
+    ["60", 63],
+    // The cluster accepts no longer lease.
+    [3600, 3600],
+  ]) {
+    it(`a recovery job takes a lease of ${expectedSeconds} seconds if leaseSeconds is ${leaseSeconds}`, async (t) => {
+      const { cluster, jobSeconds } = recordDurations();
+      const handler = createAiSdkHandler({ ...handlerOptions(cluster), leaseSeconds });
+      t.after(() => handler.close());
+      await handler.recover();
+      await (await post(handler, "")).text();
+      assert.equal(jobSeconds[0], expectedSeconds);
     });
   }
 });

@@ -33,8 +33,11 @@ const MAX_LEASE_SECONDS = 3600;
 const JOB_TTL_SECONDS = 24 * 3600;
 const JOB_HEADERS = { "Content-Type": "application/json", "Stream-TTL": String(JOB_TTL_SECONDS) };
 const CLOSE_HEADERS = { "Stream-Closed": "true" };
-/** The ratio of a job's lease to its answer's. After a crash, the answer must fail before its job is delivered. */
-const JOB_LEASE_FACTOR = 1.6;
+/**
+ * How much longer a job's lease is than its answer's. After a crash, the answer must fail before its job is delivered,
+ * even though the job's last heartbeat can be older than the answer's.
+ */
+const JOB_LEASE_MARGIN_SECONDS = 3;
 /** The timeouts for the creation or deletion of a job. They outlast an election, and leave time to try another node. */
 const WRITE_TIMEOUTS = { timeoutMs: 5000, attemptTimeoutMs: 3000 };
 /** The timeouts for ending a lease. They are short, because a shutdown waits for it, and the lease expires anyway. */
@@ -91,7 +94,7 @@ export class AnswerRecovery {
     this.#jobPrefix = `answer-jobs/${prefix}/`;
     this.#subscription = `answers-${prefix}`;
     this.#wakePath = `wakes/${this.#subscription}`;
-    this.#jobLeaseSeconds = Math.min(Math.ceil(backend.leaseSeconds * JOB_LEASE_FACTOR), MAX_LEASE_SECONDS);
+    this.#jobLeaseSeconds = Math.min(Number(backend.leaseSeconds) + JOB_LEASE_MARGIN_SECONDS, MAX_LEASE_SECONDS);
     this.#maxAttempts = maxAttempts;
     this.#retryDelaySeconds = Number(retryDelaySeconds);
     this.#onExhausted = options.onExhausted ?? this.#reportExhausted.bind(this);

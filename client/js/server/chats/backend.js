@@ -1,5 +1,6 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
 import { sleep } from "../../connection/abort.js";
+import { DEFAULT_LEASE_SECONDS } from "../lease-keeper.js";
 import { NO_STORE, RequestError, toErrorResponse } from "./errors.js";
 import { requireJsonContentType, respond } from "./json.js";
 import { SharedListings } from "./listings.js";
@@ -16,7 +17,6 @@ import { ChatWatcher } from "./watcher.js";
 /** @import { MeteredChat } from "./store.js" */
 /** @import { ChatLimits, RequestMeter } from "./user-limits.js" */
 
-const DEFAULT_LEASE_SECONDS = 5;
 const MIN_LEASE_SECONDS = 3;
 /** The longest wait of a long poll. The next poll authenticates the user again. */
 const POLL_TIMEOUT_MS = 15_000;
@@ -54,7 +54,7 @@ const INTERRUPT_TIMEOUT_MS = 5000;
  * @property {ChatLimits} [limits] Changes the limits of each user.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
  * @property {string} [prefix] A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
- * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
+ * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 30.
  * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster.
  *   The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
  */

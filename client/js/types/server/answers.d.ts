@@ -8,7 +8,7 @@ export type Generate = import("./answer-writer.js").Generate;
  * @param {string} path A new path for each answer, without percent-encoding.
  * @param {Generate} generate Returns UI message chunks.
  * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL}} [options] The answer fails
- *   `leaseSeconds` (by default 5) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
+ *   `leaseSeconds` (by default 30) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
  *   read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's URL.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
  *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
@@ -45,7 +45,7 @@ export declare function stopAnswer(cluster: Cluster, path: string): Promise<void
  *   the model: it is `messages` without the unfinished state of interrupted answers.
  * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
  *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
- *   `leaseSeconds` (by default 5) after the backend's last request. If this call creates the stream, it is deleted
+ *   `leaseSeconds` (by default 30) after the backend's last request. If this call creates the stream, it is deleted
  *   after `ttlSeconds` without a read or write, and by default never.
  * @returns {Promise<{newMessages: any[], responseStream: AsyncIterable<never>, stream: {writeUrl: string,
  *   fetchClient: typeof fetch, createIfMissing: false}}>}

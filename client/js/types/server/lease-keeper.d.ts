@@ -1,3 +1,5 @@
+/** The lease of an answer. It outlasts a pause of the backend, which is more common than a crash. */
+export declare const DEFAULT_LEASE_SECONDS = 30;
 /** How long the holder of a lease waits for an unavailable cluster. */
 export declare const WRITE_TIMEOUT_MS = 3600000;
 /** The keeper of one writer lease. It sends heartbeats only during its calls, so an abandoned lease expires. */

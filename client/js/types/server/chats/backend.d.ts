@@ -45,7 +45,7 @@ export type ChatOptions = {
      */
     prefix?: string;
     /**
-     * An answer fails this long after a crash of its backend. The default is 5.
+     * An answer fails this long after a crash of its backend. The default is 30.
      */
     leaseSeconds?: number;
     /**
@@ -124,7 +124,7 @@ export type RouteTable = {
  * @property {ChatLimits} [limits] Changes the limits of each user.
  * @property {string} [api] The path under which the handler is mounted. The default is `/api/chat`.
  * @property {string} [prefix] A chat's stream is `tenants/TENANT/PREFIX/CHAT_ID`. Each handler needs its own prefix.
- * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 5.
+ * @property {number} [leaseSeconds] An answer fails this long after a crash of its backend. The default is 30.
  * @property {(error: unknown) => void} [onError] Receives the exceptions of `generate`, and failures of the cluster.
  *   The default is `console.error`. Pages get a generic text, because exceptions can contain secrets.
  */
