@@ -16,7 +16,7 @@ from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from tests.support import chats as page
-from tests.support.server_process import LOOPBACK, Server
+from tests.support.server_process import LOOPBACK, Server, free_ports
 
 pytestmark = pytest.mark.integration
 
@@ -153,6 +153,12 @@ SCENARIOS: dict[str, tuple[Step, Step, tuple[str, ...]]] = {
 """The work that is cancelled, the check of what it has stored, and the transports."""
 
 
+def find_pending_tasks(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+    """Return the tasks of a closed loop that would log "Task was destroyed but it is pending"."""
+    # gRPC may still await the status of a cancelled call. Its completion queue keeps that task from being destroyed.
+    return [task for task in asyncio.all_tasks(loop) if "_AioCall." not in repr(task)]
+
+
 @pytest.mark.parametrize("loop_iterations", [0, 3, 20])
 @pytest.mark.parametrize(
     ("scenario", "transport"),
@@ -182,7 +188,17 @@ def test_program_stores_its_last_writes_once(
 
     task = asyncio.run(main())
     assert task.cancelled(), task.exception()
-    # gRPC may still await the status of a cancelled call. Its completion queue keeps that task from being destroyed.
-    pending = [other for other in asyncio.all_tasks(task.get_loop()) if "_AioCall." not in repr(other)]
-    assert not pending, "these tasks would be destroyed while they are pending"
+    assert not find_pending_tasks(task.get_loop())
     asyncio.run(run_step(check, Program(target, Client(target), name)))
+
+
+def test_writer_does_not_restart_for_cancelled_append() -> None:
+    async def main() -> asyncio.Task[Any]:
+        unreachable = Client(f"{LOOPBACK}:{free_ports(1)[0]}")
+        task = asyncio.create_task(unreachable.stream("s", content_type="text/plain").append("lost"))
+        while "durable-streams-writer" not in {other.get_name() for other in asyncio.all_tasks()}:
+            await asyncio.sleep(0)
+        return task
+
+    task = asyncio.run(main())
+    assert not find_pending_tasks(task.get_loop())

@@ -316,7 +316,7 @@ class Writer:
         self._task = None
         self._last_error = "the client's tasks were cancelled"
         self._on_stream_end(ended_cleanly=False)
-        if self._pending:
+        if any(not operation.future.cancelled() for operation in self._pending.values()):
             self._start_task()
 
     def pending_paths(self) -> Iterator[str]:
