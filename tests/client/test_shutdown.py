@@ -196,8 +196,8 @@ def test_writer_does_not_restart_for_cancelled_append() -> None:
     async def main() -> asyncio.Task[Any]:
         unreachable = Client(f"{LOOPBACK}:{free_ports(1)[0]}")
         task = asyncio.create_task(unreachable.stream("s", content_type="text/plain").append("lost"))
-        while "durable-streams-writer" not in {other.get_name() for other in asyncio.all_tasks()}:
-            await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        assert "durable-streams-writer" in {other.get_name() for other in asyncio.all_tasks()}
         return task
 
     task = asyncio.run(main())
