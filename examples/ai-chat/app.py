@@ -90,7 +90,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with (
         connect() as client,
         AsyncOpenAI() as model,
-        AiSdkChats(client, drain_timeout_s=2) as chats,
+        # The short lease shows a killed backend quickly. Keep the default in production, where pauses are more common.
+        AiSdkChats(client, drain_timeout_s=2, lease_duration_s=5) as chats,
         asyncio.TaskGroup() as group,
     ):
         app.state.client = client

@@ -15,6 +15,8 @@ const handler = createChatHandler({
   shareSecret: process.env.SESSION_SECRET,
   // Next.js then finishes each answer before it exits, even if the page has disconnected.
   waitUntil: after,
+  // The short lease shows a killed backend quickly. Keep the default in production, where pauses are more common.
+  leaseSeconds: 5,
   // The AI SDK or the provider downloads a file from its URL. If you store uploads, allow your own host here.
   beforeSend({ newMessages }) {
     const parts = newMessages.flatMap((message) => message.parts)
