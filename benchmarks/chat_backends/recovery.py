@@ -4,8 +4,8 @@ The first process answers 100 pages, and gets SIGTERM. The second continues the 
 worker delivers their next jobs. The third finishes them. An answer has resumed when the next process starts a tool.
 The delay is negative if that happens before the previous process has exited.
 
-The benchmark fails if an answer waits more than 45 seconds or does not finish, if a tool with a stored result runs
-again, or if a job remains.
+The benchmark fails if an answer waits more than 45 seconds after SIGTERM or 60 seconds after SIGKILL. It also fails if
+an answer does not finish, if a tool with a stored result runs again, or if a job remains.
 """
 
 import argparse
@@ -30,7 +30,8 @@ CHAT_IDS = [f"chat-{index}" for index in range(100)]
 """Each chat belongs to a user with the same name."""
 QUESTION = {"id": "question", "role": "user", "parts": [{"type": "text", "text": "Work."}]}
 CONCURRENT_QUESTIONS = 10
-MAX_RESUME_DELAY_S = 45
+MAX_RESUME_DELAYS_S = {"SIGTERM": 45, "SIGKILL": 60}
+"""After SIGKILL, an answer cannot resume until its lease has expired."""
 JOBS_TIMEOUT_S = 120
 JOBS_POLL_INTERVAL_S = 0.5
 
@@ -91,8 +92,9 @@ def check_delays(signal_name: str, exited_at_s: float, successor: Process) -> li
         delays_s[run.chat_id] = min(delays_s[run.chat_id], run.started_at_s - exited_at_s)
     median_s = statistics.median(delays_s.values())
     print(f"  resumed after {signal_name}: median {median_s:.1f} s, maximum {max(delays_s.values()):.1f} s")
-    if late_count := sum(delay_s > MAX_RESUME_DELAY_S for delay_s in delays_s.values()):
-        return [f"{late_count} answers did not resume within {MAX_RESUME_DELAY_S} s after {signal_name}"]
+    max_delay_s = MAX_RESUME_DELAYS_S[signal_name]
+    if late_count := sum(delay_s > max_delay_s for delay_s in delays_s.values()):
+        return [f"{late_count} answers did not resume within {max_delay_s} s after {signal_name}"]
     return []
 
 
