@@ -46,6 +46,9 @@ class Application:
         }
         program = doc_blocks.read_file(TUTORIAL, "app.py")
         program = program.replace("localhost:4438", node.target).replace('Tls("secure/ca.crt")', "None")
+        # A test waits for the lease of a killed backend to expire.
+        assert program.count("AiSdkChats(client)") == 1
+        program = program.replace("AiSdkChats(client)", "AiSdkChats(client, lease_duration_s=5)")
         (folder / "app.py").write_text(program)
         web = folder / "web"
         web.mkdir()

@@ -25,6 +25,8 @@ pytestmark = pytest.mark.nightly(part="failover")
 TUTORIAL = "docs/tutorials/node.md"
 PROJECT = Path(__file__).with_name("node_tutorial")
 SILENCE_S = 30
+LEASE_S = 5
+"""Shorter than the default, so that the silence outlasts the lease, and the answer of a killed backend fails soon."""
 
 
 class Application:
@@ -41,6 +43,7 @@ class Application:
         for name in ("server.js", "page.jsx"):
             code = doc_blocks.read_file(TUTORIAL, name)
             code = code.replace("8000", str(port)).replace("http://127.0.0.1:4437", nginx_url)
+            code = code.replace("createChatHandler({", f"createChatHandler({{ leaseSeconds: {LEASE_S},")
             (self._directory / name).write_text(code)
         self._env = npm.environment() | {
             "OPENAI_BASE_URL": f"http://{LOOPBACK}:{self.model_port}",
@@ -97,14 +100,15 @@ async def test_answers_stay_exact_or_show_an_error(application: Application, tmp
         await call.wait_until_cancelled()
         await call.wait_until_shown(tab)
 
-        call = await ask(tab, calls)
-        os.kill(backend.pid, signal.SIGTERM)
-        await call.continue_in(tab)
-        call.finish()
-        assert await asyncio.to_thread(backend.wait) == 0
-        backend = await asyncio.to_thread(application.start_backend)
-        new_tab = await browser.open_tab(application.url)
-        await call.wait_until_shown(new_tab)
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            call = await ask(tab, calls)
+            os.kill(backend.pid, signal_number)
+            await call.continue_in(tab)
+            call.finish()
+            assert await asyncio.to_thread(backend.wait) == 0
+            backend = await asyncio.to_thread(application.start_backend)
+            new_tab = await browser.open_tab(application.url)
+            await call.wait_until_shown(new_tab)
 
         call = await ask(tab, calls)
         backend.kill()

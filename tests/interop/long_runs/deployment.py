@@ -33,6 +33,8 @@ PROJECT = HERE.parent / "failover" / "node_tutorial"
 USER = "Michał"
 """A header cannot carry this name as text, so the lease's final message must be encoded."""
 QUESTION = "Send ten invoices."
+LEASE_S = 5
+"""Shorter than the default, because the tests wait for the leases of killed and paused backends to expire."""
 PYTHON_ASK_ROUTE = f"@app.post('/ask/{{chat}}')\nasync def ask(chat):\n    await start_invoicing(chat, {USER!r})\n"
 JAVASCRIPT_ASK_ROUTE = (
     f"app.post('/ask/:id', (c) => startInvoicing(c.req.param('id'), {USER!r}).then(() => c.json(0)))\n"
@@ -134,19 +136,19 @@ def _mint_token(folder: Path) -> str:
 
 
 def _read_backend(language: str) -> str:
-    """Return the guide's code. The only change is a shorter retry delay."""
+    """Return the guide's code. The only changes are a shorter lease and a shorter retry delay."""
     # The lint of code blocks recognizes only literal names.
     if language == "python":
         blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "python")
-        call = ".recover(run_agent"
-        setting = ", retry_delay_s=1"
+        settings = {"AiSdkChats(client": f", lease_duration_s={LEASE_S}", ".recover(run_agent": ", retry_delay_s=1"}
     else:
         blocks = doc_blocks.read_inputs("docs/guides/long-running-agents.md", "javascript")
-        call = ".recover("
-        setting = "{ retryDelaySeconds: 1 }"
+        settings = {"createChatHandler({": f" leaseSeconds: {LEASE_S},", ".recover(": "{ retryDelaySeconds: 1 }"}
     code = "".join(block.code for block in blocks)
-    assert code.count(call) == 1
-    return code.replace(call, call + setting)
+    for call, setting in settings.items():
+        assert code.count(call) == 1
+        code = code.replace(call, call + setting)
+    return code
 
 
 @contextlib.contextmanager

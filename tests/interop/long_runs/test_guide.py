@@ -57,6 +57,10 @@ def terminate(deployment: Deployment) -> None:
     deployment.send_signal(wait_for_hang(deployment), signal.SIGTERM).wait(READY_TIMEOUT_S)
 
 
+def interrupt(deployment: Deployment) -> None:
+    assert deployment.send_signal(wait_for_hang(deployment), signal.SIGINT).wait(READY_TIMEOUT_S) == 0
+
+
 def kill(deployment: Deployment) -> None:
     deployment.send_signal(wait_for_hang(deployment), signal.SIGKILL).wait()
 
@@ -130,6 +134,7 @@ ROWS = {
     "healthy": Row([], [ask], ["finished"], ALL_STEPS),
     "sigterm-in-text": Row(["text"], [ask, terminate], ["finished"], ALL_STEPS),
     "sigterm-in-tool": Row(["tool"], [ask, terminate], ["finished"], ONE_REPETITION),
+    "sigint-in-text": Row(["text"], [ask, interrupt], ["finished"], ALL_STEPS),
     "sigkill-in-text": Row(["text"], [ask, kill], ["finished"], ALL_STEPS),
     "sigkill-in-tool": Row(["tool"], [ask, kill], ["finished"], ONE_REPETITION),
     "sigstop-in-text": Row(["text"], [ask, pause], ["finished"], ALL_STEPS),
