@@ -90,3 +90,13 @@ test("SIGTERM ends a poll and its connection, if the web server handles the sign
   assert.equal((await after).headers.get("connection"), "close");
   assert.deepEqual(listenerCounts, [1]);
 });
+
+test("SIGINT begins the shutdown like SIGTERM", async () => {
+  // The state of a shutdown is final, so this test needs its own instance of the module.
+  const { watchTermination } = await import("../server/chats/termination.js?sigint");
+  process.once("SIGINT", () => {});
+  const termination = watchTermination();
+  assert.equal(termination.hasBegun, false);
+  process.emit("SIGINT");
+  assert.equal(termination.hasBegun, true);
+});

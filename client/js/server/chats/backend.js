@@ -204,7 +204,7 @@ export class ChatBackend {
     return task;
   }
 
-  /** Return a function that tells whether a shutdown has begun, either with `close` or with SIGTERM. */
+  /** Return a function that tells whether a shutdown has begun, either with `close` or with a signal. */
   watchShutdown() {
     const termination = watchTermination();
     return () => this.closeSignal.aborted || termination.hasBegun;

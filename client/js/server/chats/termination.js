@@ -3,19 +3,26 @@
 const { process } = /** @type {any} */ (globalThis);
 /** @type {{hasBegun: boolean, listeners: Set<() => void>}} */
 const termination = { hasBegun: false, listeners: new Set() };
-let isListening = false;
+/** @type {Set<string>} */
+const watchedSignals = new Set();
 
-/** Return the state of the shutdown. It begins at SIGTERM, if the process handles that instead of exiting at once. */
+/** Return the state of the shutdown. It begins at SIGINT or SIGTERM, if the process handles that signal. */
 export function watchTermination() {
-  if (!isListening && process?.listenerCount?.("SIGTERM") > 0) {
-    isListening = true;
-    // The other listeners never see this one. Some of them exit only if they are the last.
-    process.prependOnceListener("SIGTERM", () => {
-      termination.hasBegun = true;
-      for (const listener of termination.listeners) listener();
-      // If the others were removed, this listener has replaced the default action.
-      if (process.listenerCount("SIGTERM") === 0) process.kill(process.pid, "SIGTERM");
-    });
-  }
+  watchSignal("SIGINT");
+  watchSignal("SIGTERM");
   return termination;
+}
+
+/** @param {string} signal */
+function watchSignal(signal) {
+  const isHandled = process?.listenerCount?.(signal) > 0;
+  if (!isHandled || watchedSignals.has(signal)) return;
+  watchedSignals.add(signal);
+  // The other listeners never see this one. Some of them exit only if they are the last.
+  process.prependOnceListener(signal, () => {
+    termination.hasBegun = true;
+    for (const listener of termination.listeners) listener();
+    // If the others were removed, this listener has replaced the default action.
+    if (process.listenerCount(signal) === 0) process.kill(process.pid, signal);
+  });
 }
