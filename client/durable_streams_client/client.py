@@ -1,6 +1,6 @@
 """The asyncio client, which owns the connections to a cluster and creates handles."""
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -9,6 +9,7 @@ from typing import Self
 from durable_streams_client._internal import encoding
 from durable_streams_client.streams.iterators import ShieldedIterator, shield_items
 from durable_streams_client.streams.listing import LIST_PAGE_SIZE, NewestFollower, iterate_listing
+from durable_streams_client.streams.positions import parse_positions
 from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.streams.unflushed import warn_about_unflushed_records
@@ -271,7 +272,9 @@ class Client:
             if not after:
                 return replace(total, groups=tuple(groups[name] for name in sorted(groups)))
 
-    def follow_prefix(self, prefix: str, offset: Offset = START) -> AsyncGenerator[PrefixEvent, None]:
+    def follow_prefix(
+        self, prefix: str, offset: Offset = START, *, positions: Mapping[str, str] | None = None
+    ) -> AsyncGenerator[PrefixEvent, None]:
         """Follow every stream under a prefix, including those that are created later.
 
         Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
@@ -284,17 +287,28 @@ class Client:
             offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created later
                 starts at its first message. So does an existing one that had not been reported when the connection
                 was lost.
+            positions: The last ``StreamData.position`` of each path from an earlier run. Pass an empty mapping on the
+                first run. Each stream continues exactly there, or at its very first message if it has no position. A
+                stream that was deleted meanwhile gets ``StreamDeleted``, and then ``StreamCreated`` if its path was
+                reused. One that no longer has the next message gets ``StreamFailed`` with ``RetentionGoneError``; the
+                position ``START`` accepts that loss. A plain offset also works, but then a recreated stream looks
+                like a trimmed one.
 
         Yields:
             The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.
 
         Raises:
             TooLargeError: The prefix matches more than 10,000 streams. ``follow_newest`` has no such limit.
-            ValueError: ``offset`` is neither ``START`` nor ``NOW``.
+            ValueError: ``offset`` is neither ``START`` nor ``NOW``, ``NOW`` is combined with ``positions``, a position
+                is malformed, or its path is not under the prefix.
         """
         if offset not in (START, NOW):
             raise ValueError(f"a prefix can be followed only from offset {START} or {NOW}, not from {offset!r}")
-        return PrefixFollower(self.session, prefix, offset).events()
+        if positions is None:
+            return PrefixFollower(self.session, prefix, offset).events()
+        if offset == NOW:
+            raise ValueError("positions cannot be combined with offset NOW, which would skip the data of new streams")
+        return PrefixFollower(self.session, prefix, offset, parse_positions(prefix, positions)).events()
 
     def follow_newest(self, prefix: str, *, limit: int = 50) -> AsyncGenerator[Sequence[ListedStream], None]:
         """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.

@@ -266,7 +266,9 @@ class Client(_blocking.Client):
             self.inner.delete_prefix(prefix, all_streams=all_streams, on_progress=on_progress, timeout_s=timeout_s)
         )
 
-    def follow_prefix(self, prefix: str, offset: Offset = START) -> Generator[PrefixEvent, None]:
+    def follow_prefix(
+        self, prefix: str, offset: Offset = START, *, positions: Mapping[str, str] | None = None
+    ) -> Generator[PrefixEvent, None]:
         """Follow every stream under a prefix, including those that are created later.
 
         Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
@@ -279,15 +281,22 @@ class Client(_blocking.Client):
             offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created later
                 starts at its first message. So does an existing one that had not been reported when the connection
                 was lost.
+            positions: The last ``StreamData.position`` of each path from an earlier run. Pass an empty mapping on the
+                first run. Each stream continues exactly there, or at its very first message if it has no position. A
+                stream that was deleted meanwhile gets ``StreamDeleted``, and then ``StreamCreated`` if its path was
+                reused. One that no longer has the next message gets ``StreamFailed`` with ``RetentionGoneError``; the
+                position ``START`` accepts that loss. A plain offset also works, but then a recreated stream looks
+                like a trimmed one.
 
         Yields:
             The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.
 
         Raises:
             TooLargeError: The prefix matches more than 10,000 streams. ``follow_newest`` has no such limit.
-            ValueError: ``offset`` is neither ``START`` nor ``NOW``.
+            ValueError: ``offset`` is neither ``START`` nor ``NOW``, ``NOW`` is combined with ``positions``, a position
+                is malformed, or its path is not under the prefix.
         """
-        yield from self.loop.iterate(self.inner.follow_prefix(prefix, offset))
+        yield from self.loop.iterate(self.inner.follow_prefix(prefix, offset, positions=positions))
 
     def follow_newest(self, prefix: str, *, limit: int = 50) -> Generator[Sequence[ListedStream], None]:
         """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.

@@ -15,6 +15,8 @@ START: Offset = "-1"
 """The start of a stream's retained data."""
 NOW: Offset = "now"
 """The current tail of a stream. Reading from it returns only new data."""
+ZERO_OFFSET: Offset = "0000000000000000_0000000000000000"
+"""The offset of the first message of every stream. Unlike a read from ``START``, a read from it fails after a trim."""
 
 Metadata = Mapping[str, Any] | bytes
 """A stream's user metadata: a JSON-serializable mapping, or the ``bytes`` of a JSON object."""
@@ -325,6 +327,14 @@ class StreamData:
     path: str
     page: Page
 
+    @property
+    def position(self) -> str:
+        """The stream's ID and the offset after this page, as an opaque string for ``Client.follow_prefix``.
+
+        Save it atomically with the results of the page.
+        """
+        return f"{self.page.stream_id}:{self.page.next_offset}"
+
 
 @dataclass(frozen=True, slots=True)
 class StreamClosed:
@@ -335,7 +345,10 @@ class StreamClosed:
 
 @dataclass(frozen=True, slots=True)
 class StreamDeleted:
-    """A stream under the followed prefix was deleted or has expired. This is its last event."""
+    """A stream under the followed prefix was deleted or has expired. This is its last event.
+
+    It is also its only event if the stream has a saved position, and was deleted before the iteration began.
+    """
 
     path: str
 

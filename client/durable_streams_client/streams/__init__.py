@@ -8,6 +8,7 @@
 - ``iterators``: ``ShieldedIterator``, which lets an async generator continue after its caller's timeout.
 - ``paging``: page-by-page reads up to the tail.
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
+- ``positions``: the saved positions from which that method resumes.
 - ``listing``: paging through a listing, and the live page of ``Client.follow_newest``.
 - ``lease``: acquisition and renewal of a producer's writer lease.
 - ``keep_alive``: ``KeepAlive``, which renews a stream's TTL during work that neither reads nor writes it.

@@ -3,18 +3,21 @@
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from dataclasses import replace
 from random import SystemRandom
 
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.streams.iterators import ShieldedIterator
+from durable_streams_client.streams.positions import Position
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     NOW,
     START,
+    ZERO_OFFSET,
     KnownStream,
     Offset,
     PrefixEvent,
@@ -56,10 +59,15 @@ async def repeat_until_fatal(
 class PrefixFollower:
     """The watch on one prefix, and the reads of its streams if the watch does not include their data."""
 
-    def __init__(self, session: Session, prefix: str, offset: Offset) -> None:
+    def __init__(
+        self, session: Session, prefix: str, offset: Offset, positions: dict[str, Position] | None = None
+    ) -> None:
+        """Create the follower. With ``positions``, every stream starts at its position or at the zero offset."""
         self._session = session
         self._prefix = prefix
-        self._offset = offset
+        self._offset = offset if positions is None else ZERO_OFFSET
+        self._positions = positions or {}
+        """The saved positions of the streams that the watch has not reported yet."""
         self._is_listed = False
         self._known: dict[str, KnownStream] = {}
         """The state after the last queued event, from which the watch resumes."""
@@ -102,9 +110,31 @@ class PrefixFollower:
 
     async def _watch_loop(self) -> None:
         async def watch() -> None:
-            await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._enqueue)
+            await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._handle)
 
         await self._queue.put(await repeat_until_fatal(watch, self._backoff, self._retry_warning))
+
+    async def _handle(self, event: PrefixEvent) -> None:
+        """Queue an event of the watch, after reconciling it with the saved positions."""
+        if isinstance(event, StreamCreated) and self._offset == ZERO_OFFSET:
+            await self._resume_stream(event)
+            return
+        if isinstance(event, PrefixListed):
+            for path in list(self._positions):
+                await self._report_deleted_while_down(path)
+        await self._enqueue(event)
+
+    async def _resume_stream(self, created: StreamCreated) -> None:
+        path = created.path
+        if path in self._positions and not self._positions[path].belongs_to(created.stream_id):
+            await self._report_deleted_while_down(path)
+        position = self._positions.get(path, Position(ZERO_OFFSET))
+        await self._enqueue(replace(created, offset=position.offset))
+        self._positions.pop(path, None)
+
+    async def _report_deleted_while_down(self, path: str) -> None:
+        await self._queue.put(StreamDeleted(path))
+        del self._positions[path]
 
     async def _enqueue(self, event: PrefixEvent) -> None:
         """Queue an event, and then record it. If the wait is cancelled, the next watch reports the event again."""
@@ -116,8 +146,9 @@ class PrefixFollower:
             if self._is_listed:
                 return
         await self._queue.put(event)
-        # A later watch cannot tell which unknown streams are new, so it must not skip the data of any.
-        self._offset = START
+        if self._offset == NOW:
+            # A later watch cannot tell which unknown streams are new, so it must not skip the data of any.
+            self._offset = START
         match event:
             case StreamCreated():
                 self._known[event.path] = KnownStream(event.stream_id, event.offset)

@@ -176,7 +176,8 @@ class Transport(Protocol):
     ) -> None:
         """Pass the differences from ``known``, and then all changes, to ``emit``, which must record them in ``known``.
 
-        This is a single attempt on one node. ``offset`` applies to the streams that precede ``PrefixListed``.
+        This is a single attempt on one node. ``offset`` applies to the streams that precede ``PrefixListed``. With
+        ``ZERO_OFFSET``, ``emit`` chooses where each stream starts, by the offset that it records in ``known``.
         """
         ...
 

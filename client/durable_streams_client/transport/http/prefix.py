@@ -2,9 +2,10 @@
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -21,8 +22,10 @@ from durable_streams_client.transport.http.events import (
 from durable_streams_client.transport.http.sse import Event
 from durable_streams_client.transport.retry_warning import warn_of_interrupted_prefix
 
-RESUME_DELAY_S = 0.5
-"""The delay before resuming for an unknown stream that the server has skipped. Others may follow meanwhile."""
+UNREAD_DELAY_S = 0.5
+"""The delay before a request for a new stream that the prefix does not read. Others may follow meanwhile."""
+MAX_EXTRA_ROUNDS = 16
+"""How often one attempt adds requests for such streams. The next attempt combines them into fewer requests."""
 
 _PREFIX_ID = "p"
 
@@ -44,7 +47,7 @@ class PrefixRead:
     """One attempt to follow a prefix.
 
     The requests name the prefix and its unfinished streams. The server reports every stream again, and the attempt
-    emits only the differences from ``known``.
+    emits only the differences from ``known``. If the prefix does not read a new stream, a further request names it.
     """
 
     def __init__(self, prefix: str, known: Mapping[str, types.KnownStream], emit: EmitEvent, send: Send) -> None:
@@ -59,35 +62,53 @@ class PrefixRead:
         """The reads that have not ended, by label."""
         self._lock = asyncio.Lock()
         """Held while an event is handled, so that no data follows a deletion from another response."""
+        self._labels = map(str, count(1))
+        self._is_data_included = True
+        """Whether the prefix reads the streams that it reports, unless it marks them as skipped."""
+        self._unread_paths: set[str] = set()
+        """The new streams that no request reads yet."""
         self._has_unread_stream = asyncio.Event()
         self._has_warned = False
 
     async def run(self, offset: types.Offset) -> None:
         """Emit events until the caller must resume. Raises DurableStreamError if a request or the prefix fails."""
-        batches = _split(self._create_entries(offset))
-        await race(*map(self._request, batches), self._wait_for_unread_stream())
+        # The prefix can read a stream only from ``START``, which would repeat data and hide a trim.
+        self._is_data_included = offset != types.ZERO_OFFSET
+        entries = [self._create_prefix_entry(offset), *self._add_reads(self._known)]
+        await race(*map(self._request, _split(entries)), self._read_unread_streams(MAX_EXTRA_ROUNDS))
 
-    def _create_entries(self, offset: types.Offset) -> list[_Entry]:
-        reported_at_ms = max((stream.reported_at_ms for stream in self._known.values()), default=0)
-        entries = [
-            {
-                "id": _PREFIX_ID,
-                "url": quote(self._prefix) + EXACT_DATA_QUERY,
-                "offset": offset,
-                "lastReportedAt": reported_at_ms,
-            }
-        ]
-        for path, stream in self._known.items():
+    def _create_prefix_entry(self, offset: types.Offset) -> _Entry:
+        if not self._is_data_included:
+            return {"id": _PREFIX_ID, "url": quote(self._prefix), "include": "streams"}
+        return {
+            "id": _PREFIX_ID,
+            "url": quote(self._prefix) + EXACT_DATA_QUERY,
+            "offset": offset,
+            "lastReportedAt": max((stream.reported_at_ms for stream in self._known.values()), default=0),
+        }
+
+    def _add_reads(self, paths: Iterable[str]) -> list[_Entry]:
+        """Add a read for each of these known streams that has not ended, and return their entries."""
+        entries = []
+        for path in paths:
+            stream = self._known[path]
             if stream.offset is not None:
-                label = str(len(entries))
+                label = next(self._labels)
                 self._reads[label] = _StreamRead(path, stream)
                 url = quote(path) + EXACT_DATA_QUERY
                 entries.append({"id": label, "url": url, "offset": stream.offset, "streamId": stream.stream_id})
         return entries
 
-    async def _wait_for_unread_stream(self) -> None:
+    async def _read_unread_streams(self, rounds_left: int) -> None:
+        """Send further requests for the unread streams as they are reported, and return if the caller must resume."""
         await self._has_unread_stream.wait()
-        await asyncio.sleep(RESUME_DELAY_S)
+        await asyncio.sleep(UNREAD_DELAY_S)
+        if rounds_left == 0:
+            return
+        entries = self._add_reads(self._unread_paths)
+        self._unread_paths.clear()
+        self._has_unread_stream.clear()
+        await race(*map(self._request, _split(entries)), self._read_unread_streams(rounds_left - 1))
 
     async def _request(self, entries: list[_Entry]) -> None:
         """Handle the events of one request, and return if its entries must be resumed."""
@@ -107,6 +128,7 @@ class PrefixRead:
                 await self._handle_created(event.id, path, json.loads(event.data))
             case "deleted":
                 self._reads.pop(event.id, None)
+                self._unread_paths.discard(path)
                 await self._emit(types.StreamDeleted(path))
             case "listed":
                 while self._unconfirmed_paths:
@@ -120,12 +142,14 @@ class PrefixRead:
     async def _handle_created(self, label: str, path: str, fields: Mapping[str, Any]) -> None:
         self._unconfirmed_paths.discard(path)
         if path in self._known and self._known[path].stream_id != fields["streamId"]:
+            self._unread_paths.discard(path)
             await self._emit(types.StreamDeleted(path))
         if path not in self._known:
             metadata = json.dumps(fields["metadata"], separators=(",", ":"))
             created = types.StreamCreated(path, fields["streamId"], fields["contentType"], metadata, fields["offset"])
             await self._emit(created)
-            if fields["skipped"]:
+            if fields["skipped"] or not self._is_data_included:
+                self._unread_paths.add(path)
                 self._has_unread_stream.set()
             else:
                 self._reads[label] = _StreamRead(path, self._known[path])
