@@ -100,9 +100,10 @@ def mint(
         if scope not in PATHLESS_SCOPES:
             parse_path_scope(scope)  # A node would ignore an invalid scope, because it may belong to another service.
     now_s = datetime.now(UTC).timestamp()
+    # Whole seconds make the tokens of one second equal, so that their live reads can share a call.
     claims = {"iss": ISSUER, "iat": int(now_s), "exp": int(now_s + ttl_s) + 1, "scope": " ".join(scopes)}
     if subject:
-        claims |= {"sub": subject, "iat": now_s}
+        claims["sub"] = subject
     signing_input = f"{_encode_segment({'alg': 'HS256', 'typ': 'JWT'})}.{_encode_segment(claims)}"
     return f"{signing_input}.{_encode_base64url(hmac.digest(key.encode(), signing_input.encode(), hashlib.sha256))}"
 

@@ -1,7 +1,9 @@
 """Token minting, checked with the server's verifier."""
 
 import time
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import unquote
 
@@ -32,6 +34,16 @@ def test_token_carries_scopes_and_expires() -> None:
     assert verify_after(token, 59)
     with pytest.raises(InvalidTokenError, match="has expired"):
         verify_after(token, 75)
+
+
+def test_tokens_of_the_same_second_are_equal(monkeypatch: pytest.MonkeyPatch) -> None:
+    def mint_at(now_s: float) -> str:
+        now = datetime.fromtimestamp(now_s, UTC)
+        monkeypatch.setattr(tokens, "datetime", SimpleNamespace(now=lambda _: now))
+        return tokens.mint(KEY, read="a", subject="ann")
+
+    assert mint_at(1_767_225_600.1) == mint_at(1_767_225_600.9)
+    assert mint_at(1_767_225_600.9) != mint_at(1_767_225_601.0)
 
 
 NAMES = ["alice", "alice2", "%61lice", "%2561lice", "a*", "a b", "a admin", "a\u00a0admin", "a+b", "a:b", "{sub}", "ä"]

@@ -75,8 +75,7 @@ async function createToken(key, { allow = [], subject = "", ttlSeconds = 3600, .
 
   const nowSeconds = Date.now() / 1000;
   const claims = { iss: ISSUER, iat: Math.floor(nowSeconds), exp: Math.floor(nowSeconds + ttlSeconds) + 1, scope };
-  // The fraction of a second tells a token from before a revocation from one that is minted right after it.
-  if (subject) Object.assign(claims, { sub: subject, iat: nowSeconds });
+  if (subject) Object.assign(claims, { sub: subject });
   const signingInput = `${encodeSegment({ alg: "HS256", typ: "JWT" })}.${encodeSegment(claims)}`;
   const algorithm = { name: "HMAC", hash: "SHA-256" };
   const hmacKey = await crypto.subtle.importKey("raw", encodeUtf8(key), algorithm, false, ["sign"]);
