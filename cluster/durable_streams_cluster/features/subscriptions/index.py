@@ -10,6 +10,7 @@ the stream has pending work.
 """
 
 import asyncio
+import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -57,6 +58,8 @@ _SHARED_WORK = RESERVED_PREFIX
 
 T = TypeVar("T")
 
+log = logging.getLogger(__name__)
+
 
 def count_path_bytes(paths: Iterable[str]) -> int:
     """Return the total size of paths in UTF-8."""
@@ -100,6 +103,7 @@ class IndexedSubscription(Subscription):
         "ref",
         "remote_resets",
         "remote_streams",
+        "trimmed",
     )
 
     def __init__(self, name: str, ref: StreamRef, owner: str | None, paths: PathPool) -> None:
@@ -124,6 +128,8 @@ class IndexedSubscription(Subscription):
         """The cluster time at which the backoff of a failing stream ends, by path."""
         self.remote_streams: dict[str, StreamState] = {}
         """The last reported state of each pending stream that is on another shard."""
+        self.trimmed: dict[str, StreamState] = {}
+        """The streams that lost all their pending data, until the leader has decided whether to log a warning."""
         self.remote_resets = 0
         """Number of times that ``remote_streams`` had to be rebuilt. It is incomplete until the next flush."""
         self.coverage_cache: dict[Scopes, bool] = {}
@@ -147,6 +153,15 @@ class IndexedSubscription(Subscription):
             return self.lease.last_error
         path, stored = next(reversed(self.failing.items()))
         return DeliveryFailure(f"{path}: {stored.checkpoint.error}", stored.time_ms)
+
+
+def log_trimmed_work(subscription: IndexedSubscription, path: str, stream: StreamState) -> None:
+    """Warn if retention removed data of a stream before it was acknowledged."""
+    trimmed_position = min(stream.head, stream.tail)  # Wake events after the tail are not work.
+    skipped_bytes = trimmed_position - stream.processed_position(subscription.links.get(path))
+    if skipped_bytes > 0:
+        fields = {"subscription": subscription.id, "stream": path, "skipped_bytes": skipped_bytes}
+        log.warning("unacknowledged data is no longer retained; skipping it", extra={"fields": fields})
 
 
 _Watcher = IndexedSubscription | StreamObserver
@@ -421,6 +436,7 @@ class SubscriptionIndex:
             if not is_new:
                 subscription.pending.end_turn(path)
             self.refresh_pending(subscription, path)
+        self._report_trimmed(subscription)
         self._notify(subscription)
 
     async def _read_changes(self, subscription: IndexedSubscription) -> tuple[list[Change], Offset]:
@@ -567,6 +583,7 @@ class SubscriptionIndex:
                 watcher.remote_streams.pop(path, None)
                 if link is not None and not link.explicit and link.stream_id < next_stream_id:
                     del watcher.links[path]
+                    watcher.trimmed.pop(path, None)
             if self.refresh_pending(watcher, path):
                 self._notify(watcher)
 
@@ -619,6 +636,12 @@ class SubscriptionIndex:
         link = subscription.links.get(path)
         if stream is None and link is not None and not link.explicit and self.is_local(path):
             del subscription.links[path]  # A stream that is recreated at this path starts unacknowledged.
+            subscription.trimmed.pop(path, None)
+        had_work = path in subscription.pending or path in subscription.delayed
+        # A follower that is catching up can see a trim before the acknowledgement of the trimmed data.
+        if had_work and stream is not None and stream.head >= stream.tail and self._group.is_active_leader:
+            subscription.trimmed[path] = stream
+            self._report_trimmed(subscription)
         is_pending = (
             stream is not None and stream.tail > stream.acked_position(link) and self.covers(subscription, path)
         )
@@ -638,6 +661,18 @@ class SubscriptionIndex:
         else:
             subscription.pending.remove(path)
         return True
+
+    def _report_trimmed(self, subscription: IndexedSubscription) -> None:
+        """Warn about the streams in ``trimmed``. No wake includes them, so no worker can report their loss."""
+        if not subscription.trimmed:
+            return
+        log_stream = self.lookup_local(subscription.log_path)
+        if log_stream is None or subscription.offset.position < log_stream.tail:
+            return  # The remaining records may acknowledge the data. ``_apply_log`` calls this method again.
+        for path, stream in subscription.trimmed.items():
+            if self.covers(subscription, path):
+                log_trimmed_work(subscription, path, stream)
+        subscription.trimmed.clear()
 
     def has_pending(self, subscription: IndexedSubscription) -> bool:
         """Return whether the subscription has pending work.

@@ -34,6 +34,7 @@ from durable_streams_cluster.features.subscriptions.index import (
     IndexedSubscription,
     SubscriptionIndex,
     count_path_bytes,
+    log_trimmed_work,
 )
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.features.subscriptions.model import (
@@ -502,7 +503,7 @@ class SubscriptionService:
             progress = self._get_progress(subscription, path, stream)
             if stream is not None and progress.is_pending:
                 streams.append(progress)
-                _log_trimmed_work(subscription, path, stream)
+                log_trimmed_work(subscription, path, stream)
                 path_bytes += len(path.encode())
             if path_bytes >= MAX_PATH_BYTES_PER_WAKE:
                 break
@@ -721,14 +722,6 @@ def _count_error_bytes(link: SubscriptionLink) -> int:
 def _is_pending(stream: StreamState | None, link: SubscriptionLink | None) -> bool:
     is_delayed = link and link.stored and link.stored.retry_at_ms
     return stream is not None and stream.acked_position(link) < stream.tail and not is_delayed
-
-
-def _log_trimmed_work(subscription: IndexedSubscription, path: str, stream: StreamState) -> None:
-    """Warn if a stream's pending work starts after data that retention removed before it was acknowledged."""
-    skipped_bytes = stream.head - stream.processed_position(subscription.links.get(path))
-    if skipped_bytes > 0:
-        fields = {"subscription": subscription.id, "stream": path, "skipped_bytes": skipped_bytes}
-        log.warning("unacknowledged data is no longer retained; skipping it", extra={"fields": fields})
 
 
 def _conflict_error() -> SubscriptionError:
