@@ -106,6 +106,9 @@ presence: $(VENV)/.examples ## Example: Postgres rows joined live with people an
 notes: $(VENV)/.examples ## Example: people and an agent edit one document, on http://127.0.0.1:8000 (PORT=...)
 	@$(RUN_EXAMPLE) notes $(ARGS)
 
+dashboard: $(VENV)/.examples ## Example: live totals that stay exact through crashes, on http://127.0.0.1:8000 (ARGS="--nodes 3")
+	@$(RUN_EXAMPLE) dashboard $(ARGS)
+
 ##@ Test tiers
 
 # The official suite mostly waits for timeouts, so two cores need more than two jobs.

@@ -84,6 +84,7 @@ nav:
           - guides/compression.md
       - Live data:
           - guides/state.md
+          - guides/dashboards.md
           - guides/postgres.md
           - guides/yjs.md
       - Development:

@@ -4,6 +4,7 @@ The cluster, its gateway and the example's backend run in separate processes, so
 the page. If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
 
 An example with a ``schema.sql`` also gets a temporary PostgreSQL server, and a connector that reads its ``sync.toml``.
+An example with an ``aggregator.py`` runs it as another process, and one with a ``node.toml`` configures the nodes.
 The chats get a cluster that requires tokens, and a scripted model server unless a model is configured.
 """
 
@@ -29,7 +30,7 @@ from durable_streams_client.testing.postgres import PostgresNotFoundError, Postg
 from durable_streams_common.signals import termination_signals
 
 HERE = Path(__file__).parent
-BACKENDS = {"ai-chat": "app:app", "notes": "notes:app", "presence": "board:app"}
+BACKENDS = {"ai-chat": "app:app", "dashboard": "backend:app", "notes": "notes:app", "presence": "board:app"}
 """The ASGI application of each example that has a Python backend."""
 NEXTJS = "nextjs"
 HOST = "127.0.0.1"
@@ -123,20 +124,23 @@ def start_model(stack: contextlib.ExitStack) -> None:
     os.environ["OPENAI_API_KEY"] = os.environ.get("OPENAI_API_KEY") or "none"
 
 
-def start_cluster(stack: contextlib.ExitStack, nodes: int, shards: int, base_port: int) -> "subprocess.Popen[str]":
+def start_cluster(
+    stack: contextlib.ExitStack, config: Path, nodes: int, shards: int, base_port: int
+) -> "subprocess.Popen[str]":
     """Start a cluster, export its addresses to the environment, and return the ``cluster up`` process."""
     data_dir = f"data/examples-{nodes}x{shards}"
     print(f"starting the cluster, with its data in {data_dir}/ ...")
-    options = {"stdout": subprocess.PIPE, "env": {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}}
+    env = {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}
+    node_env = {"DURABLE_STREAMS_CONFIG": str(config), **env} if config.exists() else env
     flags = [f"--nodes={nodes}", f"--shards={shards}", f"--base-port={base_port}", f"--data-dir={data_dir}"]
-    cluster = stack.enter_context(run_module(CLI, "cluster", "up", *flags, **options))
+    cluster = stack.enter_context(run_module(CLI, "cluster", "up", *flags, stdout=subprocess.PIPE, env=node_env))
     banner = wait_until_ready(cluster)
     targets = ",".join(f"{HOST}:{base_port + NODE_PORT_STRIDE * node + 1}" for node in range(nodes))
     address = f"{HOST}:{base_port}"
     if nodes > 1:  # A gateway keeps the pages' live reads open when a node dies.
         address = f"{HOST}:{base_port + GATEWAY_PORT_OFFSET}"
         flags = [f"--target={targets}", f"--http={address}", f"--ops={HOST}:0"]
-        wait_until_ready(stack.enter_context(run_module(CLI, "gateway", *flags, **options)))
+        wait_until_ready(stack.enter_context(run_module(CLI, "gateway", *flags, stdout=subprocess.PIPE, env=env)))
     os.environ |= {"DURABLE_STREAMS_TARGET": targets, "DURABLE_STREAMS_URL": f"http://{address}"}
     # `cluster up` prints the command that kills the leader: in its banner, and again after each election.
     relay(line for line in banner if "kill -9" in line and nodes > 1)
@@ -162,6 +166,13 @@ def start_connector(stack: contextlib.ExitStack, config: Path) -> "subprocess.Po
     connector = stack.enter_context(run_module(CLI, "postgres", "sync", f"--config={config}", "--log-level=warning"))
     print(f"kill the connector to test a crash:  kill -9 {connector.pid}")
     return connector
+
+
+def start_aggregator(stack: contextlib.ExitStack, script: Path) -> "subprocess.Popen[str]":
+    """Start the program that computes an example's totals."""
+    aggregator = stack.enter_context(run_program(sys.executable, str(script)))
+    print(f"kill the aggregator to test a crash:  kill -9 {aggregator.pid}")
+    return aggregator
 
 
 def is_listening(port: int) -> bool:
@@ -217,7 +228,12 @@ def main() -> None:
         if options.name in ("ai-chat", NEXTJS):
             enable_authentication(is_configured=is_configured)
             start_model(stack)
-        cluster = None if is_configured else start_cluster(stack, options.nodes, options.shards, options.base_port)
+        cluster = None
+        if not is_configured:
+            cluster = start_cluster(stack, example / "node.toml", options.nodes, options.shards, options.base_port)
+        aggregator = None
+        if (example / "aggregator.py").exists():
+            aggregator = start_aggregator(stack, example / "aggregator.py")
         connector = None
         if psql is not None:
             print(f'change a row and watch the page:\n  {psql} -c "{SAMPLE_UPDATE}"')
@@ -228,6 +244,8 @@ def main() -> None:
                 print(line, end="", file=cluster.stdin, flush=True)  # `cluster up` restarts its dead nodes on Enter.
             if connector is not None and connector.poll() is not None:
                 connector = start_connector(stack, example / "sync.toml")
+            if aggregator is not None and aggregator.poll() is not None:
+                aggregator = start_aggregator(stack, example / "aggregator.py")
             if backend.poll() is not None:
                 backend = start_backend(stack, options.name, port)
         backend.wait()  # Standard input is closed, so nothing can be restarted.

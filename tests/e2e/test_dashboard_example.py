@@ -1,0 +1,76 @@
+"""Browser test of ``examples/dashboard``: the totals stay exact when the leader and the aggregator are killed."""
+
+import asyncio
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from durable_streams_client import Client
+from tests.e2e import examples
+from tests.e2e.devtools import Tab, running_browser
+from tests.support.cluster_process import free_base_port
+from tests.support.server_process import LOOPBACK, Process
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+DEVICES = ("boiler", "compressor", "freezer", "pump")
+SENT_COLUMN = 1
+COUNTED_COLUMN = 2
+TABLE = """[...document.querySelectorAll('tbody tr')].map(
+    (row) => [...row.cells].map((cell) => cell.textContent.replaceAll(',', ''))
+)"""
+
+
+@pytest.fixture(scope="module")
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return examples.build_example("dashboard", tmp_path_factory.mktemp("example"))
+
+
+def run_kill_command(process: Process, name: str) -> None:
+    """Kill a process with the newest command that the example has printed for it."""
+    line = next(line for line in reversed(process.stdout_lines) if name in line and "kill -9" in line)
+    os.kill(int(line.partition("kill -9")[2].split()[0]), signal.SIGKILL)
+
+
+async def wait_for_progress(tab: Tab, column: int) -> None:
+    """Wait until every device's number in a column has grown by more than one batch of readings."""
+    await tab.wait_until(f"{TABLE}.length === {len(DEVICES)}")
+    targets = [int(row[column]) + 20 for row in await tab.evaluate(TABLE)]
+    await tab.wait_until(f"{TABLE}.every((row, index) => Number(row[{column}]) > {targets}[index])")
+
+
+async def stop_device(client: Client, name: str) -> list[str]:
+    """Close a device's stream, and return the table row that matches its readings."""
+    stream = client.stream(f"dashboard/devices/{name}")
+    await stream.close()
+    readings = (await stream.read_all()).json()
+    assert [reading["number"] for reading in readings] == list(range(1, len(readings) + 1))
+    energy_wh = sum(reading["energy_wh"] for reading in readings)
+    return [name, str(len(readings)), str(len(readings)), str(energy_wh)]
+
+
+async def test_totals_equal_acknowledged_readings_after_kills(example_dir: Path, tmp_path: Path) -> None:
+    base_port = free_base_port(3, ports_per_node=6)  # The gateway takes the sixth port.
+    targets = ",".join(f"{LOOPBACK}:{base_port + 10 * node + 1}" for node in range(3))
+    with examples.launch_example(example_dir, {}, "--nodes=3", f"--base-port={base_port}") as (process, url):
+        async with running_browser(tmp_path) as browser, Client(targets) as client:
+            tab = await browser.open_tab()
+            await tab.navigate(url)
+            await wait_for_progress(tab, COUNTED_COLUMN)
+
+            run_kill_command(process, "leader")
+            await wait_for_progress(tab, COUNTED_COLUMN)
+
+            run_kill_command(process, "aggregator")
+            await wait_for_progress(tab, SENT_COLUMN)
+            process.write_stdin("\n")
+            await asyncio.to_thread(process.wait_line, "kill the aggregator")
+            await wait_for_progress(tab, COUNTED_COLUMN)
+
+            expected = [await stop_device(client, name) for name in DEVICES]
+            await tab.wait_until(f"JSON.stringify({TABLE}) === JSON.stringify({json.dumps(expected)})")
+            assert await tab.evaluate("document.querySelector('polyline.counted').points.length") > 0
+        assert "Traceback" not in process.stderr, process.stderr
