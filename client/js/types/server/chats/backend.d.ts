@@ -191,7 +191,7 @@ export declare class ChatBackend {
      * @param {AbortController} [shutdown]
      */
     track(work: Promise<unknown>, shutdown?: AbortController): Promise<unknown>;
-    /** Return a function that tells whether a shutdown has begun, either with `close` or with SIGTERM. */
+    /** Return a function that tells whether a shutdown has begun, either with `close` or with a signal. */
     watchShutdown(): () => boolean;
     /** Throw a `RequestError` if a shutdown has begun. */
     requireOpen(): void;
