@@ -76,7 +76,9 @@ async def aggregate(client: Client, epoch: int) -> None:
                         await producer.append(Dashboard.totals.delete(path))
                     case StreamFailed(path, RetentionGoneError()) if ACCEPTS_LOSS:
                         print(f"aggregator: skipping the trimmed readings of {path}", file=sys.stderr)
-                        total = replace(totals.get(path, Total(path)), position=START)
+                        # START would also accept every later loss, until the device sends another reading.
+                        head = await client.stream(path).head()
+                        total = replace(totals.get(path, Total(path)), position=head.first_offset)
                         await producer.append(Dashboard.totals.upsert(total))
                         return
                     case StreamFailed(path, error):
