@@ -36,8 +36,8 @@ log = logging.getLogger(__name__)
 JOB_TTL_S = 24 * 3600
 """The longest time for which a job waits for a worker."""
 JOB_LEASE_MARGIN_S = 3
-"""How much longer a job's lease is than its answer's. After a crash, the answer must fail before its job is delivered,
-even though the job's last heartbeat can be ``HEARTBEAT_INTERVAL_S`` old."""
+"""The time by which a job's lease exceeds its answer's. After a crash, the answer must fail before its job is
+delivered, even though the job's last heartbeat can be ``HEARTBEAT_INTERVAL_S`` old."""
 WRITE_TIMEOUT_S = 5.0
 """The time for which the creation or deletion of a job is retried. It outlasts an election."""
 RELEASE_TIMEOUT_S = 1.0

@@ -90,7 +90,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
             prefix: The path under which the threads' streams are created.
             ttl_s: Delete a whole thread this many seconds after its last run, read or write. It applies to new threads.
             serde: The serializer. Defaults to LangGraph's, which calls any function that a checkpoint names, so anyone
-                who may write under ``prefix`` can run code in this process.
+                with write access to ``prefix`` can run code in this process.
                 ``JsonPlusSerializer(allowed_msgpack_modules=None)`` prevents that, but loads your own classes as
                 dictionaries unless you list them in place of ``None``.
 

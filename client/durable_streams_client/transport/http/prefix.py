@@ -25,7 +25,7 @@ from durable_streams_client.transport.retry_warning import warn_of_interrupted_p
 UNREAD_DELAY_S = 0.5
 """The delay before a request for a new stream that the prefix does not read. Others may follow meanwhile."""
 MAX_EXTRA_ROUNDS = 16
-"""How often one attempt adds requests for such streams. The next attempt combines them into fewer requests."""
+"""The number of times that one attempt adds requests for such streams. The next attempt combines those requests."""
 
 _PREFIX_ID = "p"
 

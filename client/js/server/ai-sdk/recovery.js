@@ -34,8 +34,8 @@ const JOB_TTL_SECONDS = 24 * 3600;
 const JOB_HEADERS = { "Content-Type": "application/json", "Stream-TTL": String(JOB_TTL_SECONDS) };
 const CLOSE_HEADERS = { "Stream-Closed": "true" };
 /**
- * How much longer a job's lease is than its answer's. After a crash, the answer must fail before its job is delivered,
- * even though the job's last heartbeat can be older than the answer's.
+ * The time by which a job's lease exceeds its answer's. After a crash, the answer must fail before its job is
+ * delivered, even though the job's last heartbeat can be older than the answer's.
  */
 const JOB_LEASE_MARGIN_SECONDS = 3;
 /** The timeouts for the creation or deletion of a job. They outlast an election, and leave time to try another node. */
