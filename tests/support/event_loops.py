@@ -4,6 +4,7 @@ import asyncio
 import functools
 import selectors
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import uvloop
 
@@ -16,14 +17,18 @@ class VirtualTimeSelector(selectors.SelectSelector):
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
+        self.executor_calls: set[asyncio.Future[Any]] = set()
+        """The calls in worker threads. Time stands still until they end, however busy the machine is."""
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout == 0 and len(self.get_map()) == 1:
             return []  # Only the loop's wakeup socket is registered, and the loop is already awake.
         # Without a pending timer, only a worker thread can make progress, so wait for it in real time.
-        events = super().select(MAX_THREAD_WAIT_S if timeout is None else 0)
+        waits_for_thread = timeout is None or (timeout > 0 and bool(self.executor_calls))
+        events = super().select(MAX_THREAD_WAIT_S if waits_for_thread else 0)
         if not events:
             assert timeout is not None, "deadlock: all tasks are blocked and no timer is pending"
+            assert not waits_for_thread, "deadlock: a worker thread is blocked, so virtual time cannot advance"
             self.now_s += max(0.0, timeout)
         return events
 
@@ -37,6 +42,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self.virtual_selector.now_s
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        call = super().run_in_executor(executor, func, *args)
+        self.virtual_selector.executor_calls.add(call)
+        call.add_done_callback(self.virtual_selector.executor_calls.discard)
+        return call
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Wait for the worker threads in real time.

@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture
 def inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep virtual time from advancing while a thread works."""
+    """Run the work of threads at once, so that concurrent requests interleave in the same order in every run."""
 
     async def call(function: Any, *args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
