@@ -18,6 +18,7 @@ from durable_streams_cluster.transport.handshake import HandshakeError, PeerIden
 from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.fake_peer import FakePeer, fake_peer
 from tests.cluster.transport.harness import Node, connected, started
+from tests.support.server_process import wait_until_async
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
@@ -265,7 +266,8 @@ async def test_stop_during_sends_leaks_nothing() -> None:
         gc.collect()
         await asyncio.sleep(0)
         before = before or count_sockets()
-        assert count_sockets() <= before
+    # Other threads of this process, such as gRPC's, open sockets for a moment. A leaked socket stays open.
+    await wait_until_async(lambda: count_sockets() <= before)
 
 
 async def test_keeps_dialing_after_handler_exception(caplog: pytest.LogCaptureFixture) -> None:
