@@ -55,6 +55,18 @@ def _drain(wakeups: socket.socket, handle_events: Callable[[], object]) -> None:
     """
     with suppress(BlockingIOError):
         for _ in wakeups.recv(_MAX_WAKEUP_BYTES, socket.MSG_PEEK):
-            handle_events()
+            _handle_ignoring_closed_loops(handle_events)
             if wakeups.fileno() < 0:
                 return  # The last call has been freed, so gRPC has shut down.
+
+
+def _handle_ignoring_closed_loops(handle_events: Callable[[], object]) -> None:
+    """Call ``handle_events``, which also passes on the late operations of event loops that have closed.
+
+    Nobody waits for such an operation, and each operation after it has a byte of its own.
+    """
+    try:
+        handle_events()
+    except RuntimeError as error:
+        if str(error) != "Event loop is closed":
+            raise

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -53,6 +54,34 @@ async def test_leaves_add_reader_of_application_unchanged() -> None:
 def test_tolerates_loop_without_attributes() -> None:
     with patch.object(asyncio, "get_running_loop", object), install_wakeup_drain():
         pass
+
+
+class PollerCompletionQueue:
+    """A substitute for gRPC's class of this name. It passes each operation to the next of the given event loops."""
+
+    def __init__(self, wakeups: socket.socket, loops: list[asyncio.AbstractEventLoop]) -> None:
+        self._wakeups = wakeups
+        self._loops = loops
+        self.has_delivered = asyncio.Event()
+
+    def _handle_events(self) -> None:
+        self._wakeups.recv(1)
+        self._loops.pop(0).call_soon_threadsafe(self.has_delivered.set)
+
+
+async def test_ignores_late_operation_of_closed_loop(caplog: pytest.LogCaptureFixture) -> None:
+    loop = asyncio.get_running_loop()
+    closed_loop = asyncio.new_event_loop()
+    closed_loop.close()
+    wakeups, poller = socket.socketpair()
+    with wakeups, poller:
+        queue = PollerCompletionQueue(wakeups, [closed_loop, loop])
+        with install_wakeup_drain():
+            loop.add_reader(wakeups, partial(queue._handle_events))
+        poller.send(b"12")
+        await queue.has_delivered.wait()
+        loop.remove_reader(wakeups)
+    assert "Event loop is closed" not in caplog.text
 
 
 def count_wakeups(wakeups: socket.socket) -> int:
