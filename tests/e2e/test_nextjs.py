@@ -35,6 +35,13 @@ TITLES = texts("nav a")
 TOOL_RESULTS = texts(".tool output")
 IS_GENERATING = "document.querySelector('nav [aria-busy=true]')"
 IS_IDLE = "document.querySelector('main [type=submit]:enabled')"
+WAIT_FOR_TOOL_INPUT = """fetch(`/api${location.pathname}/stream`).then(async (response) => {
+    let events = ''
+    for await (const text of response.body.pipeThrough(new TextDecoderStream())) {
+        events += text
+        if (events.includes('tool-input-available')) return true
+    }
+})"""
 SHOWS_LOGIN = "document.querySelector('.login')"
 # The cookie "instance" selects the instance that a page prefers. Buffering and timeouts have their defaults.
 NGINX_CONFIG = """
@@ -310,6 +317,8 @@ async def test_answers_stay_exact_on_two_instances(application: Application, tmp
         calls.append(await ask(tab, model))
         calls[-1].call_tool("timer", seconds=120)
         await wait_for_texts(tab, TOOL_RESULTS, ["Running…"])
+        # The page shows the call before its input is complete. A call that is stopped then is left out of the prompt.
+        assert await tab.evaluate(WAIT_FOR_TOOL_INPUT)
         await click(tab, "Stop")
         await wait_for_texts(tab, TOOL_RESULTS, ["The tool call was interrupted."])
         await wait_until_finished(tab, calls)
