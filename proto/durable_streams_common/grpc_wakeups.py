@@ -63,7 +63,7 @@ def _drain(wakeups: socket.socket, handle_events: Callable[[], object]) -> None:
 def _handle_ignoring_closed_loops(handle_events: Callable[[], object]) -> None:
     """Call ``handle_events``, which also passes on the late operations of event loops that have closed.
 
-    Nobody waits for such an operation, and each operation after it has a byte of its own.
+    No task awaits such an operation. Each later operation has its own wakeup byte, so the next call handles it.
     """
     try:
         handle_events()
