@@ -9,6 +9,8 @@
 // A writer whose timers are late stops reading from the model until its chunks are stored. A backlog is read through
 // promises alone, so the writers would otherwise drain it in one turn of the event loop, during which no request renews
 // a lease. The pause ends with the flush even if the timers are still late, so every answer progresses under overload.
+// The writer then reads for its share of a budget before it pauses again. Other work may be the cause of the lag, and
+// one chunk per commit would not keep up with the model.
 import { sleep } from "../connection/abort.js";
 import { ChunkBatch } from "./chunk-batch.js";
 import { ClusterError } from "./cluster.js";
@@ -24,9 +26,14 @@ const SHUTDOWN_DRAIN_TIMEOUT_MS = 2000;
 export const SHUTDOWN_MESSAGE = "a shutdown interrupted the response";
 /** The writer stops reading from the model while it has queued this many characters. */
 const MAX_QUEUED_LENGTH = 1 << 18;
+/** How long all writers together may read after their pauses. A budget per writer would fail answers in a burst. */
+const READ_BUDGET_MS = 100;
 /** The rejections that a writer gets after a stop, or after its own last append. */
 const STOPPED_CODES = ["stream_closed", "producer_fenced", "lease_not_held"];
 const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
+
+/** The number of answers that this process is writing. They share `READ_BUDGET_MS`. */
+let answerCount = 0;
 
 /**
  * Starts the model call, and returns its chunks. Pass the signal to the call, so that a stop cancels it.
@@ -59,6 +66,14 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
  */
 export function hasEnded(error) {
   return error instanceof ClusterError && ENDED_CODES.includes(error.code);
+}
+
+/**
+ * Return whether a writer has used its share of the read budget since its last pause.
+ * @param {number} resumedAtMs
+ */
+function hasUsedReadShare(resumedAtMs) {
+  return performance.now() - resumedAtMs >= READ_BUDGET_MS / answerCount;
 }
 
 /** The writer of one answer. It sends heartbeats only during its calls, so the lease of an abandoned one expires. */
@@ -125,6 +140,7 @@ export class AnswerWriter {
     const draining = new AbortController();
     const lagProbe = new LagProbe();
     let copying = Promise.resolve();
+    answerCount++;
     try {
       await this.#runUnderLease(() => {
         copying = this.#copy(generate, lagProbe, draining.signal);
@@ -133,6 +149,7 @@ export class AnswerWriter {
     } finally {
       // `#copy` cannot stop the probe, because it never returns if the model hangs.
       lagProbe.stop();
+      answerCount--;
       const timeoutMs = this.#format.shutdownSignal?.aborted ? SHUTDOWN_DRAIN_TIMEOUT_MS : DRAIN_TIMEOUT_MS;
       await Promise.race([copying, sleep(timeoutMs, draining.signal)]).catch(() => {});
       draining.abort();
@@ -175,6 +192,7 @@ export class AnswerWriter {
     const { signal } = this.#sourceController;
     // A finish chunk is held back, so that it is stored atomically with the end of the lease.
     const held = [];
+    let resumedAtMs = -Infinity;
     try {
       for await (const chunk of await generate(signal)) {
         if (signal.aborted) {
@@ -187,8 +205,12 @@ export class AnswerWriter {
         this.#enqueue(held.splice(0));
         if (chunk.type === this.#format.finishType) held.push(...stored);
         else this.#enqueue(stored);
-        if (this.#format.needsCommit?.(chunk) || lagProbe.isLagging) await this.#waitForCommit();
-        else if (this.#queue.length > MAX_QUEUED_LENGTH) await this.#flushing;
+        if (this.#format.needsCommit?.(chunk) || (lagProbe.isLagging && hasUsedReadShare(resumedAtMs))) {
+          await this.#waitForCommit();
+          resumedAtMs = performance.now();
+        } else if (this.#queue.length > MAX_QUEUED_LENGTH) {
+          await this.#flushing;
+        }
       }
     } catch (error) {
       // The caller gets only the error that has ended the answer, but this one may be a failure to save it.

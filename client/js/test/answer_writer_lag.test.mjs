@@ -7,7 +7,9 @@ import { ClusterError } from "../server/cluster.js";
 
 const PROBE_INTERVAL_MS = 100;
 const LAG_THRESHOLD_MS = 300;
+const READ_BUDGET_MS = 100;
 const BACKLOG = ["a", "b", "c"];
+const LONG_BACKLOG = Array(100).fill("x");
 const STOP = new ClusterError("the answer was stopped", { status: 409, code: "stream_closed" });
 
 /** A writer whose model is silent until the test emits text, and whose appends wait until the test commits them. */
@@ -15,6 +17,8 @@ class Answer {
   /** The deltas that the writer has read. */
   read = [];
   storedText = "";
+  /** The time that the source takes to produce each chunk. */
+  chunkCostMs = 0;
   hasSourceEnded = false;
   shutdown = new AbortController();
   #timers;
@@ -51,6 +55,8 @@ class Answer {
       () => undefined,
       (error) => error,
     );
+    // An answer that is still being written would reduce the read budget in later tests.
+    context.after(() => this.stop());
   }
 
   /** Advance the clock without firing a timer, as a synchronous call does. */
@@ -90,6 +96,7 @@ class Answer {
     for await (const delta of deltas) {
       if (signal.aborted) break;
       this.read.push(delta);
+      this.block(this.chunkCostMs);
       yield { type: "text-delta", id: "t", delta };
     }
     this.hasSourceEnded = true;
@@ -134,7 +141,56 @@ it("resumes when its chunks are stored, even if the timers are still late", asyn
   const answer = await startPausedAnswer(context);
   await answer.commit();
   assert.equal(answer.storedText, "a");
-  assert.deepEqual(answer.read, ["a", "b"]);
+  assert.deepEqual(answer.read, BACKLOG);
+});
+
+/** Start a paused answer with a long backlog. The whole read budget suffices for 20 of its chunks. */
+async function startCostlyAnswer(context) {
+  const answer = await startPausedAnswer(context);
+  answer.chunkCostMs = READ_BUDGET_MS / 20;
+  await answer.emit(LONG_BACKLOG);
+  return answer;
+}
+
+/** End a pause, and return the number of chunks that the writer reads before the next one. */
+async function countReadsAfterPause(answer) {
+  const before = answer.read.length;
+  await answer.advance(PROBE_INTERVAL_MS); // The flush tick starts the append.
+  answer.block(PROBE_INTERVAL_MS + LAG_THRESHOLD_MS);
+  await answer.commit();
+  return answer.read.length - before;
+}
+
+/** Start another answer in this process, and return a function that stops it. */
+function startSilentAnswer(context) {
+  let failHeartbeat;
+  const sendHeartbeats = () =>
+    new Promise((_resolve, reject) => {
+      failHeartbeat = reject;
+    });
+  const writer = new AnswerWriter({}, "silent", { lease: { sendHeartbeats } });
+  writer.toSource(() => new Promise(() => {})).next();
+  async function stop() {
+    failHeartbeat(STOP);
+    await settle();
+  }
+  context.after(stop);
+  return stop;
+}
+
+it("reads for 100 ms after each pause if it is the only writer", async (context) => {
+  const answer = await startCostlyAnswer(context);
+  assert.equal(await countReadsAfterPause(answer), 20);
+  assert.equal(await countReadsAfterPause(answer), 20);
+});
+
+it("divides the read budget by the number of answers that are being written", async (context) => {
+  const answer = await startCostlyAnswer(context);
+  const stops = Array.from({ length: 3 }, () => startSilentAnswer(context));
+  assert.equal(await countReadsAfterPause(answer), 5);
+  await stops[0]();
+  await stops[1]();
+  assert.equal(await countReadsAfterPause(answer), 10);
 });
 
 it("ends the pause after a stop", async (context) => {
