@@ -1,7 +1,7 @@
-"""Writes of a program whose ``main`` has returned, so that ``asyncio.run`` cancels all tasks, including the SDK's."""
+"""Writes of a program that cancels all tasks, including the SDK's: once, as ``asyncio.run`` does, or in a loop."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 from pycrdt import Awareness, Doc, Text
 
-from durable_streams_client import Client, ProducerConfig, Stream
+from durable_streams_client import Client, OutcomeUnknownError, Producer, ProducerConfig, Stream, WriterLease
 from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.yjs import YjsDocument, YjsProvider
@@ -23,7 +23,10 @@ pytestmark = pytest.mark.integration
 LONG_TIMEOUT_S = 300
 """The duration of every timeout and lease. A program that waits for one of them is stopped by the watchdog."""
 WATCHDOG_S = 60
+MAX_ROUNDS = 20
+"""The limit of the cancellation loop. The SDK needs eleven rounds, and its connections may need a few more."""
 RECORDS = list(range(200))
+CONFIG = ProducerConfig(batch_records=10, delivery_timeout_s=LONG_TIMEOUT_S)
 
 
 @dataclass
@@ -66,7 +69,7 @@ async def check_plain_appends(program: Program) -> None:
 
 async def flush_producer(program: Program) -> None:
     await program.stream.create()
-    producer = program.stream.producer(config=ProducerConfig(batch_records=10, delivery_timeout_s=LONG_TIMEOUT_S))
+    producer = program.stream.producer(config=CONFIG)
     await (await producer.append(RECORDS[0]))
     try:
         for record in RECORDS[1:]:
@@ -80,6 +83,41 @@ async def flush_producer(program: Program) -> None:
 
 async def check_records(program: Program) -> None:
     assert await program.read_closed_stream() == RECORDS
+
+
+async def append_without_flush(program: Program, producer: Producer) -> None:
+    await (await producer.append(RECORDS[0]))
+    for record in RECORDS[1:]:
+        await producer.append(record)
+    await program.wait_for_cancellation()
+
+
+async def abandon_producer(program: Program) -> None:
+    await program.stream.create()
+    await append_without_flush(program, program.stream.producer(config=CONFIG))
+
+
+async def leave_producer_block(program: Program) -> None:
+    await program.stream.create()
+    async with program.stream.producer(config=CONFIG) as producer:
+        await append_without_flush(program, producer)
+
+
+async def flush_while_acquiring_lease(program: Program) -> None:
+    await program.stream.create()
+    producer = program.stream.producer(lease=WriterLease(LONG_TIMEOUT_S), config=CONFIG)
+    try:
+        await producer.append(RECORDS[0])
+        await program.wait_for_cancellation()
+    finally:
+        with suppress(OutcomeUnknownError):
+            await producer.flush()
+
+
+async def check_first_records(program: Program) -> None:
+    await program.stream.close()
+    stored = await program.read_closed_stream()
+    assert stored == RECORDS[: len(stored)]
 
 
 async def attempt_job(program: Program) -> None:
@@ -139,11 +177,14 @@ async def check_document(program: Program) -> None:
     assert str(doc.get("text", type=Text)) == "first;last;"
 
 
-Step = Callable[[Program], Awaitable[None]]
+Step = Callable[[Program], Coroutine[Any, Any, None]]
 BOTH = ("grpc", "http")
 SCENARIOS: dict[str, tuple[Step, Step, tuple[str, ...]]] = {
     "plain-append": (append_plainly, check_plain_appends, BOTH),
     "producer": (flush_producer, check_records, BOTH),
+    "abandoned-producer": (abandon_producer, check_first_records, BOTH),
+    "producer-block": (leave_producer_block, check_first_records, BOTH),
+    "lease": (flush_while_acquiring_lease, check_first_records, BOTH),
     "job": (attempt_job, check_job, BOTH),
     "ai-sdk": (partial(write_answer, AiSdkChats), partial(check_answer, AiSdkChats), BOTH),
     "tanstack": (partial(write_answer, TanStackChats), partial(check_answer, TanStackChats), BOTH),
@@ -159,37 +200,86 @@ def find_pending_tasks(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any
     return [task for task in asyncio.all_tasks(loop) if "_AioCall." not in repr(task)]
 
 
-@pytest.mark.parametrize("loop_iterations", [0, 3, 20])
-@pytest.mark.parametrize(
+def select_target(server: Server, transport: str) -> str:
+    return server.url if transport == "http" else f"{LOOPBACK}:{server.ports['grpc']}"
+
+
+async def run_and_close_client(step: Step, program: Program) -> None:
+    async with program.client:
+        await step(program)
+
+
+async def start_work(work: Step, program: Program, loop_iterations: int) -> asyncio.Task[None]:
+    """Start the work, and return its task when the program may exit.
+
+    ``loop_iterations`` varies how far the requests in flight have progressed by then.
+    """
+    loop = asyncio.get_running_loop()
+    loop.call_later(WATCHDOG_S, loop.stop)
+    task = asyncio.create_task(work(program))
+    await program.may_exit.wait()
+    for _ in range(loop_iterations):
+        await asyncio.sleep(0)
+    return task
+
+
+async def cancel_until_no_task_is_left() -> None:
+    for _ in range(MAX_ROUNDS):
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        if not tasks:
+            return
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    pytest.fail(f"tasks are still being replaced after {MAX_ROUNDS} rounds: {tasks}")
+
+
+at_several_moments = pytest.mark.parametrize("loop_iterations", [0, 3, 20])
+in_every_scenario = pytest.mark.parametrize(
     ("scenario", "transport"),
     [(name, transport) for name, (_, _, transports) in SCENARIOS.items() for transport in transports],
 )
+
+
+@at_several_moments
+@in_every_scenario
 def test_program_stores_its_last_writes_once(
     server: Server, scenario: str, transport: str, loop_iterations: int
 ) -> None:
-    """``loop_iterations`` varies how far the requests in flight have progressed when they are cancelled."""
     work, check, _ = SCENARIOS[scenario]
-    target = server.url if transport == "http" else f"{LOOPBACK}:{server.ports['grpc']}"
+    target = select_target(server, transport)
     name = uuid4().hex
 
-    async def run_step(step: Step, program: Program) -> None:
-        async with program.client:
-            await step(program)
+    async def main() -> asyncio.Task[None]:
+        program = Program(target, Client(target, timeout_s=LONG_TIMEOUT_S), name)
+        return await start_work(partial(run_and_close_client, work), program, loop_iterations)
+
+    task = asyncio.run(main())
+    assert task.cancelled(), task.exception()
+    assert not find_pending_tasks(task.get_loop())
+    asyncio.run(run_and_close_client(check, Program(target, Client(target), name)))
+
+
+@at_several_moments
+@in_every_scenario
+def test_cancellation_loop_ends_and_stores_nothing_twice(
+    server: Server, scenario: str, transport: str, loop_iterations: int
+) -> None:
+    work, check, _ = SCENARIOS[scenario]
+    target = select_target(server, transport)
+    name = uuid4().hex
 
     async def main() -> asyncio.Task[None]:
-        loop = asyncio.get_running_loop()
-        loop.call_later(WATCHDOG_S, loop.stop)
-        program = Program(target, Client(target, timeout_s=LONG_TIMEOUT_S), name)
-        task = asyncio.create_task(run_step(work, program))
-        await program.may_exit.wait()
-        for _ in range(loop_iterations):
-            await asyncio.sleep(0)
+        # The client stays open during the loop, because closing it would end its writes.
+        async with Client(target, timeout_s=LONG_TIMEOUT_S) as client:
+            task = await start_work(work, Program(target, client, name), loop_iterations)
+            await cancel_until_no_task_is_left()
         return task
 
     task = asyncio.run(main())
     assert task.cancelled(), task.exception()
     assert not find_pending_tasks(task.get_loop())
-    asyncio.run(run_step(check, Program(target, Client(target), name)))
+    asyncio.run(run_and_close_client(check, Program(target, Client(target), name)))
 
 
 def test_writer_does_not_restart_for_cancelled_append() -> None:

@@ -115,6 +115,7 @@ class LeaseKeeper:
     def stop(self) -> None:
         """Stop sending requests. The lease expires unless it has ended."""
         if self._task is not None:
+            self._task.remove_done_callback(self._on_task_done)
             self._task.cancel()
 
     def record_renewal(self, sent_at_s: float) -> None:
@@ -130,6 +131,16 @@ class LeaseKeeper:
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> None:
         self._task = asyncio.get_running_loop().create_task(self._run(work), name="durable-streams-lease")
+        self._task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        """Fail an acquisition that other code has cancelled, such as ``asyncio.run`` at its end.
+
+        ``_run`` cannot do this, because a task can be cancelled before it starts.
+        """
+        if task.cancelled() and not self.is_held:
+            message = "the acquisition of the writer lease was cancelled; the lease may or may not have been acquired"
+            self._on_rejected(OutcomeUnknownError(message))
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         try:

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from durable_streams_client._internal.encoding import encode, encode_record
-from durable_streams_client._internal.retry import to_unknown_outcome
+from durable_streams_client._internal.retry import MAX_RESTARTS, to_unknown_outcome
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
@@ -134,6 +134,8 @@ class _Batch:
     """Whether the batch was rejected for a sequence gap, or its request was cancelled."""
     maybe_applied: bool = False
     """Whether an attempt before that resend has an unknown outcome."""
+    cancellations: int = 0
+    """How often other code has cancelled the batch's request."""
 
 
 class Producer:
@@ -636,6 +638,11 @@ class Producer:
         """Resend a batch whose request was cancelled by other code, such as ``asyncio.run`` at its end."""
         if not self._has_committed:  # A recreated stream would store a first batch again.
             self._fail(OutcomeUnknownError("the first batch was cancelled; it may or may not have been stored"), batch)
+            return
+        batch.cancellations += 1
+        if batch.cancellations > MAX_RESTARTS:
+            message = f"a batch was cancelled {batch.cancellations} times; it may or may not have been stored"
+            self._fail(OutcomeUnknownError(message), batch)
             return
         batch.needs_resend = True
         batch.maybe_applied = True

@@ -23,7 +23,7 @@ from durable_streams_client import (
 from durable_streams_client.errors import DurableStreamError, OutcomeUnknownError, OverloadedError, UnavailableError
 from durable_streams_client.types import RenewLeaseRequest
 from durable_streams_cluster.common.limits import MAX_PRODUCER_LEASES
-from tests.client.fake_transport import FakeTransport, make_client
+from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.support.virtual_time_node import start_node
 
@@ -253,3 +253,34 @@ async def test_release_carries_unsent_records_and_outlasts_a_racing_heartbeat() 
     async with asyncio.timeout(LONG_S):
         await producer.aclose()
     assert [(request.body, request.release_lease) for request, _ in fake.appends] == [(b"last", True)]
+
+
+def cancel_lease_task() -> None:
+    (task,) = (task for task in asyncio.all_tasks() if task.get_name() == "durable-streams-lease")
+    task.cancel()
+
+
+@on_every_route
+@pytest.mark.parametrize("has_started", [False, True])
+async def test_cancelled_acquisition_fails_the_producer(route: str, has_started: bool) -> None:
+    async with new_stream(route) as stream:
+        await stream.create()
+        producer = stream.producer(lease=LEASE)
+        await producer.append("record")
+        if has_started:
+            await asyncio.sleep(0)
+        cancel_lease_task()
+        with pytest.raises(OutcomeUnknownError, match="the acquisition of the writer lease was cancelled"):
+            await asyncio.wait_for(producer.flush(), LONG_S)
+        assert await contents(stream) == ([], False)
+
+
+@on_every_route
+async def test_producer_still_writes_after_its_heartbeats_are_cancelled(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create()
+        async with stream.producer(lease=LEASE) as producer:
+            cancel_lease_task()
+            await settle()
+            await producer.append("record")
+        assert await contents(stream) == (["record"], False)

@@ -9,6 +9,7 @@ import pytest
 from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
 from durable_streams_client._internal.retry import to_unknown_outcome
+from durable_streams_client.streams.producer import Acknowledgement
 from durable_streams_client.types import AppendRequest, AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.client.streams.test_producer import append_all
@@ -112,3 +113,25 @@ async def test_cancelled_first_batch_is_not_resent() -> None:
     with pytest.raises(e.OutcomeUnknownError, match="the first batch was cancelled"):
         await producer.flush()
     assert fake.seqs() == [0]
+
+
+async def test_resends_each_cancelled_batch_at_most_ten_times() -> None:
+    fake = FakeTransport()
+    producer = make_client(fake).stream("s", content_type="text/plain").producer()
+
+    async def send_and_cancel(times: int) -> Acknowledgement:
+        ack = await producer.append_batch(b"record")
+        for _ in range(times):
+            fake.appends[-1][1].cancel()
+            await settle()
+        return ack
+
+    for times in (0, 10):
+        ack = await send_and_cancel(times)
+        fake.respond(-1, "offset")
+        await ack
+    ack = await send_and_cancel(11)
+    assert fake.seqs() == [0] + [1] * 11 + [2] * 11
+    assert isinstance(ack.exception(), e.OutcomeUnknownError)
+    with pytest.raises(e.OutcomeUnknownError, match="a batch was cancelled 11 times"):
+        await producer.flush()

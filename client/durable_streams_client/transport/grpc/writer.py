@@ -23,6 +23,7 @@ import grpc
 
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import (
+    MAX_RESTARTS,
     SLOW_ATTEMPT_S,
     Backoff,
     has_time_to_retry,
@@ -81,6 +82,7 @@ class _Operation:
 
     __slots__ = (
         "body_bytes",
+        "cancellations",
         "deadline_s",
         "fork_source",
         "future",
@@ -144,6 +146,8 @@ class _Operation:
         """Whether an earlier attempt has an unknown outcome."""
         self.is_backing_off = False
         """Whether the request is waiting for a retry delay to pass."""
+        self.cancellations = 0
+        """How often other code has cancelled the writer's task while this request was pending."""
 
 
 def _payload_size(request: codec.WriteRequest) -> int:
@@ -315,6 +319,10 @@ class Writer:
             return
         self._task = None
         self._last_error = "the client's tasks were cancelled"
+        for operation in list(self._pending.values()):
+            operation.cancellations += 1
+            if operation.cancellations > MAX_RESTARTS:
+                self._abort(operation, f"{self._last_error} {operation.cancellations} times", errors.UnavailableError)
         self._on_stream_end(ended_cleanly=False)
         if any(not operation.future.cancelled() for operation in self._pending.values()):
             self._start_task()

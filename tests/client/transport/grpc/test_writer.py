@@ -424,3 +424,28 @@ async def test_rejects_overlong_path_locally() -> None:
         with pytest.raises(e.BadRequestError, match="path is longer than"):
             cluster.writer.send(CreateRequest("x" * 100_000, None, None, None, False, b"", None), 10)
         assert cluster.calls == []
+
+
+async def cancel_writer_task(times: int) -> None:
+    for _ in range(times):
+        (task,) = (task for task in asyncio.all_tasks() if task.get_name() == "durable-streams-writer")
+        task.cancel()
+        await settle()
+
+
+@pytest.mark.parametrize(("connects", "error"), [(True, e.OutcomeUnknownError), (False, e.UnavailableError)])
+async def test_restarts_each_write_at_most_ten_times(connects: bool, error: type[e.DurableStreamError]) -> None:
+    async with fake_cluster() as cluster:
+        cluster.connects = connects
+        older = cluster.send(b"1", 1)
+        await settle()
+        await cancel_writer_task(10)
+        assert not older.done()
+        newer = cluster.send(b"2", 2)
+        cluster.connects = True
+        await cancel_writer_task(1)
+        assert isinstance(older.exception(), error)
+        assert "cancelled 11 times" in str(older.exception())
+        assert cluster.calls[-1].bodies == [b"2"]
+        cluster.calls[-1].commit(b"2")
+        await newer
