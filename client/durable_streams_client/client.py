@@ -282,6 +282,9 @@ class Client:
         the ``list`` scope for the prefix, and the ``read`` scope for each stream. Other Durable Streams servers do not
         support this.
 
+        The streams ``PATH.dead-letters/ID``, in which subscriptions store failed messages, are reported like any other.
+        To ignore them, skip the paths that contain ``.dead-letters/``.
+
         Args:
             prefix: Follow the paths that start with this string.
             offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created later

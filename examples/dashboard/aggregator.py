@@ -7,18 +7,21 @@ after any crash. The aggregator thus needs no shutdown procedure.
 import asyncio
 import contextlib
 import itertools
+import math
 import os
 import sys
 import time
 from dataclasses import dataclass, replace
 
-from durable_streams_client import START, Client, StreamData, StreamDeleted, StreamFailed
+from durable_streams_client import START, Client, ProducerConfig, StreamData, StreamDeleted, StreamFailed
 from durable_streams_client.errors import DurableStreamError, ProducerFencedError, RetentionGoneError
 from durable_streams_client.state import Collection, StateSchema, StreamDB
 
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
 ACCEPTS_LOSS = os.environ.get("ACCEPT_LOSS") == "1"
 RETRY_DELAY_S = 1
+# If a write timed out in an outage, only the next reading would reveal the error, and a total would stay out of date.
+PRODUCER_CONFIG = ProducerConfig(delivery_timeout_s=math.inf)
 RECOVERY_HELP = f"""\
 To continue without readings that were trimmed, stop the example and start it again with ACCEPT_LOSS=1.
 To reset the example, run this command and then press Enter here:
@@ -57,7 +60,7 @@ async def aggregate(client: Client, epoch: int) -> None:
     """Take over the rows and keep them up to date. Return if they must be loaded again."""
     stream = client.stream("dashboard/totals", content_type="application/json")
     await stream.create(metadata={"compact-state": True})
-    async with stream.producer("aggregator", epoch=epoch) as producer:
+    async with stream.producer("aggregator", epoch=epoch, config=PRODUCER_CONFIG) as producer:
         # The first write fences older instances. It must precede the load, so that no row changes after it was loaded.
         await producer.append(Dashboard.writers.upsert({"id": "aggregator", "epoch": epoch}))
         await producer.flush()
@@ -68,6 +71,8 @@ async def aggregate(client: Client, epoch: int) -> None:
         async with contextlib.aclosing(client.follow_prefix("dashboard/devices/", positions=positions)) as events:
             async for event in events:
                 match event:
+                    case StreamData(path) | StreamDeleted(path) | StreamFailed(path) if ".dead-letters/" in path:
+                        pass  # A subscription stores its failed messages under the same prefix.
                     case StreamData(path):
                         totals[path] = add_page(totals.get(path, Total(path)), event)
                         await producer.append(Dashboard.totals.upsert(totals[path]))

@@ -1,4 +1,4 @@
-"""Browser test of ``examples/dashboard``: the totals stay exact when the leader and the aggregator are killed."""
+"""Browser test of ``examples/dashboard``: exact totals after kills, the layout on a phone, and the connection state."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ import pytest
 from durable_streams_client import Client
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
-from tests.support.cluster_process import free_base_port
+from tests.support.cluster_process import free_base_port, running_cluster
 from tests.support.server_process import LOOPBACK, Process
 
 pytestmark = pytest.mark.nightly(part="browser")
@@ -22,6 +22,9 @@ COUNTED_COLUMN = 2
 TABLE = """[...document.querySelectorAll('tbody tr')].map(
     (row) => [...row.cells].map((cell) => cell.textContent.replaceAll(',', ''))
 )"""
+STATUS = "document.querySelector('[role=status]').textContent"
+SHOW_LARGE_NUMBERS = "for (const cell of document.querySelectorAll('b, td + td')) cell.textContent = '9,999,999'"
+PHONE_WIDTH = 360
 
 
 @pytest.fixture(scope="module")
@@ -74,3 +77,28 @@ async def test_totals_equal_acknowledged_readings_after_kills(example_dir: Path,
             await tab.wait_until(f"JSON.stringify({TABLE}) === JSON.stringify({json.dumps(expected)})")
             assert await tab.evaluate("document.querySelector('polyline.counted').points.length") > 0
         assert "Traceback" not in process.stderr, process.stderr
+
+
+async def test_page_fits_a_phone_and_shows_an_outage(example_dir: Path, tmp_path: Path) -> None:
+    with running_cluster(folder=tmp_path / "nodes") as cluster, examples.serve_example(example_dir, cluster, {}) as url:
+        async with running_browser(tmp_path) as browser:
+            tab = await browser.open_tab()
+            await tab.call(
+                "Emulation.setDeviceMetricsOverride", width=PHONE_WIDTH, height=800, deviceScaleFactor=1, mobile=True
+            )
+            await tab.navigate(url)
+            await wait_for_progress(tab, COUNTED_COLUMN)
+            assert await tab.evaluate(STATUS) == ""
+
+            pids = cluster.pids.values()
+            for pid in pids:
+                os.kill(pid, signal.SIGSTOP)
+            try:
+                await tab.wait_until(f"{STATUS}.startsWith('Reconnecting')")
+                await tab.evaluate(SHOW_LARGE_NUMBERS)
+                assert await tab.evaluate("document.documentElement.scrollWidth") == PHONE_WIDTH
+            finally:
+                for pid in pids:
+                    os.kill(pid, signal.SIGCONT)
+            await tab.wait_until(f"{STATUS} === ''")
+            await wait_for_progress(tab, COUNTED_COLUMN)

@@ -8,7 +8,11 @@ const CHART_SECONDS = 30
 // This schema accepts any row.
 const schema = { "~standard": { version: 1, vendor: "dashboard", validate: (value) => ({ value }) } }
 const roots = await fetch("/api/stream-roots")
-const connection = connect({ url: await roots.json() })
+const connection = connect({ url: await roots.json(), onStateChange })
+
+function onStateChange(state) {
+  document.getElementById("status").textContent = state === "reconnecting" ? "Reconnecting…" : ""
+}
 
 async function followRows(path, type) {
   const state = createStateSchema({ rows: { schema, type, primaryKey: "path" } })
