@@ -25,7 +25,7 @@ TITLES = {
     "files": "Reference file-backed",
     "disk": "Synced disk writes",
     "redis": "Redis Streams",
-    "etcd": "etcd",
+    "etcd": "etcd's JSON gateway",
     "short": "This server, 100 appends",
     "one worker": "One worker",
     "healthy": "Healthy cluster",
