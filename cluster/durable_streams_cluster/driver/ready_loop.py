@@ -2,7 +2,8 @@
 
 At most one fsync and one log entry are in flight (see ``Proposer.is_batching``). Input that arrives meanwhile shares
 the next step's batch (group commit). Under load, the latency of a quorum's disks therefore sets the batch size, and an
-idle node responds after a single fsync.
+idle node responds after one fsync of the WAL. At most once per second, the store also persists the ``synced-batch``
+file before that response, which takes a second fsync.
 """
 
 import asyncio
