@@ -25,7 +25,7 @@ SLOW_ATTEMPT_S = 1.0
 """An attempt that takes this long was blocked, for example by an election, and the next one may be too."""
 
 MAX_RESTARTS = 10
-"""How often a write is restarted after other code has cancelled the task that sends it.
+"""The maximum number of restarts of a write after other code has cancelled the task that sends it.
 
 Without a limit, a program that cancels its tasks until none is left would never exit.
 """

@@ -135,7 +135,7 @@ class _Batch:
     maybe_applied: bool = False
     """Whether an attempt before that resend has an unknown outcome."""
     cancellations: int = 0
-    """How often other code has cancelled the batch's request."""
+    """The number of times that other code has cancelled the batch's request."""
 
 
 class Producer:

@@ -147,7 +147,7 @@ class _Operation:
         self.is_backing_off = False
         """Whether the request is waiting for a retry delay to pass."""
         self.cancellations = 0
-        """How often other code has cancelled the writer's task while this request was pending."""
+        """The number of times that other code has cancelled the writer's task while this request was pending."""
 
 
 def _payload_size(request: codec.WriteRequest) -> int:
