@@ -23,7 +23,10 @@ TABLE = """[...document.querySelectorAll('tbody tr')].map(
     (row) => [...row.cells].map((cell) => cell.textContent.replaceAll(',', ''))
 )"""
 STATUS = "document.querySelector('[role=status]').textContent"
-SHOW_LARGE_NUMBERS = "for (const cell of document.querySelectorAll('b, td + td')) cell.textContent = '9,999,999'"
+WIDTH_WITH_LARGE_NUMBERS = """
+    for (const cell of document.querySelectorAll('b, td + td')) cell.textContent = '9,999,999'
+    document.documentElement.scrollWidth
+"""
 PHONE_WIDTH = 360
 
 
@@ -95,10 +98,10 @@ async def test_page_fits_a_phone_and_shows_an_outage(example_dir: Path, tmp_path
                 os.kill(pid, signal.SIGSTOP)
             try:
                 await tab.wait_until(f"{STATUS}.startsWith('Reconnecting')")
-                await tab.evaluate(SHOW_LARGE_NUMBERS)
-                assert await tab.evaluate("document.documentElement.scrollWidth") == PHONE_WIDTH
             finally:
                 for pid in pids:
                     os.kill(pid, signal.SIGCONT)
             await tab.wait_until(f"{STATUS} === ''")
             await wait_for_progress(tab, COUNTED_COLUMN)
+
+            assert await tab.evaluate(WIDTH_WITH_LARGE_NUMBERS) == PHONE_WIDTH
