@@ -288,6 +288,13 @@ async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_p
         await expect_growth(first, RUN_LENGTH)
 
 
+def is_unauthenticated(url: str) -> bool:
+    try:
+        return httpx.head(url).status_code == 401
+    except httpx.RemoteProtocolError:  # A revocation aborts the requests that are in flight when it arrives.
+        return False
+
+
 async def test_account_deletion_ends_everything(example: Example, example_dir: Path, tmp_path: Path) -> None:
     (auth_file,) = example_dir.parent.glob("*/data/examples-auth.toml")
     token = tokens.mint(tokens.signing_key(auth_file), all="*")
@@ -312,7 +319,7 @@ async def test_account_deletion_ends_everything(example: Example, example_dir: P
         await alice.wait_until(SHOWS_LOGIN)
         assert (await operator.measure_prefix("tenants/alice/")).streams == 0
         assert (await phone.get("/api/session")).status_code == 401
-        await asyncio.to_thread(wait_until, lambda: httpx.head(url).status_code == 401, "the token was not revoked")
+        await asyncio.to_thread(wait_until, lambda: is_unauthenticated(url), "the token was not revoked")
 
         # A request that was authenticated before the deletion stores its task afterwards.
         tasks = operator.stream("tenants/alice/tasks", content_type="application/json")
