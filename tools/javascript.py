@@ -17,6 +17,9 @@ DECLARATIONS = PACKAGE / "types"
 CONSOLE = Path("cluster/durable_streams_cluster/features/console")
 BUNDLE = Path("cluster/durable_streams_cluster/http_api/durable-streams.js")
 BUNDLE_BANNER = "// Generated from client/js by `make js`; do not edit. SPDX-License-Identifier: Apache-2.0"
+SHARED_MODULE = PACKAGE / "connection/missing-route.js"
+"""A module that the console needs too. The bundle cannot provide it, because it exports only the public API."""
+CONSOLE_COPY = CONSOLE / "static/lib" / SHARED_MODULE.name
 
 
 def find_tool(name: str) -> Path:
@@ -49,11 +52,13 @@ def generate(directory: Path) -> None:
     delete_unreachable_declarations(directory / PACKAGE)
     options = ["--bundle", "--format=esm", "--log-level=warning", f"--banner:js={BUNDLE_BANNER}", f"--outfile={BUNDLE}"]
     run_tool("esbuild", PACKAGE / "durable-streams.js", *options, directory=directory)
+    (directory / CONSOLE_COPY).parent.mkdir(parents=True)
+    (directory / CONSOLE_COPY).write_text(f"{BUNDLE_BANNER}\n{(directory / SHARED_MODULE).read_text()}")
 
 
 def read_generated(root: Path) -> dict[Path, str]:
     """Return the contents of the generated files by their paths relative to ``root``."""
-    paths = [root / BUNDLE, *(root / DECLARATIONS).rglob("*.d.ts")]
+    paths = [root / BUNDLE, root / CONSOLE_COPY, *(root / DECLARATIONS).rglob("*.d.ts")]
     return {path.relative_to(root): path.read_text() for path in paths}
 
 
@@ -71,8 +76,9 @@ def main() -> None:
             shutil.rmtree(npm.ROOT / DECLARATIONS)
             shutil.copytree(directory / DECLARATIONS, npm.ROOT / DECLARATIONS)
             shutil.copy(directory / BUNDLE, npm.ROOT / BUNDLE)
+            shutil.copy(directory / CONSOLE_COPY, npm.ROOT / CONSOLE_COPY)
         elif read_generated(directory) != read_generated(npm.ROOT):
-            sys.exit(f"{DECLARATIONS} or {BUNDLE} is out of date; run `make js`")
+            sys.exit(f"{DECLARATIONS}, {BUNDLE} or {CONSOLE_COPY} is out of date; run `make js`")
     run_tool("tsc", "--project", CONSOLE)
 
 

@@ -108,7 +108,8 @@ class MisroutingProxy(httpx.AsyncBaseTransport):
             self.has_misrouted = True
             if self._is_forwarded:
                 await (await self._upstream.handle_async_request(request)).aclose()
-            return httpx.Response(404, text="" if request.method == "HEAD" else "404 page not found")
+            body = httpx.ByteStream(b"" if request.method == "HEAD" else b"404 page not found")
+            return httpx.Response(404, headers={"content-type": "text/plain"}, stream=body)
         return await self._upstream.handle_async_request(request)
 
 

@@ -1,6 +1,7 @@
 // The requests of a page to the routes of its backend.
 import { DefaultChatTransport } from "ai";
 import { throwIfAborted } from "../connection/abort.js";
+import { MissingRouteDetector } from "../connection/missing-route.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
@@ -38,6 +39,7 @@ export function statusCodeOf(error) {
 export class ChatRoutes {
   #options;
   #api;
+  #missingRoutes = new MissingRouteDetector();
 
   /** @param {TransportOptions & {id: string}} options */
   constructor(options) {
@@ -141,9 +143,13 @@ export class ChatRoutes {
     const onTimeout = () => closeDeadConnections(fetch, this.#api, init.credentials);
     const timeouts = { responseMs: RESPONSE_TIMEOUT_MS, onTimeout, failsOnPageHide: true };
     const httpResponse = await sendWithTimeouts((limited) => fetch(url, limited), init, timeouts);
-    if (httpResponse.ok) return httpResponse;
+    const isRouteMissing = this.#missingRoutes.detect(init.method ?? "GET", String(url), httpResponse);
+    if (httpResponse.ok) {
+      this.#missingRoutes.confirmServer();
+      return httpResponse;
+    }
     const message = (await httpResponse.text()) || `${init.method} ${url} failed with status ${httpResponse.status}`;
-    throw Object.assign(new Error(message), { statusCode: httpResponse.status });
+    throw Object.assign(new Error(message), { statusCode: isRouteMissing ? 502 : httpResponse.status });
   };
 }
 

@@ -5,6 +5,7 @@ import { parseLiveRead, respond, StreamRead, toInit } from "./fetch.js";
 import { followJob, JobReader } from "./job.js";
 import { followLog, readLog } from "./job-log.js";
 import { ChangeTracker, followNewest, list } from "./listing.js";
+import { MissingRouteDetector } from "./missing-route.js";
 import { Multiplexer } from "./multiplexer.js";
 import { PrefixRead } from "./prefix.js";
 import { iterate } from "./read.js";
@@ -64,7 +65,18 @@ import { TRANSPORT, Transport } from "./transport.js";
  * @returns {Connection}
  */
 export function connect(options) {
-  const transport = new Transport(options);
+  return createConnection(options, new MissingRouteDetector());
+}
+
+/**
+ * Create a connection that shares its knowledge of the server with another client.
+ * @internal
+ * @param {Options} options
+ * @param {MissingRouteDetector} missingRoutes
+ * @returns {Connection}
+ */
+export function createConnection(options, missingRoutes) {
+  const transport = new Transport(options, missingRoutes);
   /** @type {Set<StreamRead>} The reads that wait for their caller's next request. */
   const idleReads = new Set();
 

@@ -192,6 +192,7 @@ export class Multiplexer {
     const { status } = response;
     if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
       this.#transport.hasMultiplexed = true;
+      this.#transport.missingRoutes.confirmServer();
       this.#isConnecting = false;
       this.#firstNewId = nextId;
       this.#setState("connected");
@@ -243,8 +244,9 @@ export class Multiplexer {
    * @param {AbortSignal} signal
    */
   async #post(root, body, signal) {
+    const url = `${root}?live=sse`;
     /** @param {string} text */
-    const send = (text) => this.#transport.send(`${root}?live=sse`, { ...this.#init, body: text, signal });
+    const send = (text) => this.#transport.send(url, { ...this.#init, body: text, signal }, { isRepeatable: true });
     /** @param {unknown} error */
     const mayBeBlocked = (error) => error instanceof TypeError && !signal.aborted && this.#isLarge(body);
     try {

@@ -1,11 +1,13 @@
 // HTTP requests with credentials and failover.
 
+import { isPlainAppend, MISSING_ROUTE_TEXT } from "./missing-route.js";
 import { toErrorResponse } from "./response.js";
 import { closeDeadConnections, sendWithTimeouts } from "./timeouts.js";
 import { TokenCache } from "./token-cache.js";
 
 /** @import { Connection, ConnectionState, Options } from "./connect.js" */
 /** @import { ReadError } from "./errors.js" */
+/** @import { MissingRouteDetector } from "./missing-route.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
 
 /** The key of a connection's transport. It is global, because the connection may come from the bundle on a node. */
@@ -17,6 +19,7 @@ const READ_TIMEOUTS = { responseMs: 20_000 };
 const LIVE_READ_TIMEOUTS = { responseMs: 45_000, silenceMs: 45_000 };
 const IDEMPOTENT_WRITE_TIMEOUTS = { responseMs: 10_000 };
 const LOGGED_OUT = { status: 401, code: "logged_out", message: "the user is logged out" };
+const MISSING_ROUTE = { status: 502, code: "http_error", message: MISSING_ROUTE_TEXT };
 
 /** The sender of HTTP requests. It chooses the server and adds the token. */
 export class Transport {
@@ -34,9 +37,13 @@ export class Transport {
   #options;
   #tokens;
 
-  /** @param {Options} options */
-  constructor(options) {
+  /**
+   * @param {Options} options
+   * @param {MissingRouteDetector} missingRoutes
+   */
+  constructor(options, missingRoutes) {
     this.#options = options;
+    this.missingRoutes = missingRoutes;
     this.roots = [options.url].flat().map((url) => resolveUrl(url).replace(/\/?$/, "/"));
     this.root = this.roots[0];
     // Bound now, so that the application can replace the global function with the connection's.
@@ -132,12 +139,13 @@ export class Transport {
    */
   async sendWithFailover(url, init, { isIdempotent = false } = {}) {
     const isRead = /^(GET|HEAD)$/i.test(init.method ?? "GET");
+    const isRepeatable = isIdempotent || !isPlainAppend(init.method ?? "GET", new Headers(init.headers));
     let timeouts = isIdempotent ? IDEMPOTENT_WRITE_TIMEOUTS : undefined;
     if (isRead) timeouts = new URL(this.root + url).searchParams.has("live") ? LIVE_READ_TIMEOUTS : READ_TIMEOUTS;
     for (let attemptsLeft = isRead ? this.roots.length - 1 : 0; ; attemptsLeft--) {
       const root = this.root;
       try {
-        const send = (/** @type {RequestInit} */ options) => this.send(root + url, options);
+        const send = (/** @type {RequestInit} */ options) => this.send(root + url, options, { isRepeatable });
         const onTimeout = () => this.closeDeadConnections(root, init.credentials);
         const response = await (timeouts ? sendWithTimeouts(send, init, { ...timeouts, onTimeout }) : send(init));
         if (![502, 503, 504].includes(response.status)) return response;
@@ -153,12 +161,25 @@ export class Transport {
   }
 
   /**
-   * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
-   * token.
+   * Send a request to one server. If the request is repeatable, replace a proxy's 404 with a 502.
+   * @param {string} href
+   * @param {RequestInit} init
+   * @param {{isRepeatable: boolean}} options
+   */
+  async send(href, init, { isRepeatable }) {
+    const response = await this.#sendWithToken(href, init);
+    const isRouteMissing = this.missingRoutes.detect(init.method ?? "GET", href, response);
+    if (!isRouteMissing || !isRepeatable) return response;
+    await response.body?.cancel();
+    return toErrorResponse(MISSING_ROUTE);
+  }
+
+  /**
+   * Send a request. After a 401 or 403, which means that nothing was applied, repeat it once with a new token.
    * @param {string} href
    * @param {RequestInit} init
    */
-  async send(href, init) {
+  async #sendWithToken(href, init) {
     const url = new URL(href);
     const headers = new Headers(init.headers);
     const credentials = init.credentials ?? this.#options.credentials;

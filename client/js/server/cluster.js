@@ -1,6 +1,7 @@
 // A backend's connection to the cluster: its URLs, its credentials, and requests with retries and failover.
 import { sleep } from "../connection/abort.js";
-import { connect } from "../connection/connect.js";
+import { createConnection } from "../connection/connect.js";
+import { isPlainAppend, MISSING_ROUTE_TEXT, MissingRouteDetector } from "../connection/missing-route.js";
 import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
@@ -12,6 +13,7 @@ const ATTEMPT_TIMEOUT_MS = 10_000;
 const LOGOUT_ATTEMPT_TIMEOUT_MS = 20_000;
 /** The statuses after which another node may succeed. 0 means that there was no response. */
 const FAILOVER_STATUSES = [0, 502, 503, 504];
+const DEPLOYMENT = "stream-deployment";
 const MIN_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 /** The backend replaces its own token at this age, which is half of the token's lifetime. */
@@ -73,6 +75,7 @@ export class Cluster {
   /** @type {{value: Promise<string>, renewAtMs: number} | undefined} */
   #ownToken;
   #warn = createThrottledWarn();
+  #missingRoutes = new MissingRouteDetector();
 
   /**
    * @param {ClusterOptions} options
@@ -105,7 +108,7 @@ export class Cluster {
 
   /**
    * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. An append can
-   * therefore be stored twice, unless it has producer headers.
+   * therefore be stored twice, unless it has producer headers. A proxy's 404 counts as a 502, except for such an append.
    * @param {string} method
    * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
    * @param {RequestOptions} [options]
@@ -195,7 +198,16 @@ export class Cluster {
       for (const [name, value] of Object.entries(extraHeaders)) headers.set(name, value);
       return send(url, { ...init, headers });
     }
-    return connect({ url: [...new Set([this.#root, ...this.#roots])], fetch: sendWithHeaders, token, onRetry });
+    const url = [...new Set([this.#root, ...this.#roots])];
+    return createConnection({ url, fetch: sendWithHeaders, token, onRetry }, this.#missingRoutes);
+  }
+
+  /**
+   * Record that the server has responded to a request that was not sent through this object.
+   * @internal
+   */
+  confirmServer() {
+    this.#missingRoutes.confirmServer();
   }
 
   /**
@@ -233,6 +245,8 @@ export class Cluster {
     if (body !== undefined && !headers.has("content-type")) headers.set("content-type", "application/json");
     const token = headers.has("authorization") ? undefined : await this.#getToken();
     if (token) headers.set("authorization", `Bearer ${token}`);
+    // Only this project's server answers with the same header.
+    if (!this.#missingRoutes.isServerKnown && !headers.has(DEPLOYMENT)) headers.set(DEPLOYMENT, "unknown");
 
     // `AbortSignal.any` would leak memory in a long-lived signal on some versions of Node.js.
     signal?.throwIfAborted();
@@ -251,12 +265,36 @@ export class Cluster {
       clearTimeout(timer);
       signal?.removeEventListener("abort", abort);
     }
+    if (this.#detectMissingRoute(method, url, reply) && this.#isRepeatable(method, url, headers)) {
+      throw new ClusterError(`${operation} failed: ${MISSING_ROUTE_TEXT}`, { status: 502, code: "http_error" });
+    }
     const { status } = reply;
     if (status >= 200 && status < 300) return reply;
     const details = parseErrorDetails(reply.body);
     const message = `${operation} failed with status ${status}${details?.message ? `: ${details.message}` : ""}`;
     const code = details?.code ?? "http_error";
     throw new ClusterError(message, { status, code, headers: new Headers(reply.headers), details });
+  }
+
+  /**
+   * @param {string} method
+   * @param {URL} url
+   * @param {import("./exchange.js").Reply} reply
+   */
+  #detectMissingRoute(method, url, { status, headers }) {
+    if (headers[DEPLOYMENT]) this.#missingRoutes.confirmServer();
+    return this.#missingRoutes.detect(method, url, { status, headers: { get: (name) => headers[name] } });
+  }
+
+  /**
+   * @param {string} method
+   * @param {URL} url
+   * @param {Headers} headers
+   */
+  #isRepeatable(method, url, headers) {
+    // A POST to a reserved path, such as a worker's claim, is not an append.
+    const isReserved = this.#roots.some((root) => url.href.startsWith(`${root}__ds/`));
+    return isReserved || !isPlainAppend(method, headers);
   }
 }
 

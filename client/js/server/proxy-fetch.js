@@ -46,6 +46,7 @@ export function proxyFetch(options) {
     throw new TypeError(`invalid url "${options.url}": expected the proxy's URL, such as https://HOST/v1/proxy`);
   }
   if (!options.secret) throw new TypeError("secret is missing: pass proxy.secret, or a token with the proxy scope");
+  const cluster = new Cluster({ url: new URL(options.url).origin, fetch: options.fetch });
 
   return async (input, init) => {
     // The signal of a new `Request` stops following the caller's signal once the request is garbage-collected.
@@ -53,7 +54,7 @@ export function proxyFetch(options) {
     const request = new Request(input, { ...init, signal: null });
     const body = await request.arrayBuffer();
     signal?.throwIfAborted();
-    return new ProxiedCall(options, request, body, signal).receive();
+    return new ProxiedCall(options, cluster, request, body, signal).receive();
   };
 }
 
@@ -78,13 +79,14 @@ class ProxiedCall {
 
   /**
    * @param {ProxyOptions} options
+   * @param {Cluster} cluster
    * @param {Request} request
    * @param {ArrayBuffer} body
    * @param {AbortSignal | undefined} signal
    */
-  constructor(options, request, body, signal) {
+  constructor(options, cluster, request, body, signal) {
     this.#url = new URL(options.url);
-    this.#cluster = new Cluster({ url: this.#url.origin, fetch: options.fetch });
+    this.#cluster = cluster;
     this.#signal = signal;
     const headers = toProxyHeaders(request, options.secret);
     this.#isNamedByCaller = Boolean(headers.get(REQUEST_NAME));
@@ -108,6 +110,7 @@ class ProxiedCall {
     const status = Number(head.headers.get("upstream-status") ?? head.status);
     const headers = restoreHeaders(head.headers);
     const isRecorded = head.status === RECORDING_CREATED;
+    if (isRecorded) this.#cluster.confirmServer();
     if (isRecorded) headers.set("durable-location", this.#recordingUrl(head).href);
     else if (!headers.has("content-type"))
       headers.set("content-type", head.headers.get("content-type") ?? "text/plain");

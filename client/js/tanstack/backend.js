@@ -1,5 +1,6 @@
 // The HTTP requests of a TanStack AI page.
 import { sleep } from "../connection/abort.js";
+import { MissingRouteDetector } from "../connection/missing-route.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 import { connect, ReadError } from "../durable-streams.js";
 import { encodeReferences } from "../references.js";
@@ -42,6 +43,7 @@ export class Backend {
   #api;
   #options;
   #streams;
+  #missingRoutes = new MissingRouteDetector();
   /** @type {History | undefined} The latest history. The backend omits the messages that are unchanged since then. */
   #cached;
 
@@ -165,14 +167,19 @@ export class Backend {
    * @param {string} url
    * @param {RequestInit} init
    */
-  #call(url, init) {
+  async #call(url, init) {
     const { credentials, fetch = globalThis.fetch } = this.#options;
     const timeouts = {
       responseMs: RESPONSE_TIMEOUT_MS,
       onTimeout: () => closeDeadConnections(fetch, this.#api, credentials),
       failsOnPageHide: true,
     };
-    return sendWithTimeouts((limited) => fetch(url, limited), { credentials, ...init }, timeouts).then(checkStatus);
+    const httpResponse = await sendWithTimeouts((limited) => fetch(url, limited), { credentials, ...init }, timeouts);
+    if (this.#missingRoutes.detect(init.method ?? "GET", url, httpResponse)) {
+      throw new ReadError({ status: 502, message: (await httpResponse.text()) || undefined });
+    }
+    if (httpResponse.ok) this.#missingRoutes.confirmServer();
+    return checkStatus(httpResponse);
   }
 }
 

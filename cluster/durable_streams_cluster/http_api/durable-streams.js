@@ -886,6 +886,63 @@ function sortsBefore(path, other) {
   return (path.codePointAt(index) ?? -1) < (other.codePointAt(index) ?? -1);
 }
 
+// client/js/connection/missing-route.js
+var MAX_OUTAGE_MS = 6e4;
+var MAX_OUTAGES = 1e4;
+var MISSING_ROUTE_TEXT = "a proxy has responded with status 404, probably because the server is restarting";
+var MissingRouteDetector = class {
+  #isServerKnown = false;
+  /** @type {Map<string, Outage>} By method and path. */
+  #outages = /* @__PURE__ */ new Map();
+  /** Whether `confirmServer` has been called. */
+  get isServerKnown() {
+    return this.#isServerKnown;
+  }
+  /** Record that this project's server or chat backend has responded, which proves that the URL is right. */
+  confirmServer() {
+    this.#isServerKnown = true;
+  }
+  /**
+   * Record a response, and return whether it counts as a 502. Pass every response, because any other ends an outage.
+   * @param {string} method
+   * @param {string | URL} url
+   * @param {ResponseHead} response
+   */
+  detect(method, url, response) {
+    const isSuspect = this.#isServerKnown && isBareNotFound(response);
+    if (!isSuspect && this.#outages.size === 0) return false;
+    const key = `${method} ${new URL(url, "http://localhost").pathname}`;
+    const previous = this.#outages.get(key);
+    this.#outages.delete(key);
+    if (!isSuspect) return false;
+    const nowMs = Date.now();
+    const firstAtMs = previous && !isAbandoned(previous, nowMs) ? previous.firstAtMs : nowMs;
+    this.#outages.set(key, { firstAtMs, lastAtMs: nowMs });
+    if (this.#outages.size > MAX_OUTAGES) {
+      const [oldestKey] = this.#outages.keys();
+      this.#outages.delete(oldestKey);
+    }
+    return nowMs - firstAtMs < MAX_OUTAGE_MS;
+  }
+};
+function isPlainAppend(method, headers) {
+  if (method.toUpperCase() !== "POST") return false;
+  const isDeduplicated = headers.has("producer-id") || headers.has("stream-seq");
+  const isConditional = headers.has("stream-expected-offset") || (headers.get("if-match") ?? "*") !== "*";
+  const isLast = headers.get("stream-closed")?.toLowerCase() === "true";
+  return !isDeduplicated && !isConditional && !isLast;
+}
+function isAbandoned({ firstAtMs, lastAtMs }, nowMs) {
+  const wasReported = lastAtMs - firstAtMs >= MAX_OUTAGE_MS;
+  return !wasReported && nowMs - lastAtMs >= MAX_OUTAGE_MS;
+}
+function isBareNotFound({ status, headers }) {
+  if (status !== 404) return false;
+  const isJson = /^application\/([^;]+\+)?json\s*(;|$)/i.test(headers.get("content-type") ?? "");
+  const isNoStore = /\bno-store\b/i.test(headers.get("cache-control") ?? "");
+  return !isJson && !isNoStore;
+}
+
 // client/js/connection/page-cache.js
 var isCached = false;
 var listeners = /* @__PURE__ */ new Set();
@@ -1150,6 +1207,7 @@ var Multiplexer = class {
     const { status } = response;
     if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
       this.#transport.hasMultiplexed = true;
+      this.#transport.missingRoutes.confirmServer();
       this.#isConnecting = false;
       this.#firstNewId = nextId;
       this.#setState("connected");
@@ -1196,7 +1254,8 @@ var Multiplexer = class {
    * @param {AbortSignal} signal
    */
   async #post(root, body, signal) {
-    const send = (text) => this.#transport.send(`${root}?live=sse`, { ...this.#init, body: text, signal });
+    const url = `${root}?live=sse`;
+    const send = (text) => this.#transport.send(url, { ...this.#init, body: text, signal }, { isRepeatable: true });
     const mayBeBlocked = (error) => error instanceof TypeError && !signal.aborted && this.#isLarge(body);
     try {
       return await send(body);
@@ -1352,6 +1411,7 @@ var READ_TIMEOUTS = { responseMs: 2e4 };
 var LIVE_READ_TIMEOUTS = { responseMs: 45e3, silenceMs: 45e3 };
 var IDEMPOTENT_WRITE_TIMEOUTS = { responseMs: 1e4 };
 var LOGGED_OUT = { status: 401, code: "logged_out", message: "the user is logged out" };
+var MISSING_ROUTE = { status: 502, code: "http_error", message: MISSING_ROUTE_TEXT };
 var Transport = class {
   /** The time until which live reads use plain requests. */
   fallbackUntil = 0;
@@ -1366,9 +1426,13 @@ var Transport = class {
   #stateListeners = /* @__PURE__ */ new Set();
   #options;
   #tokens;
-  /** @param {Options} options */
-  constructor(options) {
+  /**
+   * @param {Options} options
+   * @param {MissingRouteDetector} missingRoutes
+   */
+  constructor(options, missingRoutes) {
     this.#options = options;
+    this.missingRoutes = missingRoutes;
     this.roots = [options.url].flat().map((url) => resolveUrl(url).replace(/\/?$/, "/"));
     this.root = this.roots[0];
     this.fetch = (options.fetch ?? fetch).bind(globalThis);
@@ -1452,12 +1516,13 @@ var Transport = class {
    */
   async sendWithFailover(url, init, { isIdempotent = false } = {}) {
     const isRead = /^(GET|HEAD)$/i.test(init.method ?? "GET");
+    const isRepeatable = isIdempotent || !isPlainAppend(init.method ?? "GET", new Headers(init.headers));
     let timeouts = isIdempotent ? IDEMPOTENT_WRITE_TIMEOUTS : void 0;
     if (isRead) timeouts = new URL(this.root + url).searchParams.has("live") ? LIVE_READ_TIMEOUTS : READ_TIMEOUTS;
     for (let attemptsLeft = isRead ? this.roots.length - 1 : 0; ; attemptsLeft--) {
       const root = this.root;
       try {
-        const send = (options) => this.send(root + url, options);
+        const send = (options) => this.send(root + url, options, { isRepeatable });
         const onTimeout = () => this.closeDeadConnections(root, init.credentials);
         const response = await (timeouts ? sendWithTimeouts(send, init, { ...timeouts, onTimeout }) : send(init));
         if (![502, 503, 504].includes(response.status)) return response;
@@ -1472,12 +1537,24 @@ var Transport = class {
     }
   }
   /**
-   * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
-   * token.
+   * Send a request to one server. If the request is repeatable, replace a proxy's 404 with a 502.
+   * @param {string} href
+   * @param {RequestInit} init
+   * @param {{isRepeatable: boolean}} options
+   */
+  async send(href, init, { isRepeatable }) {
+    const response = await this.#sendWithToken(href, init);
+    const isRouteMissing = this.missingRoutes.detect(init.method ?? "GET", href, response);
+    if (!isRouteMissing || !isRepeatable) return response;
+    await response.body?.cancel();
+    return toErrorResponse(MISSING_ROUTE);
+  }
+  /**
+   * Send a request. After a 401 or 403, which means that nothing was applied, repeat it once with a new token.
    * @param {string} href
    * @param {RequestInit} init
    */
-  async send(href, init) {
+  async #sendWithToken(href, init) {
     const url = new URL(href);
     const headers = new Headers(init.headers);
     const credentials = init.credentials ?? this.#options.credentials;
@@ -1502,7 +1579,10 @@ function resolveUrl(url) {
 
 // client/js/connection/connect.js
 function connect(options) {
-  const transport = new Transport(options);
+  return createConnection(options, new MissingRouteDetector());
+}
+function createConnection(options, missingRoutes) {
+  const transport = new Transport(options, missingRoutes);
   const idleReads = /* @__PURE__ */ new Set();
   function groupBy(headers, credentials = options.credentials) {
     const key = JSON.stringify([credentials, ...headers]);

@@ -162,6 +162,20 @@ def test_tail_has_no_gap_or_duplicate_across_leader_kill(
     assert viewer.list.evaluate(READ_ALL_ROWS) == acknowledged
 
 
+def test_tail_outlasts_404_of_proxy(console: Console, open_deployment: Deployment, prefix: str) -> None:
+    stream = Stream(open_deployment.http, f"{prefix}numbers")
+    viewer = Viewer(console.open(open_deployment, stream.route))
+    expect(viewer.status).to_have_text("Live")
+    viewer.page.route("**/v1/**", lambda route: route.fulfill(status=404, body="404 page not found"))
+    stream.append_json([1])  # This ends the pending long poll.
+    expect(viewer.status).to_have_text("Reconnecting")
+    viewer.page.unroute("**/v1/**")
+    stream.append_json([2])
+    expect(viewer.rows).to_have_text(["1", "2"])
+    open_deployment.http.delete(stream.url).raise_for_status()
+    expect(viewer.status).to_have_text("Deleted")
+
+
 def test_text_and_hex_join_appends(console: Console, open_deployment: Deployment, prefix: str) -> None:
     stream = Stream(open_deployment.http, f"{prefix}log", "text/plain")
     stream.append(b"one\r\ncaf\xc3")

@@ -28,7 +28,8 @@ const withTransports = (transports) =>
   VERSIONS.flatMap((variant) => transports.map((transport) => ({ ...variant, transport })));
 const PLAIN_VARIANTS = withTransports(config.transports);
 const SYNCED_VARIANTS = withTransports(["default", "direct"]);
-const respondWith = (status) => () => new Response(`scripted status ${status}`, { status });
+const NO_STORE = { "cache-control": "no-store" };
+const respondWith = (status) => () => new Response(`scripted status ${status}`, { status, headers: NO_STORE });
 const tests = [];
 
 /** The pages of one chat. */

@@ -44,9 +44,14 @@ def to_refusal(result: object) -> Response | None:
     Raises:
         TypeError: The result is neither. A framework would send a value such as False with status 200.
     """
-    if result is None or isinstance(result, Response):
-        return result
-    raise TypeError(f"before_send must return a Response to refuse, or None to accept; got {type(result).__name__}")
+    if result is None:
+        return None
+    if not isinstance(result, Response):
+        raise TypeError(f"before_send must return a Response to refuse, or None to accept; got {type(result).__name__}")
+    if result.status_code == HTTPStatus.NOT_FOUND:
+        # A page would otherwise take it for a proxy's response, and keep the refused message.
+        result.headers.update(NO_STORE)
+    return result
 
 
 def to_error_response(error: Exception) -> Response:

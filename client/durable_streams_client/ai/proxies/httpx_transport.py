@@ -13,6 +13,7 @@ from durable_streams_client._internal.tasks import wait_shielded
 from durable_streams_client.ai.chats.remote_calls import REMOTE_CALLS, RemoteCall
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.http import bodies
+from durable_streams_client.transport.http.missing_route import is_bare_not_found
 from durable_streams_proto.proxy_headers import REQUEST_NAME, restore_headers
 
 if TYPE_CHECKING:
@@ -215,8 +216,7 @@ class DurableTransport(_Transport):
                     raise http.HTTPStatusError(message, request=response.request, response=response)
             except (http.HTTPError, DurableStreamError) as error:
                 failures += 1
-                status = error.response.status_code if isinstance(error, http.HTTPStatusError) else 500
-                is_permanent = status < 500 and status != TOO_MANY_REQUESTS
+                is_permanent = isinstance(error, http.HTTPStatusError) and not _is_temporary(error.response)
                 if is_permanent or failures == MAX_READ_FAILURES:
                     raise http.ReadError(f"failed to resume the response: {error}") from error
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -232,6 +232,13 @@ class DurableTransport(_Transport):
                 return
             if "stream-up-to-date" in response.headers:
                 mode = {"live": "long-poll"}
+
+
+def _is_temporary(response: Any) -> bool:
+    """Return whether a failed read of a recording may succeed if it is repeated."""
+    # The server has created the recording, so a bare 404 comes from a reverse proxy. MAX_READ_FAILURES limits the wait.
+    status: int = response.status_code
+    return status >= 500 or status == TOO_MANY_REQUESTS or is_bare_not_found(status, response.headers)
 
 
 def _recording_url(created: Any) -> str:

@@ -21,7 +21,7 @@ from durable_streams_client._internal.encoding import resolve_token, validate_to
 from durable_streams_client._internal.tenants import find_tenant
 from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.download import send_in_parts
-from durable_streams_client.ai.chats.errors import UserLimitError
+from durable_streams_client.ai.chats.errors import NO_STORE, UserLimitError
 from durable_streams_client.ai.proxies.multiplex_filter import (
     FORWARDED_PARAMS,
     MultiplexFilter,
@@ -30,7 +30,9 @@ from durable_streams_client.ai.proxies.multiplex_filter import (
 )
 from durable_streams_client.ai.proxies.user_limits import BufferMeter, Usage, UserLimits
 from durable_streams_client.errors import UnavailableError
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http.bodies import is_close_delimited
+from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
 from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.http.tls_reloader import TlsReloader
 from durable_streams_client.transport.tls import Tls
@@ -45,6 +47,7 @@ _Fetch = Callable[[BufferMeter], Awaitable[httpx.Response]]
 FORWARDED_HEADERS = ("accept", "accept-encoding", "cache-control", "if-match", "if-none-match", "last-event-id")
 """The cluster recognizes an ``EventSource`` by Accept and Cache-Control, or by Last-Event-ID."""
 USER_HEADER = "stream-user"
+DEPLOYMENT_HEADER = "stream-deployment"
 DROPPED_HEADERS = (b"connection", b"date", b"keep-alive", b"server", b"set-cookie", b"transfer-encoding")
 CROSS_ORIGIN_HEADERS = (b"access-control-allow-origin", b"cross-origin-resource-policy")
 """These are dropped too. A cookie may authorize the read, so the application decides which origins have access."""
@@ -127,6 +130,7 @@ class ReadProxy:
         self._headers = dict(headers or {})
         self._tls_reloader = TlsReloader(tls) if tls is not None else None
         self._client: httpx.AsyncClient | None = None
+        self._missing_routes = MissingRouteDetector(loop_time)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request (ASGI 3)."""
@@ -156,7 +160,7 @@ class ReadProxy:
         if request.method not in ("GET", "HEAD"):
             return PlainTextResponse("this endpoint is read-only: use GET or HEAD", 405, {"Allow": "GET, HEAD"})
         if not is_valid_path(path):
-            return PlainTextResponse("invalid stream path", 404)
+            return PlainTextResponse("invalid stream path", 404, NO_STORE)
         if not await self._is_allowed(request, path):
             return _forbidden()
         headers = {name: value for name, value in request.headers.items() if _is_forwarded(name)}
@@ -280,6 +284,9 @@ class ReadProxy:
         headers = {**self._headers, "accept-encoding": "identity", **headers}
         if self._token is not None:
             headers["authorization"] = f"Bearer {resolve_token(self._token)}"
+        is_probing = not self._missing_routes.is_server_known and DEPLOYMENT_HEADER not in headers
+        if is_probing:
+            headers[DEPLOYMENT_HEADER] = "unknown"  # Only this project's server answers with the same header.
         reason = "no URL is configured"
         for url in list(self._urls):  # Take a snapshot, because concurrent requests reorder the list.
             request = client.build_request(method, f"{url}/v1/stream/{target}", headers=headers, content=body)
@@ -287,6 +294,16 @@ class ReadProxy:
                 response = await _buffer_body(await client.send(request, stream=True), meter)
             except httpx.TransportError as error:
                 reason = repr(error)
+                self._demote(url)
+                continue
+            if DEPLOYMENT_HEADER in response.headers:
+                self._missing_routes.confirm_server()
+            if is_probing:
+                response.headers.pop(DEPLOYMENT_HEADER, None)
+            # The browser cannot detect such a 404 itself, because every relayed response gets no-store.
+            if self._missing_routes.detect(method, target.partition("?")[0], response.status_code, response.headers):
+                await response.aclose()
+                reason = MISSING_ROUTE_TEXT
                 self._demote(url)
                 continue
             if response.status_code == 401:  # The browser would take this status for the end of its own session.

@@ -5,5 +5,6 @@
 - ``subscriptions``: the subscription API.
 - ``prefix``, ``sse``: the multiplexed read of a prefix, and the parsing of server-sent events.
 - ``codec``: request building, response parsing and error mapping.
+- ``missing_route``: the detection of a reverse proxy's own 404.
 - ``tls_reloader``: the reloading of the CA bundle and the client certificate.
 """

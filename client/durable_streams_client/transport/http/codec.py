@@ -488,13 +488,17 @@ _STATUSES: Mapping[int, str] = {
 """The fallback code for each status, for responses whose code is missing or unknown."""
 
 
+def is_subscription_path(path: str) -> bool:
+    """Return whether a path, relative to the base URL, belongs to the subscription API."""
+    return path.startswith(RESERVED_PREFIX) and path not in (PREFIX_PATH, REVOKE_PATH)
+
+
 def is_subscription_client_error(path: str, status: int) -> bool:
     """Return whether a response is a 4xx error from the subscription API, other than a transient one.
 
     The transport returns such a response instead of raising, so that ``HttpSubscriptions`` can decode the error.
     """
-    is_subscription = path.startswith(RESERVED_PREFIX) and path not in (PREFIX_PATH, REVOKE_PATH)
-    return is_subscription and 400 <= status < 500 and status not in (408, 429)
+    return is_subscription_path(path) and 400 <= status < 500 and status not in (408, 429)
 
 
 def decode_error(
@@ -525,13 +529,13 @@ def decode_error(
     if response.status == 404 and is_own_server and code not in _ERRORS and "stream-deployment" not in response.headers:
         # nginx also responds with 404 if it has lost the server's response and cannot find its error page.
         advice = "check the URL, and that any proxy forwards the request and leaves error responses unchanged"
-        return _create_proxy_error(f"{message}; this 404 is not from the cluster, so {advice}", method)
+        return create_proxy_error(f"{message}; this 404 is not from the cluster, so {advice}", method)
     known_code = code or _infer_code(response, method, dict(request_headers))
     factory = _ERRORS.get(known_code) or _ERRORS.get(_STATUSES.get(response.status, ""))
     if factory is None and response.status == 403:
         return errors.PermissionDeniedError(message)
     if factory is None and response.status >= 500 and response.status != 501:
-        return _create_proxy_error(message, method)
+        return create_proxy_error(message, method)
     if factory is None:
         return DurableStreamError(message)
     details = _ErrorResponse(message, field, response.headers)
@@ -540,7 +544,7 @@ def decode_error(
     return factory(details)
 
 
-def _create_proxy_error(message: str, method: str) -> DurableStreamError:
+def create_proxy_error(message: str, method: str) -> DurableStreamError:
     """Return the exception for a proxy's own error response, which may follow a request that the server has applied."""
     if method in WRITE_METHODS:
         return errors.OutcomeUnknownError(message)

@@ -24,6 +24,7 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
+from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
 from durable_streams_client.transport.http.multiplexer import Multiplexer
 from durable_streams_client.transport.http.pool import PooledClient
 from durable_streams_client.transport.http.prefix import PrefixRead, Send, ends_outage, read_changes, starts_outage
@@ -172,6 +173,8 @@ class HttpTransport:
         self._params = dict(params or {})
         self._pin = DeploymentPin()
         self._expects_own_server = False
+        self._missing_routes = MissingRouteDetector(loop_time)
+        """For multiplexed reads and subscriptions. ``decode_error`` has a stricter rule for the other requests."""
         self._closed = False
         self._has_response = False
         """Whether the server has ever responded, which proves that the URL and the TLS options are right."""
@@ -186,6 +189,7 @@ class HttpTransport:
     def expect_own_server(self) -> None:
         """Recognize a proxy's 404 even before a server has reported its deployment."""
         self._expects_own_server = True
+        self._missing_routes.confirm_server()
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
@@ -421,9 +425,12 @@ class HttpTransport:
         try:
             async with contextlib.aclosing(await self._live_client.send(request, stream=True)) as response:
                 self._check_deployment(response)
+                if self._missing_routes.detect("POST", "", response.status_code, response.headers):
+                    raise errors.UnavailableError(f"cannot read from {base}: {MISSING_ROUTE_TEXT}")
                 if not response.headers.get("content-type", "").startswith("text/event-stream"):
                     result = codec.Response(response.status_code, response.headers, await response.aread())
                     raise decode_error(result, "POST", request.url.raw_path.decode(), [])
+                self._missing_routes.confirm_server()  # Through a ReadProxy, the response has no deployment ID.
                 async for events in sse.split_events(response.aiter_bytes()):
                     for event in map(sse.parse_event, events):
                         yield event
@@ -546,6 +553,10 @@ class HttpTransport:
             _check_redirect(request, response)
         self._check_deployment(response)
         result = codec.Response(response.status_code, response.headers, content)
+        if codec.is_subscription_path(path) and self._missing_routes.detect(
+            method, path, result.status, result.headers
+        ):
+            raise codec.create_proxy_error(f"{method} {url} failed: {MISSING_ROUTE_TEXT}", method)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
             is_own_server = self._expects_own_server or bool(self._pin.deployment)
@@ -579,6 +590,8 @@ class HttpTransport:
         if "age" in response.headers:  # A cached response may be from an earlier deployment.
             return
         deployment = response.headers.get("stream-deployment", "")
+        if deployment:
+            self._missing_routes.confirm_server()
         if self._pin.accept(deployment):
             return
         if response.status_code == 400 or response.request.method == "HEAD":

@@ -26,8 +26,20 @@ export class RequestError extends Error {
 export function toRefusal(result) {
   if (result === undefined || result === null) return undefined;
   // Some servers replace the global `Response`, so `instanceof` would reject valid responses.
-  if (typeof result === "object" && "arrayBuffer" in result) return /** @type {Response} */ (result);
+  if (typeof result === "object" && "arrayBuffer" in result) return markAsOwn(/** @type {Response} */ (result));
   throw new TypeError(`beforeSend must return a Response to refuse, or nothing to accept; got ${typeof result}`);
+}
+
+/**
+ * Add `no-store` to a 404. A page would otherwise take it for a proxy's response, and keep the refused message.
+ * @param {Response} response
+ */
+function markAsOwn(response) {
+  if (response.status !== 404) return response;
+  // The headers of a response can be immutable.
+  const headers = new Headers(response.headers);
+  headers.set("Cache-Control", "no-store");
+  return new Response(response.body, { status: 404, headers });
 }
 
 /**

@@ -1,14 +1,17 @@
 import type { Connection, ConnectionState, Options } from "./connect.js";
 import type { ReadError } from "./errors.js";
+import type { MissingRouteDetector } from "./missing-route.js";
 import type { Multiplexer } from "./multiplexer.js";
 /** @import { Connection, ConnectionState, Options } from "./connect.js" */
 /** @import { ReadError } from "./errors.js" */
+/** @import { MissingRouteDetector } from "./missing-route.js" */
 /** @import { Multiplexer } from "./multiplexer.js" */
 /** The key of a connection's transport. It is global, because the connection may come from the bundle on a node. */
 export declare const TRANSPORT: unique symbol;
 /** The sender of HTTP requests. It chooses the server and adds the token. */
 export declare class Transport {
     #private;
+    missingRoutes: MissingRouteDetector;
     roots: string[];
     root: string;
     fetch: typeof fetch;
@@ -20,8 +23,11 @@ export declare class Transport {
     maxBodyBytes: number;
     /** @type {Set<Multiplexer>} */
     multiplexers: Set<Multiplexer>;
-    /** @param {Options} options */
-    constructor(options: Options);
+    /**
+     * @param {Options} options
+     * @param {MissingRouteDetector} missingRoutes
+     */
+    constructor(options: Options, missingRoutes: MissingRouteDetector);
     /** @returns {ConnectionState} */
     get state(): ConnectionState;
     /** Tell the application if the state has changed. The call is deferred, so that an exception cannot stop a read. */
@@ -67,12 +73,14 @@ export declare class Transport {
         isIdempotent?: boolean;
     }): Promise<Response>;
     /**
-     * Send a request to one server. After a 401 or 403, which means that nothing was applied, repeat it once with a new
-     * token.
+     * Send a request to one server. If the request is repeatable, replace a proxy's 404 with a 502.
      * @param {string} href
      * @param {RequestInit} init
+     * @param {{isRepeatable: boolean}} options
      */
-    send(href: string, init: RequestInit): Promise<Response>;
+    send(href: string, init: RequestInit, { isRepeatable }: {
+        isRepeatable: boolean;
+    }): Promise<Response>;
 }
 /**
  * @param {Connection} connection

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from starlette.responses import PlainTextResponse
 
 from durable_streams_client.ai.chats import errors, json
 
@@ -11,6 +12,12 @@ from durable_streams_client.ai.chats import errors, json
 def test_rejects_ambiguous_result_of_before_send(result: object) -> None:
     with pytest.raises(TypeError, match="must return a Response"):
         errors.to_refusal(result)
+
+
+def test_404_of_before_send_differs_from_that_of_a_proxy() -> None:
+    refusal = errors.to_refusal(PlainTextResponse("No such project.", 404))
+    assert refusal is not None
+    assert refusal.headers["cache-control"] == "no-store"
 
 
 def test_validation_encodes_one_message_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

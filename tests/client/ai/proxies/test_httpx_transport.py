@@ -185,6 +185,29 @@ async def test_resumes_after_connection_failure(
         assert len(reads) > 2
 
 
+@pytest.mark.loop("virtual", timeout_s=600)
+@pytest.mark.parametrize(
+    ("headers", "count", "is_resumed"),
+    [({}, 6, True), ({}, 120, False), ({"content-type": "application/json"}, 1, False)],
+    ids=["outage", "persistent", "deleted"],
+)
+async def test_resumes_only_after_404_of_reverse_proxy(
+    http: ModuleType, headers: dict[str, str], count: int, is_resumed: bool
+) -> None:
+    responses = [
+        http.Response(201, headers={"location": "r", "upstream-status": "200"}),
+        *(http.Response(404, headers=headers) for _ in range(count)),
+        http.Response(200, headers={"stream-next-offset": "1", "stream-closed": "true"}, content=b"Hello"),
+    ]
+    proxy = http.MockTransport(lambda _: responses.pop(0))
+    async with http.AsyncClient(transport=DurableTransport("http://a/v1/proxy", SECRET, transport=proxy)) as client:
+        if is_resumed:
+            assert (await client.post("http://model/")).content == b"Hello"
+        else:
+            with pytest.raises(http.ReadError, match="status 404"):
+                await client.post("http://model/")
+
+
 async def test_raises_for_incomplete_response(server: Server, http: ModuleType) -> None:
     async with fast_llm() as upstream, make_client(http, server) as client:
         with pytest.raises(http.RemoteProtocolError, match="incomplete: error"):

@@ -69,7 +69,8 @@ async def test_rejects_path_traversal() -> None:
     proxy = ReadProxy("http://127.0.0.1:1", lambda _, path: path.startswith("mine/"))
     async with browser_for(make_app(proxy)) as browser:
         for path in ("mine/%2e%2e/theirs", "mine/%2E/x", "mine//x", "mine/", "", "__ds/subscriptions"):
-            assert (await browser.get(f"/streams/{path}")).status_code == 404
+            response = await browser.get(f"/streams/{path}")
+            assert (response.status_code, response.headers["cache-control"]) == (404, "no-store")
 
 
 class FailingTransport(httpx.AsyncBaseTransport):

@@ -1,5 +1,6 @@
 /** The client of the server's HTTP API. It sends the token only in the Authorization header. */
 
+import { MissingRouteDetector } from "./missing-route.js";
 import { encodePath, encodeQuery } from "./router.js";
 import { storedValue } from "./storage.js";
 
@@ -7,6 +8,9 @@ const BASE_URL = new URL("../..", import.meta.url);
 const TRANSIENT_STATUSES = new Set([0, 408, 429, 502, 503, 504]);
 const MIN_BACKOFF_MS = 200;
 const MAX_BACKOFF_MS = 3000;
+
+const missingRoutes = new MissingRouteDetector();
+missingRoutes.confirmServer(); // The server has sent this page.
 
 /** The prefix of internal streams, which a grant for all streams does not cover. */
 export const RESERVED_PREFIX = "__ds/";
@@ -78,7 +82,12 @@ export async function request(route, { method = "GET", query, headers, body, jso
     init.headers.set("Content-Type", "application/json");
     init.body = JSON.stringify(json);
   }
-  const response = await overNetwork(fetch(apiUrl(route, query), init), signal);
+  const url = apiUrl(route, query);
+  const response = await overNetwork(fetch(url, init), signal);
+  if (missingRoutes.detect(method, url, response)) {
+    const message = "A proxy responded with status 404, probably because the server is restarting.";
+    throw new ApiError({ status: 502, code: "http_error", message });
+  }
   if (response.ok) return response;
   const error = await readError(response);
   if (error.status === 401) apiEvents.dispatchEvent(new CustomEvent("unauthorized", { detail: error }));
