@@ -29,9 +29,11 @@ here from lowest to highest. Each imports only lower layers; import-linter enfor
 - ``cli``: the server's commands.
 """
 
+import sys
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.version import __version__
+from durable_streams_common.platforms import describe_linux_requirement
 
 if TYPE_CHECKING:
     from durable_streams_cluster.server.embedded import EmbeddedNode
@@ -50,5 +52,7 @@ def __getattr__(name: str) -> object:
         if package.startswith("durable_streams"):
             raise
         text = f"{name} needs the package {package!r}; try: pip install 'durable-streams-cluster[cluster]'"
+        if sys.platform == "win32":  # The extra cannot be installed there.
+            text = describe_linux_requirement(name)
         raise ModuleNotFoundError(text, name=error.name) from error
     return EmbeddedNode

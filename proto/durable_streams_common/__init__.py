@@ -5,6 +5,7 @@
 - ``log_format``: the text and JSON log formatters.
 - ``output``: standard output and standard error that never block the writer.
 - ``parsing``: parsers for addresses, durations and sizes.
+- ``platforms``: the error message for features that do not work on Windows.
 - ``s3``: the settings of an S3-compatible store. It needs boto3; the other modules use only the standard library.
 - ``s3_advice``: the next step after a failed request to such a store.
 - ``signals``: the signals that stop a long-running command gracefully.

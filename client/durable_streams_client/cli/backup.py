@@ -18,6 +18,7 @@ from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import bucket_failure, is_sealed, list_write_modes
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.errors import AdminError, LeftoversError, RepositoryError
+from durable_streams_common.platforms import describe_linux_requirement
 
 DEFAULT_RATE = 50 * 2**20
 """The default read limit in bytes per second. It leaves disk bandwidth for the node."""
@@ -75,6 +76,8 @@ Then take an ordinary backup, which marks this one as outdated.
 
 async def execute(action: str, options: argparse.Namespace) -> str:
     """Perform the action and return the text to print. Raises AdminError."""
+    if sys.platform == "win32":  # A backup checks for other processes with os.kill(pid, 0), which sends Ctrl-C there.
+        raise AdminError(describe_linux_requirement("admin backup"))
     is_urgent = action == "create" and options.final  # Writers wait for a final backup.
     if not is_urgent and os.getpriority(os.PRIO_PROCESS, 0) < NICENESS:
         os.setpriority(os.PRIO_PROCESS, 0, NICENESS)

@@ -1,6 +1,7 @@
 """The entry point of ``durable-streams``, and the root of the command tree."""
 
 import difflib
+import io
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -17,8 +18,9 @@ from durable_streams_client.cli import (
     subscriptions,
     token,
 )
-from durable_streams_client.cli.common import EXIT_OK, EXIT_USAGE
+from durable_streams_client.cli.common import EXIT_OK, EXIT_USAGE, report_error
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_common.platforms import describe_linux_requirement
 
 ENTRY_POINT_GROUP = "durable_streams.commands"
 """Each entry point is a function that takes the root parser and adds commands to it."""
@@ -44,6 +46,8 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     """Run one command and return its exit code. The arguments default to those of the process."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     _reopen_standard_streams()
+    if sys.platform == "win32":
+        _write_utf8()
     parser = build_parser()
     try:
         if not arguments:
@@ -62,6 +66,8 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         if package.startswith("durable_streams"):
             raise  # The installation is broken, and installing optional dependencies would not help.
         command = " ".join(arguments[: 2 if arguments[0] == "admin" else 1])
+        if sys.platform == "win32":  # The server's packages cannot be installed there.
+            return report_error(describe_linux_requirement(command), EXIT_USAGE)
         extra = "postgres" if command == "postgres" else "cluster"
         sys.stderr.write(
             f"durable-streams: {command} needs the package {package!r}, which is not installed; try:\n"
@@ -108,3 +114,10 @@ def _reopen_standard_streams() -> None:
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # Takes the lowest free descriptor, which is this one.
             setattr(sys, name, os.fdopen(descriptor, "w" if descriptor else "r", closefd=False))
+
+
+def _write_utf8() -> None:
+    """Encode the output as UTF-8. For a pipe or a file, Windows uses a code page that lacks most characters."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)

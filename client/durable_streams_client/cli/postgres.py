@@ -14,6 +14,7 @@ from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import PostgresSyncError
 from durable_streams_common.parsing import split_address
+from durable_streams_common.platforms import describe_linux_requirement
 
 if TYPE_CHECKING:
     from durable_streams_client.postgres import SyncConfig
@@ -137,6 +138,8 @@ def _handle_missing_action(parser: CommandParser, argv: list[str], _environ: Map
 
 def _handle(action: str, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     options = _parse_arguments(parser, argv)
+    if sys.platform == "win32":  # Its event loop can neither watch psycopg's sockets nor handle signals.
+        return common.report_error(describe_linux_requirement(f"postgres {action}"), common.EXIT_USAGE)
     from durable_streams_client.cli import postgres_slot, postgres_sync, postgres_verify
 
     if action in ("sync", "verify"):

@@ -168,8 +168,12 @@ async def _replay(client: Client, options: argparse.Namespace) -> int:
 async def _work(client: Client, options: argparse.Namespace) -> int:
     if (options.id is None) == (options.wake_stream is None):
         raise ValueError("specify either a subscription ID or --wake-stream, but not both")
-    if options.command and shutil.which(options.command[0]) is None:  # A typo must not dead-letter every message.
-        raise ValueError(f"cannot run {options.command[0]!r}: it does not exist or is not executable")
+    if options.command:
+        program = shutil.which(options.command[0])
+        if program is None:  # A typo must not dead-letter every message.
+            raise ValueError(f"cannot run {options.command[0]!r}: it does not exist or is not executable")
+        if sys.platform == "win32":  # Windows starts a script such as npm.cmd only by its full name.
+            options.command[0] = program
     task = asyncio.current_task()
     assert task is not None
     is_stopping = False
@@ -182,8 +186,9 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
 
     # Treat these signals like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
     # running while another worker processes the same item.
-    for signum in termination_signals():
-        asyncio.get_running_loop().add_signal_handler(signum, stop)
+    if sys.platform != "win32":  # Windows has only Ctrl-C, which asyncio handles.
+        for signum in termination_signals():
+            asyncio.get_running_loop().add_signal_handler(signum, stop)
     try:
         return await _run_worker(client, options)
     except asyncio.CancelledError:

@@ -50,13 +50,13 @@ class OffsetStore(Protocol):
 if sys.platform != "win32":
     import fcntl
 
-_WRITE_LOCK = threading.Lock()
+_THREAD_LOCK = threading.Lock()
 
 
 @contextmanager
 def _lock_file(path: Path) -> Iterator[None]:
     """Lock a file against other threads and, except on Windows, against other processes."""
-    with _WRITE_LOCK:
+    with _THREAD_LOCK:
         if sys.platform == "win32":
             yield
             return
@@ -68,7 +68,8 @@ def _lock_file(path: Path) -> Iterator[None]:
 class FileOffsetStore:
     """An ``OffsetStore`` in a JSON file that is replaced atomically.
 
-    Several stores may share the file. They coordinate through a ``.lock`` file next to it.
+    Several stores may share the file. They coordinate through a ``.lock`` file next to it. On Windows, all
+    stores of one file must be in the same process.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -92,7 +93,7 @@ class FileOffsetStore:
             ValueError: The file is not an offset file.
             OSError: The file cannot be read.
         """
-        return (await asyncio.to_thread(self._read)).get(name)
+        return (await asyncio.to_thread(self._load)).get(name)
 
     async def save(self, name: str, offset: Offset) -> None:
         """Store a consumer's committed offset.
@@ -106,6 +107,12 @@ class FileOffsetStore:
             OSError: The file cannot be written.
         """
         await asyncio.to_thread(self._write, name, offset)
+
+    def _load(self) -> dict[str, Offset]:
+        if sys.platform == "win32":  # Windows cannot replace a file while it is open.
+            with _lock_file(self._path):
+                return self._read()
+        return self._read()
 
     def _read(self) -> dict[str, Offset]:
         try:

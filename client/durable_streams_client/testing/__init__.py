@@ -5,7 +5,7 @@
     with running_node() as node:
         client = Client(node.target)
 
-Requires the ``[cluster]`` extra. ``pytest_plugin`` provides pytest fixtures.
+Requires Linux and the ``[cluster]`` extra. ``pytest_plugin`` provides pytest fixtures.
 """
 
 import asyncio
@@ -24,6 +24,7 @@ from typing import IO, Any
 from durable_streams_client import tokens
 from durable_streams_client._internal.tasks import discard_exception, wait_shielded
 from durable_streams_client.errors import NodeNotReadyError
+from durable_streams_common.platforms import describe_linux_requirement
 
 __all__ = ["NodeNotReadyError", "NodeProcess", "RunningNode", "running_node"]
 
@@ -107,6 +108,8 @@ class NodeProcess:
         await asyncio.to_thread(self._stop, self._stop_timeout_s)
 
     def _start(self) -> None:
+        if sys.platform == "win32":
+            raise NodeNotReadyError(describe_linux_requirement("a test that starts a node"))
         # -P keeps the current directory off sys.path, so that the user's files cannot shadow our modules.
         command = [sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "serve", *self._arguments]
         if self._signing_key is not None:

@@ -19,8 +19,9 @@ def prepare_grpc() -> None:
     if _owner_pid is None:
         _owner_pid = os.getpid()
         _disable_fork_handlers()
-        # Closed channels may still be garbage. Collecting them would shut down gRPC in the child, and crash it.
-        os.register_at_fork(after_in_child=gc.freeze)
+        if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+            # Closed channels may still be garbage. Collecting them would shut down gRPC in the child, and crash it.
+            os.register_at_fork(after_in_child=gc.freeze)
 
 
 def _disable_fork_handlers() -> None:

@@ -553,9 +553,8 @@ class HttpTransport:
             _check_redirect(request, response)
         self._check_deployment(response)
         result = codec.Response(response.status_code, response.headers, content)
-        if codec.is_subscription_path(path) and self._missing_routes.detect(
-            method, path, result.status, result.headers
-        ):
+        is_subscription = codec.is_subscription_path(path)
+        if is_subscription and self._missing_routes.detect(method, path, result.status, result.headers):
             raise codec.create_proxy_error(f"{method} {url} failed: {MISSING_ROUTE_TEXT}", method)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
