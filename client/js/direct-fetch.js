@@ -1,6 +1,6 @@
 // A `fetch` function with which the AI SDK's own transport reads answers directly from the cluster.
 
-import { throwIfAborted } from "./connection/abort.js";
+import { combineSignals, throwIfAborted } from "./connection/abort.js";
 import { StreamingResponse } from "./connection/response.js";
 import { connect } from "./durable-streams.js";
 
@@ -27,8 +27,15 @@ export function directFetch(options) {
     const { streamUrl } = await response.json();
     const path = toStreamPath(streamUrl, roots);
     const reading = new AbortController();
-    const signal = init.signal ? AbortSignal.any([init.signal, reading.signal]) : reading.signal;
-    const body = toEventStream(connection.followStream(path, { signal }), signal, () => reading.abort());
+    const { signal, release } = combineSignals(init.signal, reading.signal);
+    async function* readAnswer() {
+      try {
+        yield* connection.followStream(path, { signal });
+      } finally {
+        release();
+      }
+    }
+    const body = toEventStream(readAnswer(), signal, () => reading.abort());
     return new StreamingResponse(body, { headers: { "content-type": "text/event-stream" } });
   };
 }

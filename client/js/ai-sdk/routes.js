@@ -3,6 +3,7 @@ import { DefaultChatTransport } from "ai";
 import { throwIfAborted } from "../connection/abort.js";
 import { MissingRouteDetector } from "../connection/missing-route.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
+import { STOP_REQUEST } from "../stop-request.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
 /** @import { TransportOptions } from "../ai-sdk.js" */
@@ -114,7 +115,11 @@ export class ChatRoutes {
 
   /** @param {string} responseId */
   async stop(responseId) {
-    const httpResponse = await this.#request("/stop", { response_id: responseId }, { method: "POST", keepalive: true });
+    const httpResponse = await this.#request(
+      "/stop",
+      { response_id: responseId },
+      { ...STOP_REQUEST, keepalive: true },
+    );
     if (httpResponse.status === 204) return;
     // A redirect to a login page ends with status 200, although the backend has not received the Stop.
     await httpResponse.body?.cancel();
@@ -124,14 +129,14 @@ export class ChatRoutes {
   /**
    * @param {string} path
    * @param {Record<string, string>} parameters
-   * @param {RequestInit} init
+   * @param {RequestInit & {headers?: Record<string, string>}} init
    */
   async #request(path, parameters, init) {
     const [root, apiQuery] = this.#api.split("?");
     const url = `${root.replace(/\/$/, "")}/${encodeURIComponent(this.#options.id)}${path}`;
     const query = [apiQuery, String(new URLSearchParams(parameters))].filter(Boolean).join("&");
-    const headers = Object.fromEntries(new Headers(await resolve(this.#options.headers)));
-    headers.accept = "application/json";
+    const givenHeaders = Object.fromEntries(new Headers(await resolve(this.#options.headers)));
+    const headers = { ...givenHeaders, ...init.headers, accept: "application/json" };
     const credentials = await resolve(this.#options.credentials);
     return this.#fetch(query ? `${url}?${query}` : url, { ...init, headers, credentials });
   }

@@ -1,5 +1,6 @@
 // The detection of a dead network, on which a request neither fails nor makes progress.
 
+import { combineSignals } from "./abort.js";
 import { isPageCached, waitForRestore, watchPageCache } from "./page-cache.js";
 import { StreamingResponse } from "./response.js";
 
@@ -28,7 +29,7 @@ export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTi
   if (isInterruptible && isPageCached()) await waitForRestore();
 
   const request = new AbortController();
-  const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
+  const { signal, release } = combineSignals(init.signal, request.signal);
   const bodyBytes = typeof init.body === "string" || init.body instanceof Uint8Array ? init.body.length : 0;
   const timeoutMs = responseMs + Math.round(bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
   /** @type {TypeError | undefined} */
@@ -44,8 +45,17 @@ export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTi
   }, timeoutMs);
   const unwatch = isInterruptible ? watchPageCache(() => fail(pageHideError())) : undefined;
   try {
-    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout, failsOnPageHide);
+    const response = await send({ ...init, signal });
+    // Some browsers give the response to HEAD an empty body, which the caller never reads.
+    if (response.status !== 200 || !response.body || init.method?.toUpperCase() === "HEAD") {
+      release();
+      return response;
+    }
+    const reader = response.body.getReader();
+    reader.closed.then(release, release);
+    return new StreamingResponse(withSilenceTimeout(reader, silenceMs, onTimeout, failsOnPageHide), response);
   } catch (error) {
+    release();
     // `expo/fetch` rejects with its own error instead of the signal's reason.
     throw failure ?? error;
   } finally {
@@ -55,13 +65,10 @@ export async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTi
 }
 
 /**
- * Return a successful response with a body that fails with a `TypeError` if the server is silent.
- * @param {Response} response
- * @returns {Response}
+ * Return a response body that fails with a `TypeError` if the server is silent.
+ * @param {ReadableStreamDefaultReader<Uint8Array<ArrayBuffer>>} reader
  */
-function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}, failsOnPageHide = false) {
-  if (response.status !== 200 || !response.body) return response;
-  const reader = response.body.getReader();
+function withSilenceTimeout(reader, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {}, failsOnPageHide = false) {
   /** @type {UnderlyingDefaultSource<Uint8Array<ArrayBuffer>>} */
   const source = {
     start(controller) {
@@ -88,7 +95,7 @@ function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout 
     },
     cancel: (reason) => reader.cancel(reason),
   };
-  return new StreamingResponse(new ReadableStream(source, { highWaterMark: 0 }), response);
+  return new ReadableStream(source, { highWaterMark: 0 });
 }
 
 /**

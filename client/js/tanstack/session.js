@@ -1,6 +1,6 @@
 // The connection of one page to its chat. It shows a history and then follows the stream. A request interrupts that, and
 // the page continues from the request's outcome.
-import { throwIfAborted } from "../connection/abort.js";
+import { combineSignals, throwIfAborted } from "../connection/abort.js";
 import { ReadError } from "../durable-streams.js";
 import { isChatGone, isTemporary } from "./backend.js";
 import { ClientState } from "./client-state.js";
@@ -358,7 +358,7 @@ export class Session {
    */
   async *#readUntilInterrupted(subscription, loaded) {
     this.#reading = new AbortController();
-    const signal = AbortSignal.any([subscription, this.#reading.signal]);
+    const { signal, release } = combineSignals(subscription, this.#reading.signal);
     const display = this.#display;
     try {
       for await (const event of this.#read(signal, loaded)) {
@@ -375,6 +375,8 @@ export class Session {
       }
     } catch (error) {
       if (!signal.aborted) throw error;
+    } finally {
+      release();
     }
   }
 

@@ -7,6 +7,26 @@ function abortReason(signal) {
 function throwIfAborted(signal) {
   if (signal?.aborted) throw abortReason(signal);
 }
+function combineSignals(...optionalSignals) {
+  const signals = optionalSignals.flatMap((signal) => signal ?? []);
+  if (signals.length === 1) return { signal: signals[0], release() {
+  } };
+  if (AbortSignal.any) return { signal: AbortSignal.any(signals), release() {
+  } };
+  const combined = new AbortController();
+  function release() {
+    for (const signal of signals) signal.removeEventListener("abort", forwardAbort);
+  }
+  function forwardAbort() {
+    const aborted = signals.find((signal) => signal.aborted);
+    if (!aborted) return;
+    release();
+    combined.abort(aborted.reason);
+  }
+  for (const signal of signals) signal.addEventListener("abort", forwardAbort);
+  forwardAbort();
+  return { signal: combined.signal, release };
+}
 function sleep(delayMs, signal) {
   return new Promise((resolve, reject) => {
     throwIfAborted(signal);
@@ -984,7 +1004,7 @@ async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout, 
   const isInterruptible = failsOnPageHide && (init.method ?? "GET") === "GET";
   if (isInterruptible && isPageCached()) await waitForRestore();
   const request = new AbortController();
-  const signal = init.signal ? AbortSignal.any([init.signal, request.signal]) : request.signal;
+  const { signal, release } = combineSignals(init.signal, request.signal);
   const bodyBytes = typeof init.body === "string" || init.body instanceof Uint8Array ? init.body.length : 0;
   const timeoutMs = responseMs + Math.round(bodyBytes / MIN_UPLOAD_BYTES_PER_MS);
   let failure;
@@ -998,18 +1018,24 @@ async function sendWithTimeouts(send, init, { responseMs, silenceMs, onTimeout, 
   }, timeoutMs);
   const unwatch = isInterruptible ? watchPageCache(() => fail(pageHideError())) : void 0;
   try {
-    return withSilenceTimeout(await send({ ...init, signal }), silenceMs, onTimeout, failsOnPageHide);
+    const response = await send({ ...init, signal });
+    if (response.status !== 200 || !response.body || init.method?.toUpperCase() === "HEAD") {
+      release();
+      return response;
+    }
+    const reader = response.body.getReader();
+    reader.closed.then(release, release);
+    return new StreamingResponse(withSilenceTimeout(reader, silenceMs, onTimeout, failsOnPageHide), response);
   } catch (error) {
+    release();
     throw failure ?? error;
   } finally {
     clearTimeout(timer);
     unwatch?.();
   }
 }
-function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {
+function withSilenceTimeout(reader, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = () => {
 }, failsOnPageHide = false) {
-  if (response.status !== 200 || !response.body) return response;
-  const reader = response.body.getReader();
   const source = {
     start(controller) {
       if (!failsOnPageHide) return;
@@ -1036,7 +1062,7 @@ function withSilenceTimeout(response, silenceMs = SILENCE_TIMEOUT_MS, onTimeout 
     },
     cancel: (reason) => reader.cancel(reason)
   };
-  return new StreamingResponse(new ReadableStream(source, { highWaterMark: 0 }), response);
+  return new ReadableStream(source, { highWaterMark: 0 });
 }
 function closeDeadConnections(send, url, credentials) {
   if (!globalThis.location) return;

@@ -24,8 +24,12 @@ async function followRuns({ url, prefix }, onChange, onError, signal) {
   const runs = new Map()
   const show = () => onChange([...runs.values()].sort((a, b) => b.createdAt.localeCompare(a.createdAt)))
 
+  signal.addEventListener("abort", () => {
+    for (const run of runs.values()) run.reading.abort()
+  })
+
   async function readRun(path, reading) {
-    for await (const { type, data } of followStream(path, { signal: AbortSignal.any([signal, reading.signal]) })) {
+    for await (const { type, data } of followStream(path, { signal: reading.signal })) {
       if (type === "data") runs.set(path, data.reduce(applyChunk, runs.get(path)))
       show()
     }
@@ -73,8 +77,8 @@ export function Dashboard({ session, chats }) {
       <div className="runs">
         {error && <p role="alert">{error.message}</p>}
         {runs.length === 0 && <small>Your answers appear here while they are being written.</small>}
-        {runs
-          .toSorted((a, b) => position(a) - position(b))
+        {[...runs]
+          .sort((a, b) => position(a) - position(b))
           .map((run) => (
             <Run key={run.id} {...run} title={chats[position(run)]?.title} />
           ))}

@@ -6,6 +6,15 @@ import { useState } from "react"
 import { createRoot } from "react-dom/client"
 import { me, org, orgs, postgres, team } from "./db.js"
 
+function groupByTask(rows) {
+  const groups = new Map()
+  for (const row of rows) {
+    if (!groups.has(row.task.id)) groups.set(row.task.id, [])
+    groups.get(row.task.id).push(row)
+  }
+  return [...groups.values()]
+}
+
 function Board() {
   const { data: rows, isError } = useLiveQuery((query) =>
     query
@@ -58,7 +67,7 @@ function Board() {
         <h1>Who works on what at {orgs[org]}</h1>
         <p>Tasks come from Postgres, and people and agents from a stream. Click a task to join it.</p>
         <ul>
-          {[...Map.groupBy(rows, (row) => row.task.id).values()].map((group) => {
+          {groupByTask(rows).map((group) => {
             const { id, title, done, $synced } = group[0].task
             return (
               <li key={id} aria-busy={!$synced}>

@@ -21,6 +21,7 @@ process.channel.unref();
 globalThis.Headers = polyfill.Headers;
 globalThis.Request = polyfill.Request;
 globalThis.Response = polyfill.Response;
+delete AbortSignal.any;
 delete AbortSignal.prototype.reason;
 delete AbortSignal.prototype.throwIfAborted;
 globalThis.fetch = () => assert.fail("the global fetch does not stream");

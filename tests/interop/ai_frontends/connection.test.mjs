@@ -283,7 +283,7 @@ test("a stop reaches a response whose reply was lost in an outage", async (t) =>
   const network = new Network();
   const page = await app.open("chat", {}, (init, send) => {
     const reply = network.send(init, send);
-    if (init.body) network.isOnline = false;
+    if (init.body?.includes("text-hangs")) network.isOnline = false;
     return reply;
   });
   await page.sendMessage("text-hangs");

@@ -396,7 +396,8 @@ class Tab {
     }
     chat.requestCount++;
     try {
-      const response = await (init.body ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }));
+      const isMessage = init.body && !url.includes("/stop/");
+      const response = await (isMessage ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }));
       if (![200, 202, 204, 409, 423, 429].includes(response.status)) chat.errors.push(`status ${response.status}`);
       return response;
     } catch (error) {

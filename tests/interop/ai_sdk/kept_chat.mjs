@@ -35,7 +35,7 @@ const polls = new Map();
 const fetchAbsolute = globalThis.fetch;
 globalThis.fetch = (url, init) => {
   if (!url.startsWith("/")) return fetchAbsolute(url, init);
-  const id = init.body ? JSON.parse(init.body).id : url.split(/[/?]/)[3];
+  const id = url === "/api/chat" ? JSON.parse(init.body).id : url.split(/[/?]/)[3];
   if (url.includes("/changes")) polls.set(id, init.signal);
   return networks.get(id).fetch(url, init);
 };

@@ -1,0 +1,7 @@
+// The request with which a page stops an answer.
+
+/**
+ * The route needs no body. However, the CSRF check of SvelteKit takes a POST without a content type for a form, and
+ * Fastify refuses a JSON request without a body.
+ */
+export const STOP_REQUEST = { method: "POST", headers: { "content-type": "application/json" }, body: "{}" };
