@@ -7,6 +7,8 @@
 // The web console has a generated copy of this module, which must therefore import nothing.
 
 const MAX_OUTAGE_MS = 60_000;
+/** How long a reported 404 stays in effect. A reader that alternates between two requests would otherwise never end. */
+const REPORT_LIFETIME_MS = 300_000;
 /** Beyond this number of requests, the detector forgets the one whose last bare 404 is the oldest. */
 const MAX_OUTAGES = 10_000;
 
@@ -48,7 +50,7 @@ export class MissingRouteDetector {
     if (!isSuspect) return false;
 
     const nowMs = Date.now();
-    const firstAtMs = previous && !isAbandoned(previous, nowMs) ? previous.firstAtMs : nowMs;
+    const firstAtMs = previous && !hasExpired(previous, nowMs) ? previous.firstAtMs : nowMs;
     this.#outages.set(key, { firstAtMs, lastAtMs: nowMs });
     if (this.#outages.size > MAX_OUTAGES) {
       const [oldestKey] = this.#outages.keys();
@@ -74,15 +76,13 @@ export function isPlainAppend(method, headers) {
 }
 
 /**
- * Return whether a request was not repeated until the end of its outage. Its times must not shorten a later outage.
- *
- * A reported 404 stays in effect. A reader that alternates between two kinds of request would otherwise never end.
+ * Return whether a request has not been repeated for so long that its next bare 404 belongs to a new outage.
  * @param {Outage} outage
  * @param {number} nowMs
  */
-function isAbandoned({ firstAtMs, lastAtMs }, nowMs) {
+function hasExpired({ firstAtMs, lastAtMs }, nowMs) {
   const wasReported = lastAtMs - firstAtMs >= MAX_OUTAGE_MS;
-  return !wasReported && nowMs - lastAtMs >= MAX_OUTAGE_MS;
+  return nowMs - lastAtMs >= (wasReported ? REPORT_LIFETIME_MS : MAX_OUTAGE_MS);
 }
 
 /** @param {ResponseHead} response */

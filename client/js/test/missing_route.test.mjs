@@ -125,12 +125,14 @@ describe("MissingRouteDetector", () => {
     assert.equal(measureOutageMs(detector, sendOthers), 60_000);
   });
 
-  it("keeps reporting a 404 until the request gets another response", () => {
+  it("keeps reporting a 404 until the request gets another response or pauses for five minutes", () => {
     const detector = createDetector();
     measureOutageMs(detector);
-    mock.timers.tick(3_600_000);
+    mock.timers.tick(299_000);
     assert.equal(measureOutageMs(detector), 0);
     detector.detect("GET", "/s", new Response(null, { status: 502 }));
+    assert.equal(measureOutageMs(detector), 60_000);
+    mock.timers.tick(300_000);
     assert.equal(measureOutageMs(detector), 60_000);
   });
 

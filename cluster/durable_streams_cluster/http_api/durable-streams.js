@@ -908,6 +908,7 @@ function sortsBefore(path, other) {
 
 // client/js/connection/missing-route.js
 var MAX_OUTAGE_MS = 6e4;
+var REPORT_LIFETIME_MS = 3e5;
 var MAX_OUTAGES = 1e4;
 var MISSING_ROUTE_TEXT = "a proxy has responded with status 404, probably because the server is restarting";
 var MissingRouteDetector = class {
@@ -936,7 +937,7 @@ var MissingRouteDetector = class {
     this.#outages.delete(key);
     if (!isSuspect) return false;
     const nowMs = Date.now();
-    const firstAtMs = previous && !isAbandoned(previous, nowMs) ? previous.firstAtMs : nowMs;
+    const firstAtMs = previous && !hasExpired(previous, nowMs) ? previous.firstAtMs : nowMs;
     this.#outages.set(key, { firstAtMs, lastAtMs: nowMs });
     if (this.#outages.size > MAX_OUTAGES) {
       const [oldestKey] = this.#outages.keys();
@@ -952,9 +953,9 @@ function isPlainAppend(method, headers) {
   const isLast = headers.get("stream-closed")?.toLowerCase() === "true";
   return !isDeduplicated && !isConditional && !isLast;
 }
-function isAbandoned({ firstAtMs, lastAtMs }, nowMs) {
+function hasExpired({ firstAtMs, lastAtMs }, nowMs) {
   const wasReported = lastAtMs - firstAtMs >= MAX_OUTAGE_MS;
-  return !wasReported && nowMs - lastAtMs >= MAX_OUTAGE_MS;
+  return nowMs - lastAtMs >= (wasReported ? REPORT_LIFETIME_MS : MAX_OUTAGE_MS);
 }
 function isBareNotFound({ status, headers }) {
   if (status !== 404) return false;

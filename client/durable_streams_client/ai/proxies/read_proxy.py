@@ -284,7 +284,7 @@ class ReadProxy:
         headers = {**self._headers, "accept-encoding": "identity", **headers}
         if self._token is not None:
             headers["authorization"] = f"Bearer {resolve_token(self._token)}"
-        is_probing = not self._missing_routes.is_server_known and DEPLOYMENT_HEADER not in headers
+        is_probing = not self._missing_routes.is_server_known and DEPLOYMENT_HEADER not in map(str.lower, headers)
         if is_probing:
             headers[DEPLOYMENT_HEADER] = "unknown"  # Only this project's server answers with the same header.
         reason = "no URL is configured"

@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 MAX_OUTAGE_S = 60.0
+REPORT_LIFETIME_S = 300.0
+"""How long a reported 404 stays in effect. A reader that alternates between two requests would otherwise never end."""
 MAX_OUTAGES = 10_000
 """Beyond this number of requests, the detector forgets the one whose last bare 404 is the oldest."""
 MISSING_ROUTE_TEXT = "a proxy has responded with status 404, probably because the server is restarting"
@@ -34,13 +36,10 @@ class _Outage(NamedTuple):
     first_at_s: float
     last_at_s: float
 
-    def is_abandoned(self, now_s: float) -> bool:
-        """Return whether the request was not repeated until the end of its outage.
-
-        Its times must not shorten a later outage. A reported 404 stays in effect.
-        """
+    def has_expired(self, now_s: float) -> bool:
+        """Return whether the request has not been repeated for so long that its next bare 404 starts a new outage."""
         was_reported = self.last_at_s - self.first_at_s >= MAX_OUTAGE_S
-        return not was_reported and now_s - self.last_at_s >= MAX_OUTAGE_S
+        return now_s - self.last_at_s >= (REPORT_LIFETIME_S if was_reported else MAX_OUTAGE_S)
 
 
 class MissingRouteDetector:
@@ -72,7 +71,7 @@ class MissingRouteDetector:
 
         now_s = self._now_s()
         first_at_s = now_s
-        if previous is not None and not previous.is_abandoned(now_s):
+        if previous is not None and not previous.has_expired(now_s):
             first_at_s = previous.first_at_s
         self._outages[key] = _Outage(first_at_s, now_s)
         if len(self._outages) > MAX_OUTAGES:

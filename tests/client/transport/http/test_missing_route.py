@@ -57,12 +57,14 @@ class Requester:
         return self.now_s - start_s
 
 
-def test_reports_404_from_60_seconds_until_another_response() -> None:
+def test_reports_404_from_60_seconds_until_another_response_or_a_long_pause() -> None:
     requester = Requester()
     assert requester.measure_outage_s() == 60
-    requester.now_s += 3600
+    requester.now_s += 299
     assert requester.measure_outage_s() == 0
     requester.detector.detect("GET", "s", 502, {})
+    assert requester.measure_outage_s() == 60
+    requester.now_s += 300
     assert requester.measure_outage_s() == 60
 
 
@@ -163,3 +165,13 @@ async def test_read_proxy_reports_outage_instead_of_missing_stream() -> None:
             assert (await browser.get("/streams/s")).status_code == 503
             await asyncio.sleep(31)
         assert (await browser.get("/streams/s")).status_code == 404
+
+
+@in_virtual_time
+async def test_read_proxy_does_not_repeat_configured_deployment_header() -> None:
+    read_proxy = ReadProxy("http://node", lambda *_: True, headers={"Stream-Deployment": "unknown"})
+    read_proxy._client = httpx.AsyncClient(transport=MisroutingProxy((await start_node()).app))
+    app = FastAPI()
+    app.mount("/streams", read_proxy)
+    async with aclosing(read_proxy), browser_for(app) as browser:
+        assert (await browser.get("/streams/s")).json()["error"]["code"] == "not_found"
