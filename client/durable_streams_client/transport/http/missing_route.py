@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 MAX_OUTAGE_S = 60.0
 REPORT_LIFETIME_S = 300.0
-"""How long a reported 404 stays in effect. A reader that alternates between two requests would otherwise never end."""
+"""The lifetime of a reported 404. Without it, a reader that alternates between two requests would never end."""
 MAX_OUTAGES = 10_000
 """Beyond this number of requests, the detector forgets the one whose last bare 404 is the oldest."""
 MISSING_ROUTE_TEXT = "a proxy has responded with status 404, probably because the server is restarting"
