@@ -136,6 +136,8 @@ class Sequence {
   storedTexts = new Set();
   /** The versions of the messages that the backend's own code has removed. */
   moderated = new Set();
+  /** The IDs of the messages that it has removed without a replacement. No version of these may return. */
+  revokedIds = new Set();
   /** The user who has started the last response of each answer, by message ID. */
   owners = new Map();
   #draws = 0;
@@ -165,6 +167,11 @@ class Sequence {
   /** Return whether a message is an answer that belongs to another user than that of a page. */
   isForeign(message, page) {
     return this.owners.has(message?.id) && this.owners.get(message.id) !== page.user;
+  }
+
+  /** Return whether the backend's own code has removed or replaced a message. */
+  isModerated(message) {
+    return this.revokedIds.has(message.id) || this.moderated.has(versionOf(message));
   }
 
   nextText() {
@@ -232,7 +239,7 @@ class Sequence {
       assert.deepEqual(after.map(versionOf), before.map(versionOf));
       page.isStale = true;
       page.hasConflicted = true;
-      if (sent.some((message) => this.moderated.has(versionOf(message)))) page.recordRefusal(sent);
+      if (sent.some((message) => this.isModerated(message))) page.recordRefusal(sent);
       return response;
     }
     const answer = after.at(-1);
@@ -243,7 +250,7 @@ class Sequence {
     const previous = before.find(({ id }) => id === continued?.id) ?? continued;
     if (continued) assertToolResultsAreStored(continued, previous, answer);
     page.witness.assertRemovalsAreIntended(before, after);
-    assert.ok(!after.some((message) => this.moderated.has(versionOf(message))), "a moderated message has returned");
+    assert.ok(!after.some((message) => this.isModerated(message)), "a moderated message has returned");
     assertPrompt({ prompt: JSON.parse(response.headers.get("x-prompt")), sent, after, isSynced: page.isSynced });
     this.#hangingAnswer = lastQuestion(after).includes("hangs") ? after.at(-1) : undefined;
     const earlierQuestions = this.prompts.get(previous?.metadata?.responseId) ?? [];
@@ -477,6 +484,7 @@ class Sequence {
       // The backend's decision also applies to the versions from before an edit.
       const earlierVersions = (await removedMessages(id)).filter((message) => message.id === target.id);
       for (const message of [target, ...earlierVersions]) this.moderated.add(versionOf(message));
+      if (replacement.length === 0) this.revokedIds.add(target.id);
       await updateMessages(id, (await storedMessages(id)).toSpliced(before.indexOf(target), 1, ...replacement));
       for (const page of this.allPages) page.isStale = true;
     });
