@@ -3,7 +3,7 @@ import { DefaultChatTransport } from "ai";
 import { throwIfAborted } from "../connection/abort.js";
 import { MissingRouteDetector } from "../connection/missing-route.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
-import { STOP_REQUEST } from "../stop-request.js";
+import { createStopRequest } from "../stop-request.js";
 
 /** @import { ChatTransport, UIMessage, UIMessageChunk } from "ai" */
 /** @import { TransportOptions } from "../ai-sdk.js" */
@@ -115,11 +115,8 @@ export class ChatRoutes {
 
   /** @param {string} responseId */
   async stop(responseId) {
-    const httpResponse = await this.#request(
-      "/stop",
-      { response_id: responseId },
-      { ...STOP_REQUEST, keepalive: true },
-    );
+    const init = { ...createStopRequest(), keepalive: true };
+    const httpResponse = await this.#request("/stop", { response_id: responseId }, init);
     if (httpResponse.status === 204) return;
     // A redirect to a login page ends with status 200, although the backend has not received the Stop.
     await httpResponse.body?.cancel();

@@ -4,7 +4,7 @@ import { MissingRouteDetector } from "../connection/missing-route.js";
 import { closeDeadConnections, sendWithTimeouts } from "../connection/timeouts.js";
 import { connect, ReadError } from "../durable-streams.js";
 import { encodeReferences } from "../references.js";
-import { STOP_REQUEST } from "../stop-request.js";
+import { createStopRequest } from "../stop-request.js";
 import { COMPACTED, customName, listShown, MESSAGES_REPLACED } from "./events.js";
 
 /** @import { Options } from "../durable-streams.js" */
@@ -87,7 +87,7 @@ export class Backend {
 
   /** @param {string} responseId */
   async stop(responseId) {
-    const httpResponse = await this.#call(`${this.#api}/stop/${responseId}`, STOP_REQUEST);
+    const httpResponse = await this.#call(`${this.#api}/stop/${responseId}`, createStopRequest());
     if (httpResponse.status === 204) return;
     // The reply is not the backend's. For example, the request was redirected to a login page.
     await httpResponse.body?.cancel();

@@ -108,7 +108,8 @@ export declare class Cluster {
     get headers(): Record<string, () => Promise<string>>;
     /**
      * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. An append can
-     * therefore be stored twice, unless it has producer headers. A proxy's 404 counts as a 502, except for such an append.
+     * therefore be stored twice, unless it has producer headers. A proxy's 404 counts as a 502, but never causes an
+     * append to be stored twice.
      * @param {string} method
      * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
      * @param {RequestOptions} [options]
