@@ -7,6 +7,7 @@ import { ChatRoutes } from "../ai-sdk/routes.js";
 import { MissingRouteDetector } from "../connection/missing-route.js";
 import { toRefusal } from "../server/chats/errors.js";
 import { Backend } from "../tanstack/backend.js";
+import { DocumentClient } from "../yjs/requests.js";
 
 const ROOT = "http://a/v1/stream/";
 const bareNotFound = () => new Response("404 page not found\n", { status: 404 });
@@ -205,6 +206,18 @@ describe("connect", () => {
     const outcome = observe(pollUntilRefused());
     await proxy.removeRouteFor(130_000);
     assert.deepEqual(outcome, { value: 404 });
+  });
+
+  it("repeats a Yjs update, which has no producer headers", async () => {
+    const accept = () => new Response(null, { status: 204, headers: { "stream-next-offset": "1" } });
+    const proxy = new ReverseProxy((url, init) => (url.pathname.includes("/yjs/") ? accept() : serveNode(url, init)));
+    const document = new DocumentClient(await connectAndRead(proxy), "service", "name", () => {});
+    const outage = proxy.removeRouteFor(3000);
+    const outcome = observe(document.append(new Uint8Array([1])));
+    await outage;
+    await advance(6000);
+    document.stop();
+    assert.deepEqual(outcome, { value: undefined });
   });
 
   it("returns a 502 for an append only if it can be repeated", async () => {

@@ -9,11 +9,12 @@ import httpx
 import pytest
 from fastapi import FastAPI
 
-from durable_streams_client import Client, DurableStreamError, OutcomeUnknownError, StreamNotFoundError
+from durable_streams_client import Client, DurableStreamError, OutcomeUnknownError, PrefixListed, StreamNotFoundError
 from durable_streams_client.ai import ReadProxy
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http import missing_route
 from durable_streams_client.transport.http.missing_route import MAX_OUTAGES, MissingRouteDetector, is_bare_not_found
+from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import browser_for
 from tests.client.fake_transport import MisroutingProxy, make_client
@@ -105,6 +106,33 @@ async def test_follow_prefix_reports_404_that_persists(has_responded: bool, expe
         with pytest.raises(StreamNotFoundError):
             await anext(client.follow_prefix("runs/"))
         assert expected_s <= loop_time() - start_s < expected_s + 3
+
+
+@in_virtual_time
+async def test_client_that_expects_own_server_outlasts_outage_from_the_start() -> None:
+    proxy = MisroutingProxy((await start_node()).app)
+    async with make_client(proxy.create_transport()) as client:
+        client.session.expect_own_server()
+        proxy.misroute(10)
+        async with aclosing(client.follow_prefix("runs/")) as events:
+            assert isinstance(await anext(events), PrefixListed)
+
+
+@in_virtual_time
+async def test_follow_prefix_outlasts_outage_without_deployment_id() -> None:
+    """A multiplexed read through a ``ReadProxy`` has no ``Stream-Deployment`` header."""
+
+    async def hide_deployment(response: httpx.Response) -> None:
+        response.headers.pop("stream-deployment", None)
+
+    proxy = MisroutingProxy((await start_node()).app)
+    http_client = httpx.AsyncClient(transport=proxy, event_hooks={"response": [hide_deployment]})
+    async with make_client(HttpTransport("http://node", client=http_client)) as client:
+        for outage_length in (0, 10):
+            proxy.misroute(outage_length)
+            async with aclosing(client.follow_prefix("runs/")) as events:
+                assert isinstance(await anext(events), PrefixListed)
+        assert proxy.has_misrouted
 
 
 @asynccontextmanager
