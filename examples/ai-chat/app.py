@@ -10,8 +10,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Any
+from urllib.parse import unquote
 
-from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Request, Response
+from fastapi import Body, Cookie, Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
@@ -113,11 +114,16 @@ def login_stream(session: Annotated[str, Cookie()] = "") -> Stream:
     return client.stream(f"logins/{tenant_prefix(user)}{hashlib.sha256(session.encode()).hexdigest()}")
 
 
-async def authenticate(login: Annotated[Stream, Depends(login_stream)]) -> str:
+async def authenticate(
+    login: Annotated[Stream, Depends(login_stream)], page_user: Annotated[str | None, Header()] = None
+) -> str:
     try:
-        return str((await login.head()).metadata["user"])
+        user = str((await login.head()).metadata["user"])
     except StreamNotFoundError:
         raise HTTPException(401, "Log in first.") from None
+    if page_user is not None and unquote(page_user) != user:
+        raise HTTPException(401, "Another user has logged in. Reload the page.")
+    return user
 
 
 User = Annotated[str, Depends(authenticate)]

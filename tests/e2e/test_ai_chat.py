@@ -288,6 +288,19 @@ async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_p
         await expect_growth(first, RUN_LENGTH)
 
 
+async def test_page_does_not_act_as_the_next_user(example: Example, tmp_path: Path) -> None:
+    async with logged_in(example.url, "alice", tmp_path) as (browser, first):
+        # A hidden tab does not poll its list of chats, so its next request is the question.
+        await first.evaluate("void Object.defineProperty(document, 'hidden', { value: true, configurable: true })")
+        second = await browser.open_tab(f"{example.url}/?login")
+        await log_in(second, "bob")
+        await send_message(first, QUESTION)
+        await first.wait_until(f"{ERRORS}.some((text) => text.includes('Another user has logged in'))")
+        assert (await fetch_json(second, "/api/chat"))["chats"] == []
+        await first.evaluate("void Object.defineProperty(document, 'hidden', { value: false })")
+        await first.wait_until(SHOWS_LOGIN)
+
+
 def is_unauthenticated(url: str) -> bool:
     try:
         return httpx.head(url).status_code == 401

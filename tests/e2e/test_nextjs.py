@@ -32,6 +32,7 @@ TRAFFIC_RECORDER = Path(__file__).with_name("chat_traffic.mjs").read_text()
 SCRIPT = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))
 ANSWER = SCRIPT["ANSWER"].strip() + " "
 TITLES = texts("nav a")
+ACCOUNT = texts("aside form")
 TOOL_RESULTS = texts(".tool output")
 IS_GENERATING = "document.querySelector('nav [aria-busy=true]')"
 IS_IDLE = "document.querySelector('main [type=submit]:enabled')"
@@ -298,6 +299,41 @@ async def test_tool_edit_sidebar_sharing_and_logout(url: str, tmp_path: Path) ->
         assert await tab.evaluate(f"fetch('{chat_route}').then((r) => r.json()).then((chat) => chat.messages)") == []
         await click(tab, "Send", text="I am Bob")
         await wait_for_texts(tab, TITLES, ["I am Bob"])
+
+
+async def test_logout_and_login_reach_other_tabs(url: str, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await browser.open_tab(url)
+        await log_in(tab, "alice", "wonderland")
+        # A tab that receives an answer sends no request, so no refusal can tell it of the logout.
+        await click(tab, "Give me a long answer")
+        await tab.wait_until(f"{ANSWERS}[0]")
+        other_tab = await duplicate(browser, tab)
+        await other_tab.wait_until(f"{ANSWERS}[0]")
+        await click(other_tab, "Log out")
+        await tab.wait_until(SHOWS_LOGIN)
+
+        await log_in(other_tab, "bob", "builder")
+        await tab.navigate(url)
+        await wait_for_texts(tab, ACCOUNT, ["bob Log out"])
+        await other_tab.navigate(f"{url}/login")
+        await log_in(other_tab, "alice", "wonderland")
+        await wait_for_texts(tab, ACCOUNT, ["alice Log out"])
+
+
+async def test_tab_that_misses_a_login_does_not_act_as_the_next_user(url: str, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await browser.open_tab(url)
+        await log_in(tab, "alice", "wonderland")
+        await tab.wait_until(f"!{IS_LOADING}")
+        other_tab = await browser.open_tab(f"{url}/login")
+        await other_tab.wait_until(SHOWS_LOGIN)
+        await other_tab.evaluate("void (BroadcastChannel.prototype.postMessage = () => {})")
+        await log_in(other_tab, "bob", "builder")
+        # The end of a long poll can send the tab to the login form before this click.
+        await tab.evaluate("document.querySelector('footer button')?.click()")
+        await tab.wait_until(f"{SHOWS_LOGIN} || {ANSWERS}.length > 0")
+        assert await other_tab.evaluate("fetch('/api/chat').then((r) => r.json()).then((list) => list.chats)") == []
 
 
 async def test_answers_stay_exact_on_two_instances(application: Application, tmp_path: Path) -> None:

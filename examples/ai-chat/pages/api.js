@@ -2,8 +2,11 @@
 
 let isDeletingAccount = false
 
+/** Names the page's user, so that the backend refuses the page after another user has logged in from another tab. */
+export const userHeaders = {}
+
 async function request(path, options) {
-  const response = await fetch(`/api${path}`, options)
+  const response = await fetch(`/api${path}`, { ...options, headers: { ...userHeaders, ...options?.headers } })
   // The session has ended, possibly in another tab.
   if (response.status === 401 && !isDeletingAccount) location.replace("/?login")
   if (!response.ok) {
@@ -18,6 +21,12 @@ export const get = (path) => request(path)
 
 export const post = (path, body = {}) =>
   request(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) })
+
+export async function loadSession() {
+  const session = await get("/session")
+  userHeaders["Page-User"] = encodeURIComponent(session.user)
+  return session
+}
 
 export async function deleteAccount() {
   if (!confirm("Delete all of your chats and tasks permanently?")) return

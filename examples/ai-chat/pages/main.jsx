@@ -4,7 +4,7 @@ import { generateId } from "ai"
 import { createChat } from "durable-streams-cluster/ai-sdk"
 import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
-import { deleteAccount, get, pageUrl, post } from "./api.js"
+import { deleteAccount, get, loadSession, pageUrl, post, userHeaders } from "./api.js"
 import { Conversation } from "./chat.jsx"
 import { Dashboard } from "./dashboard.jsx"
 import { Login } from "./login.jsx"
@@ -66,10 +66,10 @@ function App({ session, chat }) {
 async function loadPage() {
   const query = new URLSearchParams(location.search)
   if (query.has("login")) return <Login />
-  const session = await get("/session")
+  const session = await loadSession()
   const id = query.get("chat") || `${Date.now()}-${generateId()}` // The dashboard needs IDs that sort by time.
   history.replaceState(null, "", pageUrl(id))
-  return <App session={session} chat={createChat(Chat, { id })} />
+  return <App session={session} chat={createChat(Chat, { id, headers: userHeaders })} />
 }
 
 const page = await loadPage().catch((error) => <p className="notice">{error.message}</p>)

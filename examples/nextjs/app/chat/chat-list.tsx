@@ -3,11 +3,13 @@ import { type ChatSummary, syncChatList } from "durable-streams-cluster/ai-sdk"
 import Link from "next/link"
 import { useParams } from "next/navigation"
 import { useEffect, useState } from "react"
+import { useUserFetch } from "@/lib/page-user"
 
 export function ChatList() {
   const { id } = useParams()
   const [chats, setChats] = useState<ChatSummary[]>([])
-  useEffect(() => syncChatList(setChats), [])
+  const fetch = useUserFetch()
+  useEffect(() => syncChatList(setChats, { fetch }), [fetch])
   const current = chats.find((chat) => chat.id === id)
   return (
     <>
@@ -25,6 +27,7 @@ export function ChatList() {
 
 /** The list reports the new `shareId`, so this component needs no state. */
 function Sharing({ chat }: { chat: ChatSummary }) {
+  const fetch = useUserFetch()
   async function toggle() {
     const method = chat.shareId ? "DELETE" : "POST"
     const headers = { "Content-Type": "application/json" }

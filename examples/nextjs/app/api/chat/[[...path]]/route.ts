@@ -11,7 +11,12 @@ const handler = createChatHandler({
     url: process.env.DURABLE_STREAMS_URL ?? "http://127.0.0.1:4437",
     signingKey: process.env.DURABLE_STREAMS_SIGNING_KEY,
   }),
-  authenticate: getUser,
+  async authenticate(request) {
+    const user = await getUser()
+    const pageUser = request.headers.get("Page-User")
+    // The cookie can be that of a later login in another tab.
+    return user && (pageUser === null || pageUser === encodeURIComponent(user)) ? user : null
+  },
   shareSecret: process.env.SESSION_SECRET,
   // Next.js then finishes each answer before it exits, even if the page has disconnected.
   waitUntil: after,
