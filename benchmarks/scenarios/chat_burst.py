@@ -52,7 +52,7 @@ async def run_backend(port: int, grpc_target: str, model_url: str) -> None:
     def generate(context: ai.GenerateContext) -> AsyncIterator[Any]:
         prompt = ai.chat_completions_prompt(context.messages)
         call = completions.create(model="scripted", messages=prompt, stream=True)
-        return ai.ui_message_chunks(call, require_finish_reason=True)
+        return ai.ui_message_chunks(call)
 
     async with Client(grpc_target) as client, ai.AiSdkChats(client) as chats:
         await serve(chats, generate, port)

@@ -68,7 +68,7 @@ async def generate(context: GenerateContext) -> AsyncIterator[Any]:
         return
     model: AsyncOpenAI = app.state.model
     call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(context.messages), stream=True)
-    async for chunk in ui_message_chunks(call, require_finish_reason=True):
+    async for chunk in ui_message_chunks(call):
         yield chunk
 
 

@@ -139,7 +139,7 @@ async def write_answer(backend: type[page.Helper], program: Program) -> None:
     async def call_model(_prompt: list[Any]) -> AsyncIterator[dict[str, Any]]:
         yield {"choices": [{"index": 0, "delta": {"content": "one;"}}]}
         await has_stored_text.wait()
-        yield {"choices": [{"index": 0, "delta": {"content": "two;"}}]}
+        yield {"choices": [{"index": 0, "delta": {"content": "two;"}, "finish_reason": "stop"}]}
         with suppress(asyncio.CancelledError):  # The truncated answer must not look complete.
             await program.wait_for_cancellation()
 

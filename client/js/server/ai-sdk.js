@@ -93,6 +93,8 @@ export { ChatBusyError } from "./chats/members.js";
  * @property {(context: FinishContext) => unknown} [onFinish] Receives the stored message when an answer has ended. It
  *   is not called if this process crashes or the chat is deleted first. `onError` receives its exception.
  * @property {string | URL} [readUrl] The stream root at which pages with `directFetch` read answers from the cluster.
+ * @property {boolean} [requireFinishReason] Whether a model stream that ends without a finish reason fails the answer.
+ *   The default is true. Set it to false only if your server never sends one: a truncated answer then looks complete.
  */
 
 /**
@@ -184,7 +186,7 @@ class NotStartableError extends Error {
 export function createChatHandler(options) {
   const backend = new ChatBackend(options, "chats");
   const { store, clientTools, leaseSeconds } = backend;
-  const { cluster, generate, beforeSend, onFinish, readUrl } = options;
+  const { cluster, generate, beforeSend, onFinish, readUrl, requireFinishReason } = options;
   const changeChecker = new ChangeChecker(store);
   const attemptLimiter = new AttemptLimiter(backend.maxAnswers);
   /** @type {AnswerRecovery | undefined} */
@@ -258,11 +260,13 @@ export function createChatHandler(options) {
     };
     /** @param {Promise<void>} [creatingJob] */
     function write(creatingJob) {
-      return writeResponse(backend, path, resources, async (signal) => {
+      /** @param {AbortSignal} signal */
+      async function callModel(signal) {
         await creatingJob;
         signal.throwIfAborted();
         return generate({ ...context, signal });
-      });
+      }
+      return writeResponse(backend, path, resources, callModel, { requireFinishReason });
     }
     const job = { chatId: chat.id, questionId, tenant, user };
     const writing = recovery && origin.request ? recovery.holdDuring(job, write) : write();

@@ -1,11 +1,13 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
 import { sleep } from "../connection/abort.js";
+import { failIfTruncated } from "./ai-sdk/truncation.js";
 import { AnswerWriter, hasEnded } from "./answer-writer.js";
 import { ClusterError, createJsonStream, missingHeaderError, readIdentityHeaders } from "./cluster.js";
 import { DEFAULT_LEASE_SECONDS, LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";
 import { toPrompt } from "./tanstack/prompt.js";
+import { failIfRunIsTruncated } from "./tanstack/truncation.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./answer-writer.js").Generate} Generate */
@@ -38,15 +40,16 @@ const LATEST_EVENT_COUNT = 20;
  * @param {Cluster} cluster
  * @param {string} path A new path for each answer, without percent-encoding.
  * @param {Generate} generate Returns UI message chunks.
- * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL}} [options] The answer fails
- *   `leaseSeconds` (by default 30) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
- *   read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's URL.
+ * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL, requireFinishReason?: boolean}} [options]
+ *   The answer fails `leaseSeconds` (by default 30) after the backend's last request. Its stream is deleted after
+ *   `ttlSeconds` without a read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's
+ *   URL. A truncated model stream fails the answer, unless `requireFinishReason` is false.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
  *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
  * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
  */
 export async function protectAnswer(cluster, path, generate, options = {}) {
-  const { leaseSeconds = DEFAULT_LEASE_SECONDS, ttlSeconds, readUrl } = options;
+  const { leaseSeconds = DEFAULT_LEASE_SECONDS, ttlSeconds, readUrl, requireFinishReason = true } = options;
   const writerId = crypto.randomUUID();
   const headers = {
     ...JSON_HEADERS,
@@ -78,7 +81,10 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
   // headers, its request succeeds only as a duplicate of the append that has closed the stream.
   const helperHeaders = { ...cluster.headers, ...CLOSE_HEADERS, "Stream-Expected-Offset": IMPOSSIBLE_OFFSET };
   const writeUrl = cluster.urlOf(path);
-  const source = writer.toSource(async (signal) => endToolCallsOnInterruption(endAfterFinish(await generate(signal))));
+  const source = writer.toSource(async (signal) => {
+    const chunks = endToolCallsOnInterruption(endAfterFinish(await generate(signal)));
+    return requireFinishReason ? failIfTruncated(chunks) : chunks;
+  });
   return { source, stream: { writeUrl, readUrl, headers: helperHeaders, createIfMissing: false } };
 }
 
@@ -113,16 +119,17 @@ export async function stopAnswer(cluster, path) {
  * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
  * @param {(signal: AbortSignal, prompt: any[]) => ReturnType<Generate>} generate Returns AG-UI events. Pass `prompt` to
  *   the model: it is `messages` without the unfinished state of interrupted answers.
- * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
- *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
- *   `leaseSeconds` (by default 30) after the backend's last request. If this call creates the stream, it is deleted
- *   after `ttlSeconds` without a read or write, and by default never.
+ * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number, requireFinishReason?: boolean}} [options]
+ *   `messages` are the UI messages that the run answers. They become the conversation of every page, also after an edit
+ *   or a regeneration. The run fails `leaseSeconds` (by default 30) after the backend's last request. If this call
+ *   creates the stream, it is deleted after `ttlSeconds` without a read or write, and by default never. A run that ends
+ *   without `RUN_FINISHED` fails, unless `requireFinishReason` is false.
  * @returns {Promise<{newMessages: any[], responseStream: AsyncIterable<never>, stream: {writeUrl: string,
  *   fetchClient: typeof fetch, createIfMissing: false}}>}
  * @throws {ClusterError} The run has not started. The code is `producer_fenced` if a concurrent run has won.
  */
 export async function protectChatRun(cluster, path, generate, options = {}) {
-  const { messages, leaseSeconds = DEFAULT_LEASE_SECONDS, ttlSeconds } = options;
+  const { messages, leaseSeconds = DEFAULT_LEASE_SECONDS, ttlSeconds, requireFinishReason = true } = options;
   if (messages !== undefined && !(Array.isArray(messages) && messages.every(isUIMessage))) {
     throw new TypeError("messages must be an array of UI messages, each with an id and parts");
   }
@@ -162,7 +169,10 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
     }
   }
 
-  const responseStream = writer.toSource((signal) => generate(signal, toPrompt(messages ?? [])));
+  const responseStream = writer.toSource(async (signal) => {
+    const events = await generate(signal, toPrompt(messages ?? []));
+    return requireFinishReason ? failIfRunIsTruncated(events, signal) : events;
+  });
   const writeUrl = cluster.urlOf(path);
   return { newMessages, responseStream, stream: { writeUrl, fetchClient, createIfMissing: false } };
 }

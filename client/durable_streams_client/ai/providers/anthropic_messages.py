@@ -41,7 +41,7 @@ class AnthropicMessagesParser:
             index = next(reversed(self._blocks), None)  # Blocks are sequential, so the latest one is meant.
         match event.get("type"):
             case "message_start":
-                self._builder.requires_finish_reason = True
+                self._builder.has_mandatory_finish_reason = True
                 self._builder.finish_reason = None
                 message = get_object(event, "message")
                 for block in get_objects(message, "content"):  # Programmatic tool calls arrive here, complete.

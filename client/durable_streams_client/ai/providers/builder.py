@@ -26,6 +26,7 @@ from durable_streams_client.ai.providers.events import (
 )
 from durable_streams_client.errors import ModelError
 
+_TRUNCATION_ERROR = "the provider's stream ended before the response was complete: it has no finish reason"
 INCOMPLETE_CALL_ERROR = "The response ended before the tool call was complete."
 
 
@@ -37,12 +38,13 @@ class ResponseBuilder:
 
     Attributes:
         finish_reason: The provider's finish reason, or None if it has not sent one.
-        requires_finish_reason: Whether a stream that ends without a finish reason is truncated.
+        has_mandatory_finish_reason: Whether the stream's format always has a finish reason, whatever the server.
     """
 
-    def __init__(self, *, requires_finish_reason: bool) -> None:
+    def __init__(self, *, require_finish_reason: bool) -> None:
         self.finish_reason: FinishReason | None = None
-        self.requires_finish_reason = requires_finish_reason
+        self.has_mandatory_finish_reason = False
+        self._require_finish_reason = require_finish_reason
         self._events: list[Event] = []
         self._block: Block | None = None
         self._block_count = 0
@@ -186,8 +188,10 @@ class ResponseBuilder:
         Raises:
             ModelError: The stream is truncated.
         """
-        if self.finish_reason is None and self.requires_finish_reason:
-            raise ModelError("the provider's stream ended before the response was complete: it has no finish reason")
+        if self.finish_reason is None and self.has_mandatory_finish_reason:
+            raise ModelError(_TRUNCATION_ERROR)
+        if self.finish_reason is None and self._require_finish_reason:
+            raise ModelError(f"{_TRUNCATION_ERROR}; if your server never sends one, pass require_finish_reason=False")
         reason = self.finish_reason or "other"
         if reason == "stop" and any(call.state != "ended" and not call.is_provider_executed for call in self._calls):
             reason = "tool-calls"

@@ -24,7 +24,7 @@ _SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
 """The fields in which stream helpers repeat the response so far. Copying them would take quadratic time."""
 
 
-def ui_message_chunks(source: ResponseSource, *, require_finish_reason: bool = False) -> AsyncIterator[Chunk]:
+def ui_message_chunks(source: ResponseSource, *, require_finish_reason: bool = True) -> AsyncIterator[Chunk]:
     """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``AiSdkChats``.
 
     Args:
@@ -33,8 +33,8 @@ def ui_message_chunks(source: ResponseSource, *, require_finish_reason: bool = F
             result of ``create(stream=True)`` without awaiting it, so that a stop works before the first token. The
             stream is closed afterwards.
         require_finish_reason: Whether to fail a Chat Completions stream, or an empty one, that ends without a finish
-            reason. Such a stream may be truncated. By default, it finishes normally and a warning is logged. Pass
-            True unless your server never sends a finish reason. The other formats always require one.
+            reason. Pass False only if your server never sends one, because a truncated answer then looks complete. The
+            other formats always require one.
 
     Returns:
         The chunks of one message, from ``start`` to ``finish``.
@@ -48,7 +48,7 @@ def ui_message_chunks(source: ResponseSource, *, require_finish_reason: bool = F
 
 
 def ag_ui_events(
-    source: ResponseSource, thread_id: str, run_id: str | None = None, *, require_finish_reason: bool = False
+    source: ResponseSource, thread_id: str, run_id: str | None = None, *, require_finish_reason: bool = True
 ) -> AsyncIterator[Chunk]:
     """Convert provider events to the AG-UI events that TanStack AI uses, for ``TanStackChats``.
 
@@ -80,7 +80,7 @@ async def _convert(source: ResponseSource, encoder: Encoder, *, require_finish_r
 
 
 async def _read_events(source: ResponseSource, *, require_finish_reason: bool) -> AsyncGenerator[Event]:
-    builder = ResponseBuilder(requires_finish_reason=require_finish_reason)
+    builder = ResponseBuilder(require_finish_reason=require_finish_reason)
     parser = _SourceParser(builder)
     async with open_source(source) as items:
         try:
@@ -95,11 +95,6 @@ async def _read_events(source: ResponseSource, *, require_finish_reason: bool) -
             for event in builder.take_events():
                 yield event
             raise
-    if builder.finish_reason is None:
-        log.warning(
-            "provider stream ended without a finish reason, so the answer may be truncated; "
-            "pass require_finish_reason=True to fail such answers"
-        )
     for event in builder.take_events():
         yield event
 

@@ -78,7 +78,7 @@ class ResponsesParser:
         match event_type:
             case "created":
                 self._items.clear()
-                self._builder.requires_finish_reason = True
+                self._builder.has_mandatory_finish_reason = True
                 self._builder.finish_reason = None
             case "output_item.added":
                 self._add_item(get_object(event, "item"), get_int(event, "output_index"))

@@ -16,6 +16,7 @@ import {
   MessageBuilder,
   TERMINAL_STATUSES,
 } from "./messages.js";
+import { TruncationDetector } from "./truncation.js";
 import { toVisitorChunks } from "./visitors.js";
 
 /** @import { ChatBackend } from "../chats/backend.js" */
@@ -52,8 +53,10 @@ const NEW_WORK_TYPES = ["start-step", "tool-input-start", "tool-input-available"
  * @param {string} path
  * @param {{lease: LeaseKeeper, meter?: RequestMeter, responseMeter: ResponseMeter, shutdownSignal: AbortSignal}} resources
  * @param {(signal: AbortSignal) => any} generate
+ * @param {{requireFinishReason?: boolean}} [options]
  */
-export async function writeResponse(backend, path, { lease, meter, responseMeter, shutdownSignal }, generate) {
+export async function writeResponse(backend, path, resources, generate, { requireFinishReason = true } = {}) {
+  const { lease, meter, responseMeter, shutdownSignal } = resources;
   const { cluster } = backend.store;
   const isShuttingDown = backend.watchShutdown();
   const writer = new AnswerWriter(cluster, path, {
@@ -73,7 +76,7 @@ export async function writeResponse(backend, path, { lease, meter, responseMeter
     const modelCall = new AbortController();
     signal.addEventListener("abort", () => modelCall.abort(signal.reason));
     const chunks = await generate(modelCall.signal);
-    return toStoredChunks(chunks, responseMeter, isAbortFailure, modelCall);
+    return toStoredChunks(chunks, responseMeter, isAbortFailure, modelCall, requireFinishReason);
   });
   try {
     await source.next();
@@ -106,8 +109,9 @@ function trackToolSteps() {
  * @param {ResponseMeter} meter
  * @param {() => boolean} isAbortFailure Whether an abort chunk that arrives now is the result of a shutdown.
  * @param {AbortController} modelCall Cancels the source.
+ * @param {boolean} requireFinishReason
  */
-async function* toStoredChunks(source, meter, isAbortFailure, modelCall) {
+async function* toStoredChunks(source, meter, isAbortFailure, modelCall, requireFinishReason) {
   if (typeof source?.[Symbol.asyncIterator] !== "function") {
     throw new TypeError(
       "generate must return a stream of UI message chunks, such as streamText(...).toUIMessageStream()",
@@ -116,6 +120,7 @@ async function* toStoredChunks(source, meter, isAbortFailure, modelCall) {
   /** @type {Chunk} */
   let terminal = { type: "finish" };
   let isInterrupted = false;
+  const truncation = new TruncationDetector();
   for await (const chunk of source) {
     if (terminal.type !== "finish") {
       // Pages stop at an error or an abort, so nothing more is stored. The source may still end and run its callbacks.
@@ -125,6 +130,7 @@ async function* toStoredChunks(source, meter, isAbortFailure, modelCall) {
       break;
     }
     meter.add(chunk, await measure(chunk));
+    truncation.observe(chunk);
     if (chunk.type === "abort") isInterrupted = isAbortFailure();
     const { messageMetadata, ...rest } = chunk;
     if (TERMINAL_STATUSES.has(chunk.type)) terminal = rest;
@@ -136,6 +142,7 @@ async function* toStoredChunks(source, meter, isAbortFailure, modelCall) {
     }
   }
   if (isInterrupted) throw new Error(SHUTDOWN_MESSAGE);
+  if (requireFinishReason) truncation.requireComplete();
   yield { type: END, terminal };
 }
 

@@ -99,6 +99,11 @@ export type AiSdkOptions = {
      * The stream root at which pages with `directFetch` read answers from the cluster.
      */
     readUrl?: string | URL;
+    /**
+     * Whether a model stream that ends without a finish reason fails the answer.
+     * The default is true. Set it to false only if your server never sends one: a truncated answer then looks complete.
+     */
+    requireFinishReason?: boolean;
 };
 export type MessageMethods = {
     /**

@@ -7,9 +7,10 @@ export type Generate = import("./answer-writer.js").Generate;
  * @param {Cluster} cluster
  * @param {string} path A new path for each answer, without percent-encoding.
  * @param {Generate} generate Returns UI message chunks.
- * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL}} [options] The answer fails
- *   `leaseSeconds` (by default 30) after the backend's last request. Its stream is deleted after `ttlSeconds` without a
- *   read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's URL.
+ * @param {{leaseSeconds?: number, ttlSeconds?: number, readUrl?: string | URL, requireFinishReason?: boolean}} [options]
+ *   The answer fails `leaseSeconds` (by default 30) after the backend's last request. Its stream is deleted after
+ *   `ttlSeconds` without a read or write, and by default never. Pages read at `readUrl`, which defaults to the stream's
+ *   URL. A truncated model stream fails the answer, unless `requireFinishReason` is false.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
  *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
  * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
@@ -18,6 +19,7 @@ export declare function protectAnswer(cluster: Cluster, path: string, generate: 
     leaseSeconds?: number;
     ttlSeconds?: number;
     readUrl?: string | URL;
+    requireFinishReason?: boolean;
 }): Promise<{
     source: AsyncIterable<never>;
     stream: {
@@ -43,10 +45,11 @@ export declare function stopAnswer(cluster: Cluster, path: string): Promise<void
  * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
  * @param {(signal: AbortSignal, prompt: any[]) => ReturnType<Generate>} generate Returns AG-UI events. Pass `prompt` to
  *   the model: it is `messages` without the unfinished state of interrupted answers.
- * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number}} [options] `messages` are the UI messages that
- *   the run answers. They become the conversation of every page, also after an edit or a regeneration. The run fails
- *   `leaseSeconds` (by default 30) after the backend's last request. If this call creates the stream, it is deleted
- *   after `ttlSeconds` without a read or write, and by default never.
+ * @param {{messages?: any[], leaseSeconds?: number, ttlSeconds?: number, requireFinishReason?: boolean}} [options]
+ *   `messages` are the UI messages that the run answers. They become the conversation of every page, also after an edit
+ *   or a regeneration. The run fails `leaseSeconds` (by default 30) after the backend's last request. If this call
+ *   creates the stream, it is deleted after `ttlSeconds` without a read or write, and by default never. A run that ends
+ *   without `RUN_FINISHED` fails, unless `requireFinishReason` is false.
  * @returns {Promise<{newMessages: any[], responseStream: AsyncIterable<never>, stream: {writeUrl: string,
  *   fetchClient: typeof fetch, createIfMissing: false}}>}
  * @throws {ClusterError} The run has not started. The code is `producer_fenced` if a concurrent run has won.
@@ -55,6 +58,7 @@ export declare function protectChatRun(cluster: Cluster, path: string, generate:
     messages?: any[];
     leaseSeconds?: number;
     ttlSeconds?: number;
+    requireFinishReason?: boolean;
 }): Promise<{
     newMessages: any[];
     responseStream: AsyncIterable<never>;

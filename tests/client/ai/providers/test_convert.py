@@ -34,7 +34,6 @@ each_stream_without_finish_reason = pytest.mark.parametrize(
     ],
 )
 FINISH_TYPES = ("finish", "RUN_FINISHED")
-MISSING_REASON_WARNING = "provider stream ended without a finish reason"
 BY_NAME = {stream.name: stream for stream in STREAMS}
 
 
@@ -177,18 +176,18 @@ async def test_source_failure_fails_open_calls_and_propagates() -> None:
 
 @each_converter
 @each_stream_without_finish_reason
-async def test_warns_of_missing_finish_reason(convert: Any, items: list[Any], caplog: pytest.LogCaptureFixture) -> None:
-    chunks, error = await collect(convert(iterate(items)))
+async def test_finishes_if_finish_reason_is_optional(convert: Any, items: list[Any]) -> None:
+    chunks, error = await collect(convert(iterate(items), require_finish_reason=False))
     assert error is None
     assert chunks[-1]["type"] in FINISH_TYPES
-    assert [record.levelname for record in caplog.records if MISSING_REASON_WARNING in record.message] == ["WARNING"]
 
 
 @each_converter
 @each_stream_without_finish_reason
-async def test_fails_without_required_finish_reason(convert: Any, items: list[Any]) -> None:
-    chunks, error = await collect(convert(iterate(items), require_finish_reason=True))
+async def test_fails_without_finish_reason(convert: Any, items: list[Any]) -> None:
+    chunks, error = await collect(convert(iterate(items)))
     assert "no finish reason" in (error or "")
+    assert "require_finish_reason=False" in (error or "")
     assert not [chunk for chunk in chunks if chunk["type"] in FINISH_TYPES]
 
 
@@ -210,11 +209,11 @@ async def test_accepts_any_finish_reason_without_warning(
 async def test_truncated_stream_keeps_text_and_runs_no_tool() -> None:
     call = {"id": "c", "function": {"name": "pay", "arguments": '{"amount": 1}'}}
     source = [{"choices": [{"delta": {"content": "Paying", "tool_calls": [call]}}]}]
-    chunks, _ = await collect(ui_message_chunks(iterate(source), require_finish_reason=True))
+    chunks, _ = await collect(ui_message_chunks(iterate(source)))
     text, tool = build_ui_message(chunks)
     assert text == {"text": "Paying"}
     assert tool["error"]
-    events, _ = await collect(ag_ui_events(iterate(source), "thread", require_finish_reason=True))
+    events, _ = await collect(ag_ui_events(iterate(source), "thread"))
     check_ag_ui_order(events)
     assert [event["delta"] for event in select(events, "TEXT_MESSAGE_CONTENT")] == ["Paying"]
     assert not select(events, "CUSTOM")
@@ -239,7 +238,7 @@ def test_damaged_stream_yields_well_ordered_chunks(name: str, data: st.DataObjec
     check_ag_ui_order(to_ag_ui(ProviderStream(name, "", events, [])))
 
 
-async def test_closes_stream_when_reader_leaves(caplog: pytest.LogCaptureFixture) -> None:
+async def test_closes_stream_when_reader_leaves() -> None:
     closed = asyncio.Event()
 
     async def stream() -> AsyncIterator[Any]:
@@ -253,4 +252,3 @@ async def test_closes_stream_when_reader_leaves(caplog: pytest.LogCaptureFixture
             if chunk["type"] == "text-delta":
                 break
     assert closed.is_set()
-    assert MISSING_REASON_WARNING not in caplog.text

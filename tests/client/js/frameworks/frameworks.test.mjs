@@ -22,8 +22,9 @@ const AsyncFunction = (async () => {}).constructor;
 const runExample = (code, scope) => new AsyncFunction(...Object.keys(scope), code)(...Object.values(scope));
 
 /**
- * The model. It calls a tool for the question "search", falls silent after one token for "long", and otherwise answers
- * with the number of the call. A test responds itself to a request for `/manual`, which `upstream` emits.
+ * The model. It calls a tool for the question "search", falls silent after one token for "long", ends there for
+ * "truncated", and otherwise answers with the number of the call.
+ * A test responds itself to a request for `/manual`, which `upstream` emits.
  */
 const calls = [];
 const upstream = new EventEmitter();
@@ -40,6 +41,7 @@ const model = createServer(async (request, response) => {
   const toolCall = { index: 0, id, type: "function", function: { name: "search", arguments: "{}" } };
   send(question === "search" ? { role: "assistant", tool_calls: [toolCall] } : { role: "assistant", content: id });
   if (question === "long") return;
+  if (question === "truncated") return response.end();
   send({}, question === "search" ? "tool_calls" : "stop");
   response.end("data: [DONE]\n\n");
 }).listen(0, "127.0.0.1");
@@ -89,6 +91,13 @@ describe("the AI SDK example", () => {
     const answer = await startAnswer([question("hello")]);
     await answer.ended;
     assert.equal(answer.saved.at(-1).parts.at(-1).text, `call${calls.length}`);
+  });
+
+  it("fails a truncated answer, and saves it as interrupted", async () => {
+    const answer = await startAnswer([question("truncated")]);
+    await answer.ended;
+    assert.equal((await read(answer.path)).at(-1).type, "error");
+    assert.equal(answer.saved.at(-1).parts.at(-1).type, "data-interrupted");
   });
 
   it("continues from the database and from the page after a stop during a tool call", async () => {
