@@ -31,6 +31,7 @@ PAGES: Mapping[str, Mapping[str, Sequence[str]]] = {
     "integrations": {
         "api": [
             f"{_SDK}.integrations.langgraph.DurableStreamsSaver",
+            f"{_SDK}.integrations.langgraph.DataSerializer",
             f"{_SDK}.integrations.mcp.DurableStreamsEventStore",
             f"{_SDK}.integrations.openai_agents.DurableStreamsSession",
         ]

@@ -2,6 +2,7 @@
 
 Modules:
     saver: LangGraph's interface, blocking and asynchronous, and the serialization of values.
+    serializer: The default serializer, which loads only data.
     runs: The boundaries of a graph's run.
     threads: The checkpoints and pending writes of a thread, as entries of an ordered map.
     stream_map: The ordered map, stored in a log.
@@ -10,9 +11,10 @@ Modules:
 
 try:
     from durable_streams_client.integrations.langgraph.saver import DurableStreamsSaver
+    from durable_streams_client.integrations.langgraph.serializer import DataSerializer
 except ModuleNotFoundError as error:
     raise ImportError(
         f"the LangGraph checkpointer requires {error.name}: pip install 'durable-streams-cluster[langgraph]'"
     ) from error
 
-__all__ = ["DurableStreamsSaver"]
+__all__ = ["DataSerializer", "DurableStreamsSaver"]

@@ -26,6 +26,7 @@ from durable_streams_client._blocking.loop_thread import LoopThread, next_or_non
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.runs import call_when_run_ends, is_from_run
+from durable_streams_client.integrations.langgraph.serializer import create_default_serializer
 from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
 from durable_streams_client.streams.keep_alive import KeepAlive
 
@@ -89,10 +90,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
             client: A blocking client, even if the graph runs with ``ainvoke``. The caller closes it.
             prefix: The path under which the threads' streams are created.
             ttl_s: Delete a whole thread this many seconds after its last run, read or write. It applies to new threads.
-            serde: The serializer. Defaults to LangGraph's, which calls any function that a checkpoint names, so anyone
-                with write access to ``prefix`` can run code in this process.
-                ``JsonPlusSerializer(allowed_msgpack_modules=None)`` prevents that, but loads your own classes as
-                dictionaries unless you list them in place of ``None``.
+            serde: The serializer. Defaults to ``DataSerializer``, or to LangGraph's strict serializer if
+                ``LANGGRAPH_STRICT_MSGPACK`` is true.
 
         Raises:
             TypeError: ``client`` is not a ``durable_streams_client.sync.Client``.
@@ -103,7 +102,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
                 f"client must be a durable_streams_client.sync.Client, which also serves ainvoke, not {client!r}"
             )
         check_ttl(ttl_s)
-        super().__init__(serde=serde)
+        super().__init__(serde=serde or create_default_serializer())
         self._client = client
         self._threads = ThreadStore(client.inner, prefix, ttl_s)
 

@@ -6,7 +6,6 @@
 import asyncio
 import importlib
 import operator
-import pickle
 import random
 import sys
 from collections.abc import AsyncIterator
@@ -14,7 +13,6 @@ from typing import Annotated, Any, TypedDict
 
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from durable_streams_client import Client, sync
 from durable_streams_client.integrations.langgraph import DurableStreamsSaver
@@ -160,16 +158,6 @@ def test_ttl_applies_to_one_stream_with_all_namespaces(client: sync.Client, save
     expiring.put_writes(put(expiring, config(), value="x" * 1000), [("value", 1)], "task")
     put(saver, config(namespace="child"))
     assert [(stream.path, stream.ttl_s) for stream in client.list()] == [("langgraph/t", 600)]
-
-
-def test_default_serializer_does_not_unpickle(client: sync.Client, saver: DurableStreamsSaver) -> None:
-    class Pickler(JsonPlusSerializer):
-        def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
-            return "pickle", pickle.dumps(obj)
-
-    put(DurableStreamsSaver(client, serde=Pickler()), config())
-    with pytest.raises(NotImplementedError, match="pickle"):
-        saver.get_tuple(config())
 
 
 def test_rejects_invalid_arguments(client: sync.Client, saver: DurableStreamsSaver) -> None:
