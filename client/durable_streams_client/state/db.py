@@ -22,8 +22,8 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     TxidNotObservedError,
 )
-from durable_streams_client.state.events import Event, Malformed, Message, parse_events
-from durable_streams_client.state.materialize import ChangeBatch, MalformedHandler
+from durable_streams_client.state.events import Change, Event, Malformed, Message, parse_events
+from durable_streams_client.state.materialize import ChangeBatch, InvalidRows, MalformedHandler
 from durable_streams_client.state.rows import Index, Rows, Watch
 from durable_streams_client.state.schema import Collection, StateSchema
 from durable_streams_client.streams.stream import Stream
@@ -57,7 +57,7 @@ class _MalformedLogger:
         reason = malformed.redacted_reason
         if reason not in self._logged_reasons and len(self._logged_reasons) < _MAX_WARNINGS_PER_INTERVAL:
             self._logged_reasons.add(reason)
-            log.warning("StreamDB is skipping events of %r, so rows may be missing or stale: %s", self._path, reason)
+            log.warning("StreamDB cannot apply events of %r, so rows may be missing: %s", self._path, reason)
 
 
 class StreamDB:
@@ -88,9 +88,9 @@ class StreamDB:
             checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
                 offset.
             on_malformed: A function that is called for each message that is not a valid event, or whose value does not
-                match its collection's model. Such messages are skipped, so the row keeps its previous value or stays
-                absent. By default, a warning without the row's values is logged, at most once per minute for each
-                cause.
+                match its collection's model. An invalid event is skipped. A row that does not match is dropped until a
+                later change makes it valid. By default, a warning without the row's values is logged, at most once per
+                minute for each cause.
 
         Raises:
             ValueError: The checkpoint is invalid or does not match the schema.
@@ -105,6 +105,7 @@ class StreamDB:
             collection.type: Rows(self._run_callback) for collection in schema.collections.values()
         }
         self._collections = {collection.type: collection for collection in schema.collections.values()}
+        self._invalid_rows: InvalidRows = {}
         self._on_malformed = _MalformedLogger(stream.path) if on_malformed is None else on_malformed
         self._observed_txids: OrderedDict[str, None] = OrderedDict()
         self._waiters: dict[str, set[asyncio.Future[None]]] = {}
@@ -237,7 +238,8 @@ class StreamDB:
 
     def _new_batch(self, on_malformed: MalformedHandler | None = None, *, reset: bool = False) -> ChangeBatch:
         stored = {type_: rows.committed for type_, rows in self._rows.items()}
-        return ChangeBatch(self._collections, stored, on_malformed or self._report_malformed, reset=reset)
+        handler = on_malformed or self._report_malformed
+        return ChangeBatch(self._collections, stored, handler, invalid=self._invalid_rows, reset=reset)
 
     def _report_malformed(self, malformed: Malformed) -> None:
         self._run_callback(lambda: self._on_malformed(malformed))
@@ -256,8 +258,7 @@ class StreamDB:
         """Apply the changes staged up to the end of ``page``, and then wake the waiters of their transactions."""
         self.offset = page.next_offset
         self._stream_id = page.stream_id or self._stream_id
-        for type_, rows in self._rows.items():
-            rows.apply_committed(batch.changed[type_], reset=batch.is_reset)
+        self._store_rows(batch)
         if self._optimistic_events:
             for txid in batch.txids:
                 self._optimistic_events.pop(txid, None)
@@ -270,6 +271,11 @@ class StreamDB:
                     waiter.set_result(None)
         while len(self._observed_txids) > MAX_OBSERVED_TXIDS:
             self._observed_txids.popitem(last=False)
+
+    def _store_rows(self, batch: ChangeBatch) -> None:
+        batch.commit_invalid()
+        for type_, rows in self._rows.items():
+            rows.apply_committed(batch.changed[type_], reset=batch.is_reset)
 
     def _update_optimistic_rows(self) -> None:
         """Recompute the optimistic rows, which depend on the committed rows that they overlay."""
@@ -442,7 +448,13 @@ class StreamDB:
             type_: {key: self._collections[type_].dump_row(row) for key, row in collection_rows.committed.items()}
             for type_, collection_rows in self._rows.items()
         }
-        state = {"offset": self.offset, "stream": self._stream_id, "rows": rows, "txids": list(self._observed_txids)}
+        state = {
+            "offset": self.offset,
+            "stream": self._stream_id,
+            "rows": rows,
+            "invalid": [[type_, key, value] for (type_, key), value in self._invalid_rows.items()],
+            "txids": list(self._observed_txids),
+        }
         return json.dumps(state, separators=(",", ":")).encode()
 
     def _import(self, checkpoint: bytes) -> None:
@@ -451,6 +463,9 @@ class StreamDB:
             for type_, rows in state["rows"].items():
                 parse_row = self._collections[type_].parse_row
                 self._rows[type_].apply_committed({key: parse_row(value) for key, value in rows.items()})
+            batch = self._new_batch(lambda _: None)  # The current model may accept rows that were dropped.
+            batch.apply_events(Change("upsert", type_, key, value) for type_, key, value in state.get("invalid", ()))
+            self._store_rows(batch)
             self.offset = state["offset"]
             self._stream_id = state["stream"]
             self._observed_txids.update(dict.fromkeys(state["txids"]))

@@ -25,6 +25,8 @@ from durable_streams_client.state.rows import MISSING
 from durable_streams_client.state.schema import Collection
 
 MalformedHandler = Callable[[Malformed], None]
+InvalidRows = dict[tuple[str, str], dict[str, Any]]
+"""The JSON values of the rows that do not match their model, by type and key."""
 
 
 class ChangeBatch:
@@ -32,6 +34,9 @@ class ChangeBatch:
 
     Inserts, updates and upserts all overwrite the fields in their value and keep the others. The JavaScript library
     does the same, so browsers see the same rows.
+
+    A row that does not match its model is dropped. Its JSON value is kept, because a later change can repair the row
+    without repeating the other fields.
     """
 
     def __init__(
@@ -40,6 +45,7 @@ class ChangeBatch:
         committed: Mapping[str, Mapping[str, Any]],
         on_malformed: MalformedHandler,
         *,
+        invalid: InvalidRows | None = None,
         reset: bool = False,
     ) -> None:
         """Create an empty batch.
@@ -47,17 +53,21 @@ class ChangeBatch:
         Args:
             collections: The schema's collections, by type.
             committed: The committed rows, by type and key.
-            on_malformed: A function that is called for each malformed event or invalid row. These are skipped.
-            reset: Discard ``committed``, because the stream is being read again from its start.
+            on_malformed: A function that is called for each malformed event or invalid row.
+            invalid: The committed rows that were dropped.
+            reset: Discard the committed rows, because the stream is being read again from its start.
         """
         self.changed: dict[str, dict[str, Any]] = {type_: {} for type_ in collections}
         """The new rows, by type and key. ``MISSING`` marks a deleted row."""
+        self._changed_invalid: dict[tuple[str, str], dict[str, Any] | None] = {}
+        """The changes to ``invalid``. None removes an entry."""
         self.is_reset = reset
         """True if all rows that are not in ``changed`` are deleted."""
         self.txids: dict[str, None] = {}
         """The transaction IDs of the applied events, as an ordered set."""
         self._collections = collections
         self._committed = committed
+        self._invalid = {} if invalid is None else invalid
         self._on_malformed = on_malformed
         self._in_snapshot = False
         """True between snapshot markers. A snapshot mostly repeats known rows, which are not recorded as changes."""
@@ -79,7 +89,7 @@ class ChangeBatch:
                 if headers.txid:
                     self.txids[headers.txid] = None
                 applied += 1
-        except (msgspec.DecodeError, InvalidRowError):  # Continue on the slow path. The failing event had no effect.
+        except (msgspec.DecodeError, InvalidRowError):  # The slow path can safely repeat the failing event.
             self.apply_events(parse_events(page)[applied:])
 
     def apply_events(self, events: Iterable[Event]) -> None:
@@ -104,16 +114,62 @@ class ChangeBatch:
         previous = rows.get(key)
         if previous is None:
             previous = MISSING if self.is_reset else self._committed[type_].get(key, MISSING)
-        row = MISSING if operation == "delete" else self._collections[type_].merge(previous, key, value)
+        if previous is MISSING and (self._invalid or self._changed_invalid):
+            row = self._change_absent_row(operation, type_, key, value)
+        else:
+            row = MISSING if operation == "delete" else self._merge(previous, type_, key, value)
         if not self._in_snapshot or row != previous:
             rows[key] = row
+
+    def _change_absent_row(self, operation: Operation, type_: str, key: str, value: Any) -> Any:
+        """Return the new value of a row that may have been dropped."""
+        committed = None if self.is_reset else self._invalid.get((type_, key))
+        fields = self._changed_invalid.get((type_, key), committed)
+        if fields is not None:
+            value = _decode_raw(value)
+            if type(value) is dict:
+                value = fields | value
+        row = MISSING if operation == "delete" else self._merge(MISSING, type_, key, value)
+        if fields is not None:
+            self._changed_invalid[type_, key] = None
+        return row
+
+    def _merge(self, previous: Any, type_: str, key: str, value: Any) -> Any:
+        """Return the new row. If it does not match its model, drop it and raise ``InvalidRowError``."""
+        collection = self._collections[type_]
+        try:
+            return collection.merge(previous, key, value)
+        except InvalidRowError:
+            value = _decode_raw(value)
+            self.changed[type_][key] = MISSING
+            if type(value) is dict:
+                fields = {} if previous is MISSING else collection.dump_row(previous)
+                self._changed_invalid[type_, key] = {**fields, **value}
+            else:  # The value replaces all fields, as it does in the server's compaction.
+                self._changed_invalid[type_, key] = None
+            raise
+
+    def commit_invalid(self) -> None:
+        """Update ``invalid`` in place. Call this when the batch is committed."""
+        if self.is_reset:
+            self._invalid.clear()
+        for row_id, fields in self._changed_invalid.items():
+            if fields is None:
+                self._invalid.pop(row_id, None)
+            else:
+                self._invalid[row_id] = fields
 
     def _apply_control(self, event: Control) -> None:
         if event.control == "reset":
             self.changed = {type_: {} for type_ in self._collections}
+            self._changed_invalid = {}
             self.is_reset = True
         else:
             self._in_snapshot = event.control == "snapshot-start"
+
+
+def _decode_raw(value: Any) -> Any:
+    return msgspec.json.decode(value) if type(value) is msgspec.Raw else value
 
 
 def _describe_invalid_row(change: Change, error: InvalidRowError) -> Malformed:

@@ -105,9 +105,9 @@ class StreamDB(_blocking.StreamDB):
             checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
                 offset.
             on_malformed: A function that is called for each message that is not a valid event, or whose value does not
-                match its collection's model. Such messages are skipped, so the row keeps its previous value or stays
-                absent. By default, a warning without the row's values is logged, at most once per minute for each
-                cause.
+                match its collection's model. An invalid event is skipped. A row that does not match is dropped until a
+                later change makes it valid. By default, a warning without the row's values is logged, at most once per
+                minute for each cause.
 
         Raises:
             ValueError: The checkpoint is invalid or does not match the schema.

@@ -103,7 +103,7 @@ class BatchBuilder {
   add(messages) {
     if (!Array.isArray(messages)) throw new Error(`the stream ${this.#path} must have the type application/json`);
     for (const message of messages) {
-      if (this.#isValidChange(message)) this.#addChange(message);
+      if (isChange(message)) this.#addChange(message);
       else if (message?.headers?.control === "reset") this.deleteAll();
       else if (!CONTROLS.includes(message?.headers?.control))
         console.warn("skipping a malformed event", this.#path, message);
@@ -114,19 +114,30 @@ class BatchBuilder {
     return this.#batch.splice(0);
   }
 
-  /** @param {any} message */
-  #isValidChange(message) {
-    const operation = message?.headers?.operation;
-    if (!OPERATIONS.includes(operation) || typeof message.key !== "string" || !message.key) return false;
-    if (operation === "delete" || !this.#keys.has(message.type)) return true;
-    return typeof message.value === "object" && message.value !== null && !Array.isArray(message.value);
-  }
-
   /** @param {ChangeEvent} change */
   #addChange(change) {
     const keys = this.#keys.get(change.type);
-    if (change.headers.operation === "delete") keys?.delete(change.key);
-    else keys?.add(change.key);
+    if (change.headers.operation === "delete") {
+      keys?.delete(change.key);
+    } else if (keys && !isObject(change.value)) {
+      console.warn("dropping a row whose value is not an object", this.#path, change);
+      if (keys.has(change.key)) {
+        this.#addChange({ type: change.type, key: change.key, headers: { ...change.headers, operation: "delete" } });
+      }
+      return;
+    } else {
+      keys?.add(change.key);
+    }
     this.#batch.push(change);
   }
+}
+
+/** @param {any} message */
+function isChange(message) {
+  return OPERATIONS.includes(message?.headers?.operation) && typeof message.key === "string" && message.key !== "";
+}
+
+/** @param {unknown} value */
+function isObject(value) {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
 }

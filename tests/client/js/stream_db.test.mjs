@@ -186,6 +186,14 @@ describe("connectStreamDB", { concurrency: true }, () => {
     await page.expect({ b: 2, d: 3 });
   });
 
+  test("drops a row whose new value is not an object", async (t) => {
+    const page = await openPage(t);
+    await page.append(upsert("a", null), upsert("b", { n: 2 }));
+    await page.expect({ b: 2 });
+    await page.append(upsert("a", { n: 3 }));
+    await page.expect({ a: 3, b: 2 });
+  });
+
   test("applies inserts, updates and deletions, and keeps its rows at the markers of a snapshot", async (t) => {
     const page = await openPage(t);
     const change = (operation, key, value) => ({ type: "row", key, value, headers: { operation } });

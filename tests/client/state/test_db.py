@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from typing import Any
 
 import pytest
 
@@ -78,6 +79,50 @@ async def test_skips_and_reports_malformed_events() -> None:
             assert list(db[Room.users]) == ["ann"]
 
 
+@dataclass(frozen=True)
+class Todo:
+    id: str
+    title: str
+    is_done: bool = False
+
+
+class Tables(StateSchema):
+    todos = Collection("todo", Todo, key="id")
+
+
+def update_todo(**fields: object) -> dict[str, Any]:
+    return {"type": "todo", "key": "1", "value": fields, "headers": {"operation": "update"}}
+
+
+async def test_drops_row_until_it_matches_its_model_again() -> None:
+    async with room_stream() as stream, StreamDB(stream, Tables) as db:
+        await db.write(Tables.todos.insert(Todo("1", "milk")))
+        by_title = db[Tables.todos].index(lambda todo: todo.title)
+        kinds: list[str] = []
+        db[Tables.todos].subscribe(lambda changes: kinds.extend(change.kind for change in changes))
+        await db.write(update_todo(title=None, is_done=True))
+        assert (dict(db[Tables.todos]), dict(by_title)) == ({}, {})
+        await db.write(update_todo(other=1))
+        assert dict(db[Tables.todos]) == {}
+        checkpoint = db.export()
+        await db.write(update_todo(title="tea"))
+        assert kinds == ["delete", "insert"]
+        async with StreamDB(stream, Tables) as fresh, StreamDB(stream, Tables, checkpoint=checkpoint) as resumed:
+            for reader in (db, fresh, resumed):
+                assert dict(reader[Tables.todos]) == {"1": Todo("1", "tea", is_done=True)}
+
+
+@pytest.mark.parametrize("removal", [Tables.todos.delete("1"), RESET])
+async def test_forgets_fields_of_dropped_row_after_its_removal(removal: dict[str, Any]) -> None:
+    dropping = update_todo(title=None, is_done=True)
+    async with room_stream() as stream, StreamDB(stream, Tables) as db:
+        for transactions in ([[dropping], [removal]], [[dropping, removal]]):
+            for events in transactions:
+                await db.write(*events)
+            await db.write(update_todo(title="tea"))
+            assert dict(db[Tables.todos]) == {"1": Todo("1", "tea")}
+
+
 @pytest.mark.loop("virtual", timeout_s=600)
 async def test_warns_once_per_minute_for_each_cause_of_skipped_events(caplog: pytest.LogCaptureFixture) -> None:
     stream = Client((await start_node()).app).stream("room", content_type="application/json")
@@ -88,7 +133,7 @@ async def test_warns_once_per_minute_for_each_cause_of_skipped_events(caplog: py
             caplog.clear()
             await db.write(null_team, null_team, {"headers": {}})
             await db.write(null_team)
-            assert [message.partition("stale: ")[2] for message in caplog.messages] == [
+            assert [message.partition("missing: ")[2] for message in caplog.messages] == [
                 "a row of user does not match its model: field team: Expected `str`, got `null`",
                 "the message is not a valid event",
             ]

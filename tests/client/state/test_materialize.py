@@ -103,6 +103,13 @@ def test_skips_and_reports_invalid_rows() -> None:
     ]
 
 
+@pytest.mark.parametrize("value", [None, 1, []])
+def test_value_that_is_not_an_object_replaces_all_fields(value: Any) -> None:
+    events = [change("insert", "1", {"a": 1}), change("update", "1", value)]
+    assert materialize(events) == {}
+    assert materialize([*events, change("update", "1", {"b": 2})]) == {"1": {"id": "1", "b": 2}}
+
+
 @dataclass
 class Choice:
     b: Literal["yes", "no"]
