@@ -68,7 +68,7 @@ function getHandler(frontend, request) {
   const key = `${frontend} ${request.headers.get("x-cluster")}`;
   if (!handlers.has(key)) {
     const settings = JSON.parse(request.headers.get("x-cluster"));
-    const { url, timeoutSeconds, prefix, limits, leaseSeconds, token = process.env.TOKEN } = settings;
+    const { url, timeoutSeconds, prefix, limits, leaseSeconds, fileOrigins, token = process.env.TOKEN } = settings;
     class ClusterWithTimeout extends Cluster {
       send(method, target, options) {
         return super.send(method, target, { ...options, timeoutMs: options?.timeoutMs ?? 1000 * timeoutSeconds });
@@ -79,6 +79,7 @@ function getHandler(frontend, request) {
       prefix,
       limits,
       leaseSeconds,
+      fileOrigins,
       api: `/${frontend}/chat`,
       authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
       clientTools: ["locate"],

@@ -109,6 +109,7 @@ async def get_handler(request: Request) -> Any:
         handlers[key] = CLASSES[key[0]](
             client,
             prefix=cluster.get("prefix"),
+            file_origins=cluster.get("fileOrigins", ()),
             drain_timeout_s=cluster.get("drainSeconds", 20),
             limits=ChatLimits(**limits),
             lease_duration_s=cluster.get("leaseSeconds", LEASE_DURATION_S),

@@ -241,7 +241,8 @@ async def test_accepts_inline_file_but_refuses_link_to_file(url: str, tmp_path: 
 
         for link in (f"http://{LOOPBACK}/image.png", f"HTTPS://{LOOPBACK}/data:image.png"):
             response = await send_file(link)
-            assert (response.status_code, response.text) == (400, "Attach the file itself, not a link to it.")
+            assert response.status_code == 400
+            assert "fileOrigins" in response.text
         assert (await backend.get("/api/chat/files")).json()["messages"] == []
         assert (await send_file("data:image/png;base64,AAAA")).status_code == 200
 

@@ -126,7 +126,7 @@ AGENT_EVENTS = {
 IMAGE_MESSAGE = {
     "content": [
         {"type": "text", "content": "What is this?"},
-        {"type": "image", "source": {"type": "url", "value": "https://example.com/cat.png"}},
+        {"type": "image", "source": {"type": "url", "value": "data:image/png;name=cat.png;base64,AAAA"}},
     ]
 }
 

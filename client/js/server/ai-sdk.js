@@ -185,7 +185,7 @@ class NotStartableError extends Error {
  */
 export function createChatHandler(options) {
   const backend = new ChatBackend(options, "chats");
-  const { store, clientTools, leaseSeconds } = backend;
+  const { store, clientTools, fileOrigins, leaseSeconds } = backend;
   const { cluster, generate, beforeSend, onFinish, readUrl, requireFinishReason } = options;
   const changeChecker = new ChangeChecker(store);
   const attemptLimiter = new AttemptLimiter(backend.maxAnswers);
@@ -207,7 +207,7 @@ export function createChatHandler(options) {
     async function apply(responseId) {
       log.requireAvailable(user);
       await meter.takeTurn();
-      const conversation = applyRequest(log.transcript, parsed, responseId, clientTools, user);
+      const conversation = applyRequest(log.transcript, parsed, responseId, clientTools, user, fileOrigins);
       await meter.pause();
       return conversation;
     }

@@ -113,7 +113,7 @@ const RELOAD_EVENTS = [customEvent(MESSAGES_REPLACED, {})];
  */
 export function createChatHandler(options) {
   const backend = new ChatBackend(options, "sessions");
-  const { store, clientTools } = backend;
+  const { store, clientTools, fileOrigins } = backend;
   const tails = new LiveTails(store);
 
   /**
@@ -178,7 +178,7 @@ export function createChatHandler(options) {
     let resume = [];
     async function plan() {
       await meter.takeTurn();
-      const events = planRequest(log.transcript, parsed, clientTools, user);
+      const events = planRequest(log.transcript, parsed, clientTools, user, fileOrigins);
       resume = resolveResume(log.transcript, parsed.resume);
       await meter.pause();
       await check(findNewMessages(events));

@@ -6,6 +6,7 @@ import { StreamProcessor } from "@tanstack/ai/client";
 import { MessageBuilder } from "../server/ai-sdk/messages.js";
 import * as aiSdk from "../server/ai-sdk/requests.js";
 import { Transcript as AiSdkTranscript } from "../server/ai-sdk/transcript.js";
+import { parseFileOrigins } from "../server/chats/file-urls.js";
 import { createMatcher, readJsonObject, replaceLoneSurrogates } from "../server/chats/json.js";
 import { UserLimits } from "../server/chats/user-limits.js";
 import { selectRemoved } from "../server/chats/versions.js";
@@ -14,6 +15,7 @@ import * as tanstack from "../server/tanstack/requests.js";
 import { Transcript as TanStackTranscript } from "../server/tanstack/transcript.js";
 
 const SUITE = JSON.parse(readFileSync(new URL("../../../tests/client/ai/vectors/page_input.json", import.meta.url)));
+const ORIGINS = SUITE.fileOrigins.valid;
 
 const custom = (name, value) => ({ type: "CUSTOM", name: `durable-streams.${name}`, value });
 
@@ -25,14 +27,14 @@ const APPLY = {
       transcript.apply(transcript.toRecord(messages, { responseId: "r", isUpdate: true, retainsResult: false }));
     }
     const request = aiSdk.parseRequest({ answerId: "new", ...body });
-    return { messages: aiSdk.applyRequest(transcript, request, "next", ["locate"], "ann") };
+    return { messages: aiSdk.applyRequest(transcript, request, "next", ["locate"], "ann", ORIGINS) };
   },
   tanstack(stored, body, removed = []) {
     const transcript = new TanStackTranscript();
     transcript.extend([removed, stored].map((add) => custom("messages-replaced", { keep: 0, add })));
     transcript.extend(SUITE.tanstackResponse);
     const request = tanstack.parseRequest(body);
-    const events = tanstack.planRequest(transcript, request, ["locate"]);
+    const events = tanstack.planRequest(transcript, request, ["locate"], "ann", ORIGINS);
     const resume = resolveResume(transcript, request.resume);
     transcript.extend(events);
     return { messages: transcript.messages, resume };
@@ -206,6 +208,31 @@ test("tanstack: a response can change the first message of a long turn", () => {
   assert.equal(transcript.messages.length, 31);
   assert.equal(transcript.messages[0].parts[0].output, 0);
   assert.equal(transcript.messages[30].parts[0].content, "haha");
+});
+
+for (const [frontend, apply] of Object.entries(APPLY)) {
+  for (const template of SUITE.outputFiles.map((output) => JSON.stringify(output))) {
+    test(`${frontend}: a tool result has only allowed file URLs in ${template}`, () => {
+      function sendResult(url) {
+        const base = SUITE.injections.find((item) => item.frontend === frontend && item.stored.length > 0);
+        const body = structuredClone(base.request);
+        const text = template.replace("URL", url);
+        const fields = frontend === "aiSdk" ? { output: JSON.parse(text) } : { content: text };
+        Object.assign(body.messages.at(-1).parts.at(-1), fields);
+        apply(base.stored, body);
+      }
+      sendResult("https://example.com/new");
+      assert.throws(() => sendResult("https://other.test/a"), { status: 400, message: /URL of a file/ });
+    });
+  }
+}
+
+test("fileOrigins must list origins", () => {
+  assert.deepEqual(parseFileOrigins(ORIGINS), ORIGINS);
+  for (const origin of SUITE.fileOrigins.invalid) {
+    assert.throws(() => parseFileOrigins([origin]), /fileOrigins must list/);
+  }
+  assert.throws(() => parseFileOrigins(ORIGINS[0]), /must be an array/);
 });
 
 test("commas count as values only in a tool result that starts like JSON", () => {

@@ -36,7 +36,7 @@ const LATENCIES_MS = [0, 0, 0, 0, 30, 100, 300];
 const FORGED_TEXT = "forged";
 const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs", "blank-hangs"];
 const AGENT_BEHAVIORS = ["server_tool", "server_approval", "server_approval"];
-const IMAGE = { type: "image", source: { type: "url", value: "https://example.com/cat.png" } };
+const IMAGE = { type: "image", source: { type: "url", value: "data:image/png;base64,AAAA" } };
 const TOOL = { __toolSide: "client", description: "" };
 const TOOLS = [
   { ...TOOL, name: "client_tool" },

@@ -447,7 +447,7 @@ class AiSdkChats(ChatBackend):
         async def change(response_id: str) -> list[Message]:
             log.require_available(context.user)
             return await meter.compute(
-                apply_request, log.transcript, parsed, response_id, hooks.client_tools, context.user
+                apply_request, log.transcript, parsed, response_id, hooks.client_tools, context.user, self._file_origins
             )
 
         origin = Origin(chat_id=chat.id, tenant=context.tenant, user=context.user, body=body, request=context.request)

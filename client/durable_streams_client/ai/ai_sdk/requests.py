@@ -6,7 +6,7 @@ messages in its ``removedIds`` if its ``lastResponseId`` proves that the page ha
 proof, it may remove only the message that it edits or regenerates, and the later ones.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from copy import deepcopy
 from http import HTTPStatus
 from itertools import pairwise
@@ -27,13 +27,13 @@ from durable_streams_client.ai.ai_sdk.transcript import Transcript
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_text
+from durable_streams_client.ai.chats.file_urls import FileUrlValidator
 from durable_streams_client.ai.chats.input import (
     DENIAL_PREFIX,
     pick_allowed,
     pick_metadata,
     require_capacity,
     validate_chat_value_count,
-    validate_file_url,
 )
 from durable_streams_client.ai.chats.json import is_same, validate_messages
 from durable_streams_client.ai.chats.members import ForeignAnswerError
@@ -89,7 +89,12 @@ def _is_part(value: Any, role: str) -> bool:
 
 
 def apply_request(
-    transcript: Transcript, body: Chunk, response_id: str, client_tools: Container[str], user: str
+    transcript: Transcript,
+    body: Chunk,
+    response_id: str,
+    client_tools: Container[str],
+    user: str,
+    file_origins: Iterable[str] = (),
 ) -> list[Message]:
     """Return the messages after a valid request. The last one is the assistant message that the response extends.
 
@@ -99,6 +104,7 @@ def apply_request(
         response_id: The ID of the new response.
         client_tools: The names of the tools whose results the page may supply.
         user: The user who has sent the request.
+        file_origins: The origins of the file URLs that the page may supply.
 
     Raises:
         RequestError: The request is based on an outdated copy of the chat, or supplies what only the backend may.
@@ -110,7 +116,8 @@ def apply_request(
     if shown is None:
         raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
     body = {**body, "messages": shown}
-    resolved = (_resolve(transcript, sent, client_tools) for sent in body["messages"])
+    files = FileUrlValidator(file_origins, transcript.all_versions)
+    resolved = (_resolve(transcript, sent, client_tools, files) for sent in body["messages"])
     messages = [message for message in resolved if message is not None]
     if _has_only_last_message(body):
         messages = [*_find_messages_before(transcript, body["messages"][0]["id"]), *messages]
@@ -233,7 +240,9 @@ def _is_replayable(part: Part) -> bool:
     return True
 
 
-def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]) -> Message | None:
+def _resolve(
+    transcript: Transcript, sent: Message, client_tools: Container[str], files: FileUrlValidator
+) -> Message | None:
     """Return the message to store for a page's message, or None if the page has made it up, such as a greeting."""
     stored = transcript.find(sent["id"])
     question = _resolve_question(transcript, sent) if sent["role"] == "user" else None
@@ -242,6 +251,7 @@ def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]
     if stored is not None and stored["role"] != sent["role"]:
         raise RequestError(f'the role of message "{sent["id"]}" must be "{stored["role"]}"')
     if question is not None:
+        files.validate_question(question)
         return question
     if stored is None and _response_id(sent) is not None:  # The chat has been deleted or has expired.
         raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
@@ -249,7 +259,7 @@ def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]
         return stored
     message = {**stored, "parts": [deepcopy(part) if is_pending_tool(part) else part for part in stored["parts"]]}
     for part, answer in _pending_calls(message, sent):
-        _merge_answer(part, answer, client_tools)
+        _merge_answer(part, answer, client_tools, files)
     return message
 
 
@@ -260,8 +270,6 @@ def _resolve_question(transcript: Transcript, sent: Message) -> Message:
         if is_same(_to_allowed_question(version), question):
             return version
     for part in question["parts"]:
-        if part["type"] == "file":
-            validate_file_url(part["url"])
         if part["type"] in _RESERVED_PART_TYPES:
             raise RequestError(f'a page cannot supply a "{part["type"]}" part')
     return question
@@ -391,7 +399,7 @@ def _pending_calls(stored: Message, sent: Message) -> list[tuple[Part, Part]]:
     return [(part, answers.get(str(part["toolCallId"]), {})) for part in filter(is_pending_tool, stored["parts"])]
 
 
-def _merge_answer(part: Part, answer: Part, client_tools: Container[str]) -> None:
+def _merge_answer(part: Part, answer: Part, client_tools: Container[str], files: FileUrlValidator) -> None:
     """Copy the page's approval and result to a stored call that waits for them."""
     approval = answer.get("approval")
     if part["state"] == "approval-requested" and isinstance(approval, dict) and "approved" in approval:
@@ -403,6 +411,7 @@ def _merge_answer(part: Part, answer: Part, client_tools: Container[str]) -> Non
     if "approval" in part and not part["approval"].get("approved"):
         return
     if answer.get("state") == "output-available":
+        files.validate_output(answer.get("output"))
         part.update(state="output-available", output=answer.get("output"))
     elif answer.get("state") == "output-error":
         part.update(state="output-error", errorText=get_text(answer, "errorText"))

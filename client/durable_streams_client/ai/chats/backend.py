@@ -1,7 +1,7 @@
 """The part of a chat backend that does not depend on the frontend: dispatch, long polls, the list and shutdown."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from enum import Enum
 from http import HTTPStatus
@@ -20,6 +20,7 @@ from durable_streams_client.ai.chats.answer_writer import (
 )
 from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, UserLimitError, to_error_response
+from durable_streams_client.ai.chats.file_urls import parse_file_origins
 from durable_streams_client.ai.chats.listings import ChatList, SharedListings
 from durable_streams_client.ai.chats.routes import RouteContext, Routes, find_route
 from durable_streams_client.ai.chats.store import Chat, ChatStore, ChatSummary
@@ -55,6 +56,7 @@ class ChatBackend:
         prefix: str | None = None,
         ttl_s: int | None = None,
         limits: ChatLimits | None = None,
+        file_origins: Collection[str] = (),
         flush_interval_s: float = FLUSH_INTERVAL_S,
         drain_timeout_s: float = DRAIN_TIMEOUT_S,
         lease_duration_s: float = LEASE_DURATION_S,
@@ -68,6 +70,8 @@ class ChatBackend:
                 and to ``sessions`` for ``TanStackChats``, as in TypeScript.
             ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
             limits: The limits of each user, if they differ from the defaults.
+            file_origins: The origins of the file URLs that a page may supply, such as ``https://files.example.com``.
+                A framework or the provider downloads these files. By default, a page can supply only ``data:`` URLs.
             flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
                 token and all chunks other than deltas are sent at once. With 0, every delta is.
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
@@ -78,6 +82,7 @@ class ChatBackend:
                 generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``. If the
                 source yields an error event, the function receives its text as a ``ModelError``.
         """
+        self._file_origins = parse_file_origins(file_origins)
         self._writer = ResponseWriter(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
         self._client = client
         self._prefix = prefix or self._default_prefix

@@ -1,6 +1,5 @@
 """The limits on what a page can store, and the common parts of both frontends' allow lists."""
 
-import re
 from collections.abc import Container, Iterable, Sequence, Sized
 from http import HTTPStatus
 from typing import Any
@@ -14,10 +13,6 @@ _MAX_MESSAGES = 10_000
 _MAX_QUESTION_VALUES = 250_000
 """The maximum number of JSON values in all versions of a chat's user messages."""
 _MAX_CHAT_VALUES = 1_000_000
-_HTTP_URL = re.compile("https?://", re.IGNORECASE | re.ASCII)
-"""A provider reads other schemes, such as ``s3:`` and ``gs:``, with the application's credentials."""
-_DATA_URL = re.compile(r"data:[^,]{0,255};base64,([a-z0-9+/=]{64}|[a-z0-9+/=]*\Z)", re.IGNORECASE | re.ASCII)
-"""The content must start like base64, because the AI SDK sends content such as ``file-1`` as a provider's file ID."""
 _RESERVED_METADATA_KEYS = ("tanstack", "pydantic_ai")
 """The keys of a message's metadata that frameworks interpret. All others belong to the application."""
 
@@ -54,12 +49,6 @@ def validate_chat_value_count(count: int) -> None:
     if count > _MAX_CHAT_VALUES:
         text = f"The chat would exceed {_MAX_CHAT_VALUES} JSON values. Send a smaller message, or start a new chat."
         raise RequestError(text, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-
-
-def validate_file_url(url: str) -> None:
-    """Raise ``RequestError`` unless a page may supply this URL for a file."""
-    if not _HTTP_URL.match(url) and not _DATA_URL.match(url):
-        raise RequestError('the URL of a file must start with "http://" or "https://", or be a base64 "data:" URL')
 
 
 def count_values(root: object) -> int:

@@ -229,7 +229,9 @@ class TanStackChats(ChatBackend):
         check = _SendCheck(hooks.before_send, origin, meter)
 
         async def plan() -> list[Chunk]:
-            events = await meter.compute(plan_request, log.transcript, parsed, hooks.client_tools, context.user)
+            events = await meter.compute(
+                plan_request, log.transcript, parsed, hooks.client_tools, context.user, self._file_origins
+            )
             if "resume" in body:  # `generate` passes this field to the agent.
                 resume = await meter.compute(resolve_resume, log.transcript.find_interrupts(), body["resume"])
                 origin["body"] = {**body, "resume": resume}

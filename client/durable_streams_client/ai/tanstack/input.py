@@ -6,15 +6,20 @@ from typing import Any
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chats.file_urls import FileUrlValidator
 from durable_streams_client.ai.chats.input import (
     DENIAL_PREFIX,
     count_values,
     pick_allowed,
     pick_metadata,
-    validate_file_url,
 )
 from durable_streams_client.ai.chats.json import is_same, validate_value_count
-from durable_streams_client.ai.chats.json_text import count_text_values, encode_json, parse_json
+from durable_streams_client.ai.chats.json_text import (
+    count_text_values,
+    encode_json,
+    parse_integer_or_infinity,
+    parse_json,
+)
 from durable_streams_client.ai.tanstack.events import is_replacement
 from durable_streams_client.ai.tanstack.messages import Message, Part, is_content_part, is_content_parts
 
@@ -81,6 +86,27 @@ def resolve_resume(interrupts: Mapping[str, Chunk], resume: Sequence[Chunk]) -> 
     return resolutions
 
 
+def validate_output_files(files: FileUrlValidator, results: Iterable[Chunk], resume: Iterable[Chunk]) -> None:
+    """Raise ``RequestError`` if a result's event or an interrupt's answer has a file that a page may not supply."""
+    outputs = [result["content"] for result in results]
+    for entry in resume:
+        # TanStack AI makes the inner payload of a denial the tool's result.
+        outputs += [entry.get("payload"), get_object(entry, "payload").get("payload")]
+    for output in outputs:
+        files.validate_output(_parse_output(output))
+
+
+def _parse_output(output: object) -> object:
+    """Return an output as the most lenient framework reads it. pydantic-ai also parses one that is marked as text."""
+    if not isinstance(output, str):
+        return output
+    validate_value_count(count_output_values(output))
+    try:
+        return parse_json(output, parse_int=parse_integer_or_infinity)
+    except (ValueError, RecursionError):
+        return output
+
+
 def count_event_values(event: Chunk) -> int:
     """Return the number of JSON values that an event counts against the chat's limit.
 
@@ -114,8 +140,6 @@ def _require_allowed_types(parts: Iterable[Part]) -> None:
             continue
         if not is_content_part(part) or get_text(part["source"], "type") not in _SOURCE_TYPES:
             raise RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source')
-        if part["source"]["type"] == "url":
-            validate_file_url(part["source"]["value"])
 
 
 def _to_allowed_part(part: Part) -> Part:

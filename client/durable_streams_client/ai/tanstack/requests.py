@@ -8,6 +8,7 @@ from typing import Any
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
+from durable_streams_client.ai.chats.file_urls import FileUrlValidator
 from durable_streams_client.ai.chats.input import require_capacity, validate_chat_value_count
 from durable_streams_client.ai.chats.json import validate_messages
 from durable_streams_client.ai.chats.json_text import encode_json
@@ -19,6 +20,7 @@ from durable_streams_client.ai.tanstack.input import (
     count_output_values,
     resolve_question,
     to_allowed_result,
+    validate_output_files,
 )
 from durable_streams_client.ai.tanstack.messages import Message, MessageBuilder
 from durable_streams_client.ai.tanstack.official_transport import encode_snapshot, needs_snapshot
@@ -92,13 +94,17 @@ def plan_update(transcript: Transcript, messages: list[Message]) -> list[Chunk]:
 
 
 def plan_request(
-    transcript: Transcript, body: Mapping[str, Any], client_tools: Collection[str], user: str
+    transcript: Transcript,
+    body: Mapping[str, Any],
+    client_tools: Collection[str],
+    user: str,
+    file_origins: Iterable[str] = (),
 ) -> list[Chunk]:
     """Return the events that store what a request changes.
 
     Raises:
         RequestError: The request conflicts with a change that its page has not seen, or it has the result of a
-            tool that is not in ``client_tools``, or the chat is full.
+            tool that is not in ``client_tools`` or a file URL that is not allowed, or the chat is full.
         ChatBusyError: Another member's response is in flight, or the awaited response is no longer the latest.
         ForeignAnswerError: The request would continue another member's answer without a decision.
     """
@@ -135,10 +141,16 @@ def plan_request(
         _require_same_last_turn(stored, messages)
         if not is_own and _has_only_results(transcript.find_interrupts(), get_objects(body, "resume")):
             raise ForeignAnswerError
-    require_capacity(messages, [*transcript.builder.removed, *stored])
+    all_versions = [*transcript.builder.removed, *stored]
+    require_capacity(messages, all_versions)
+    result_events = list(map(_encode_result, results))
+    files = FileUrlValidator(file_origins, all_versions)
+    for question in index_questions(messages).values():
+        files.validate_question(question)
+    validate_output_files(files, result_events, get_objects(body, "resume"))
     interrupted_ids = [call_id for call_id in find_unanswered_calls(messages) if call_id not in pending]
     events = _encode_change(transcript, stored, messages, body)
-    events += [*map(_encode_result, results), *_encode_interruptions(interrupted_ids)]
+    events += [*result_events, *_encode_interruptions(interrupted_ids)]
     # The response can store a payload as the result of a tool.
     payload_count = sum(count_output_values(entry.get("payload")) for entry in get_objects(body, "resume"))
     validate_chat_value_count(transcript.value_count + sum(map(count_event_values, events)) + payload_count)

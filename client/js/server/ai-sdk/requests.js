@@ -5,14 +5,8 @@
 // remove the messages in its `removedIds` if its `lastResponseId` proves that the page has shown the whole chat. Without
 // that proof, it may remove only the message that it edits or regenerates, and the later ones.
 import { RequestError } from "../chats/errors.js";
-import {
-  DENIAL_PREFIX,
-  pickAllowed,
-  pickMetadata,
-  requireCapacity,
-  validateChatValueCount,
-  validateFileUrl,
-} from "../chats/input.js";
+import { FileUrlValidator } from "../chats/file-urls.js";
+import { DENIAL_PREFIX, pickAllowed, pickMetadata, requireCapacity, validateChatValueCount } from "../chats/input.js";
 import {
   copyJson,
   createMatcher,
@@ -99,16 +93,18 @@ function isPart(part, role) {
  * @param {string} responseId The ID of the new response.
  * @param {string[]} clientTools The names of the tools whose results the page may supply.
  * @param {string} user The user who has sent the request.
+ * @param {string[]} [fileOrigins] The origins of the file URLs that the page may supply.
  * @returns {Message[]}
  * @throws {RequestError} The request is based on an outdated copy of the chat, or supplies what only the backend may.
  */
-export function applyRequest(transcript, change, responseId, clientTools, user) {
+export function applyRequest(transcript, change, responseId, clientTools, user, fileOrigins = []) {
   const hasProof = typeof change.lastResponseId === "string";
   if (hasProof) requireCurrent(change.lastResponseId === transcript.newestId);
   const shown = resolveReferences(change, transcript.messages);
   if (!shown) throw new RequestError(STALE_TEXT, 409);
   const request = { ...change, messages: shown };
-  let messages = request.messages.flatMap((sent) => resolve(transcript, sent, clientTools) ?? []);
+  const files = new FileUrlValidator(fileOrigins, transcript.allVersions);
+  let messages = request.messages.flatMap((sent) => resolve(transcript, sent, clientTools, files) ?? []);
   if (hasOnlyLastMessage(request)) messages = [...findMessagesBefore(transcript, request.messages[0].id), ...messages];
   const isRegeneration = request.trigger === "regenerate-message";
   if (!isRegeneration) requireLastMessageAsTarget(request);
@@ -171,21 +167,25 @@ function findMessagesBefore(transcript, id) {
  * @param {Transcript} transcript
  * @param {Message} sent
  * @param {string[]} clientTools
+ * @param {FileUrlValidator} files
  */
-function resolve(transcript, sent, clientTools) {
+function resolve(transcript, sent, clientTools, files) {
   const stored = transcript.find(sent.id);
   const question = sent.role === "user" ? resolveQuestion(transcript, sent) : undefined;
   if (transcript.isRevoked(question ?? sent)) throw new RequestError(REVOKED_TEXT, 409);
   if (stored && stored.role !== sent.role) {
     throw new RequestError(`the role of message "${sent.id}" must be "${stored.role}"`);
   }
-  if (question) return question;
+  if (question) {
+    files.validateQuestion(question);
+    return question;
+  }
   // The chat has been deleted or has expired.
   if (!stored && responseIdOf(sent) !== undefined) throw new RequestError(REVOKED_TEXT, 409);
   if (!stored || responseIdOf(sent) !== responseIdOf(stored)) return stored;
   const answers = indexCalls(sent);
   const parts = stored.parts.map((part) =>
-    isPendingTool(part) ? withAnswer(part, answers.get(part.toolCallId) ?? {}, clientTools) : part,
+    isPendingTool(part) ? withAnswer(part, answers.get(part.toolCallId) ?? {}, clientTools, files) : part,
   );
   return { ...stored, parts };
 }
@@ -201,7 +201,6 @@ function resolveQuestion(transcript, sent) {
   const stored = transcript.findVersions(sent.id).find((version) => isEcho(toAllowedQuestion(version)));
   if (stored) return stored;
   for (const part of question.parts) {
-    if (part.type === "file") validateFileUrl(part.url);
     if (RESERVED_PART_TYPES.includes(part.type)) throw new RequestError(`a page cannot supply a "${part.type}" part`);
   }
   return question;
@@ -251,8 +250,9 @@ function indexCalls({ parts }) {
  * @param {Part} call
  * @param {Part} answer
  * @param {string[]} clientTools
+ * @param {FileUrlValidator} files
  */
-function withAnswer(call, answer, clientTools) {
+function withAnswer(call, answer, clientTools, files) {
   const part = copyJson(call);
   if (part.state === "approval-requested" && answer.approval?.approved !== undefined) {
     part.state = "approval-responded";
@@ -262,7 +262,10 @@ function withAnswer(call, answer, clientTools) {
   if (!clientTools.includes(toolNameOf(part)) || part.providerExecuted) return part;
   if (part.approval && !part.approval.approved) return part;
   const { state, output = null, errorText } = answer;
-  if (state === "output-available") return { ...part, state, output };
+  if (state === "output-available") {
+    files.validateOutput(output);
+    return { ...part, state, output };
+  }
   if (state === "output-error") return { ...part, state, errorText: typeof errorText === "string" ? errorText : "" };
   return part;
 }

@@ -2,6 +2,7 @@
 import { sleep } from "../../connection/abort.js";
 import { DEFAULT_LEASE_SECONDS } from "../lease-keeper.js";
 import { NO_STORE, RequestError, toErrorResponse } from "./errors.js";
+import { parseFileOrigins } from "./file-urls.js";
 import { requireJsonContentType, respond } from "./json.js";
 import { SharedListings } from "./listings.js";
 import { Notification } from "./notification.js";
@@ -47,6 +48,9 @@ const INTERRUPT_TIMEOUT_MS = 5000;
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that outlasts an HTTP response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
+ * @property {string[]} [fileOrigins] The origins of the file URLs that a page may supply, such as
+ *   `https://files.example.com`. A framework or the provider downloads these files. By default, a page can supply only
+ *   `data:` URLs.
  * @property {string} [shareSecret] Enables sharing, and encrypts the share IDs. It is a random string of at least 32
  *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
@@ -142,6 +146,7 @@ export class ChatBackend {
     this.closeSignal = this.#closing.signal;
     this.prefix = prefix;
     this.clientTools = clientTools;
+    this.fileOrigins = parseFileOrigins(options.fileOrigins);
     this.leaseSeconds = leaseSeconds;
     this.onError = options.onError ?? console.error;
   }

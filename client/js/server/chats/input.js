@@ -8,10 +8,6 @@ const MAX_MESSAGES = 10_000;
 /** The maximum number of JSON values in all versions of a chat's user messages. */
 const MAX_QUESTION_VALUES = 250_000;
 const MAX_CHAT_VALUES = 1_000_000;
-/** A provider reads other schemes, such as `s3:` and `gs:`, with the application's credentials. */
-const HTTP_URL = /^https?:\/\//i;
-/** The content must start like base64, because the AI SDK sends content such as `file-1` as a provider's file ID. */
-const DATA_URL = /^data:[^,]{0,255};base64,([a-z0-9+/=]{64}|[a-z0-9+/=]*$)/i;
 /** The keys of a message's metadata that frameworks interpret. All others belong to the application. */
 const RESERVED_METADATA_KEYS = ["tanstack", "pydantic_ai"];
 
@@ -47,16 +43,6 @@ export function validateChatValueCount(count) {
   if (count > MAX_CHAT_VALUES) {
     const limit = `${MAX_CHAT_VALUES} JSON values`;
     throw new RequestError(`The chat would exceed ${limit}. Send a smaller message, or start a new chat.`, 413);
-  }
-}
-
-/**
- * Throw a `RequestError` unless a page may supply this URL for a file.
- * @param {string} url
- */
-export function validateFileUrl(url) {
-  if (!HTTP_URL.test(url) && !DATA_URL.test(url)) {
-    throw new RequestError('the URL of a file must start with "http://" or "https://", or be a base64 "data:" URL');
   }
 }
 

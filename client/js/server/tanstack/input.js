@@ -1,17 +1,19 @@
 // The allow lists for the questions, tool results and interrupt answers of a TanStack AI page.
 import { genericInterruptContinuationFromDescriptor, wrapGenericInterruptContinuation } from "@tanstack/ai/client";
 import { RequestError } from "../chats/errors.js";
-import { countValues, DENIAL_PREFIX, pickAllowed, pickMetadata, validateFileUrl } from "../chats/input.js";
+import { MEDIA_TYPES } from "../chats/file-urls.js";
+import { countValues, DENIAL_PREFIX, pickAllowed, pickMetadata } from "../chats/input.js";
 import { countTextValues, createMatcher, isSame, validateValueCount } from "../chats/json.js";
 import { customName, MESSAGES_REPLACED } from "./events.js";
 
+/** @import { FileUrlValidator } from "../chats/file-urls.js" */
 /** @import { Event } from "./events.js" */
 /** @import { Resolution } from "./requests.js" */
 /** @import { Message, Part, Transcript } from "./transcript.js" */
 
-const MEDIA_TYPES = ["image", "audio", "video", "document"];
 /** A source of type `file` names a file in the application's account at the provider, which may be another user's. */
 const SOURCE_TYPES = ["data", "url"];
+const NON_FINITE_NUMBER = /([[,:\s])(?:NaN|-?Infinity)/g;
 
 /**
  * Return the message to store for a page's question. An echo of a stored version keeps all fields of that version.
@@ -79,6 +81,34 @@ export function resolveResume({ interrupts }, resume) {
 }
 
 /**
+ * Throw a `RequestError` if a result's event or the answer to an interrupt has a file that a page may not supply.
+ * @param {FileUrlValidator} files
+ * @param {Event[]} results
+ * @param {Resolution[]} resume
+ */
+export function validateOutputFiles(files, results, resume) {
+  const contents = results.map(({ content }) => content);
+  // TanStack AI makes the inner payload of a denial the tool's result.
+  const payloads = resume.flatMap(({ payload }) => [payload, payload?.payload]);
+  for (const output of [...contents, ...payloads]) files.validateOutput(parseOutput(output));
+}
+
+/**
+ * Return an output as the most lenient framework reads it. pydantic-ai also parses one that is marked as text, and
+ * accepts `NaN` and `Infinity`.
+ * @param {unknown} output
+ */
+function parseOutput(output) {
+  if (typeof output !== "string") return output;
+  validateValueCount(countOutputValues(output));
+  try {
+    return JSON.parse(output.replace(NON_FINITE_NUMBER, "$1null"));
+  } catch {
+    return output;
+  }
+}
+
+/**
  * Return the number of JSON values that an event counts against the chat's limit. Only the types of events that can
  * carry a page's values count, so the length of an answer does not matter.
  * @param {Event} event
@@ -117,7 +147,6 @@ function requireAllowedTypes(parts) {
     if (!isMedia(part) || !SOURCE_TYPES.includes(part.source.type)) {
       throw new RequestError('a page can supply only text, "data-" parts, and media with a "data" or "url" source');
     }
-    if (part.source.type === "url") validateFileUrl(part.source.value);
   }
 }
 

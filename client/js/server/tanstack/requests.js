@@ -1,11 +1,12 @@
 // The events with which a page or the backend changes a chat. docs/reference/tanstack-ai.md has the rules.
 import { RequestError } from "../chats/errors.js";
+import { FileUrlValidator } from "../chats/file-urls.js";
 import { requireCapacity, validateChatValueCount } from "../chats/input.js";
 import { copyJson, createMatcher, isObject, isSame, validateMessages } from "../chats/json.js";
 import { ChatBusyError, ForeignAnswerError, isOwnResponse } from "../chats/members.js";
 import { isReference, resolveReferences, validateChange } from "../chats/references.js";
 import { customEvent, customName, limitResultDepth, MESSAGES_REPLACED } from "./events.js";
-import { countEventValues, countOutputValues, resolveQuestion, toAllowedResult } from "./input.js";
+import { countEventValues, countOutputValues, resolveQuestion, toAllowedResult, validateOutputFiles } from "./input.js";
 import { UNANSWERED_CALL_ERROR } from "./prompt.js";
 import { findAnswerStart, findParts, findUnansweredCalls, indexById, isActivity } from "./transcript.js";
 
@@ -78,17 +79,22 @@ export function parseRequest(body) {
  * @param {PageRequest} request
  * @param {string[]} clientTools
  * @param {string} user
+ * @param {string[]} [fileOrigins] The origins of the file URLs that the page may supply.
  * @returns {Event[]}
  * @throws {RequestError} The request conflicts with a change that its page has not seen, supplies a forbidden result, or
  *   would interrupt or continue another member's answer.
  */
-export function planRequest(transcript, request, clientTools, user) {
+export function planRequest(transcript, request, clientTools, user, fileOrigins = []) {
   const isOwn = isOwnResponse(transcript.answerUser, user);
   if (transcript.activeId && !isOwn) throw new ChatBusyError();
   if (request.awaitedResponseId && request.awaitedResponseId !== transcript.latestId) throw new ChatBusyError();
   const sent = listSentMessages(transcript, request);
   const events = encodeRequest(transcript, { ...request, sent }, clientTools);
   if (!isOwn && hasOnlyResults(transcript, { ...request, sent })) throw new ForeignAnswerError();
+  const files = new FileUrlValidator(fileOrigins, [...transcript.removed, ...transcript.messages]);
+  for (const question of findNewMessages(events)) files.validateQuestion(question);
+  const results = events.filter(({ type }) => type === "TOOL_CALL_RESULT");
+  validateOutputFiles(files, results, request.resume);
   let { valueCount } = transcript;
   for (const event of events) valueCount += countEventValues(event);
   // The response can store a payload as the result of a tool.

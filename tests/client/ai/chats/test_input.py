@@ -14,6 +14,7 @@ from durable_streams_client.ai import ag_ui_run_input
 from durable_streams_client.ai.ai_sdk import requests as ai_sdk_requests
 from durable_streams_client.ai.ai_sdk.transcript import Transcript
 from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.file_urls import parse_file_origins
 from durable_streams_client.ai.chats.json import _parse_object
 from durable_streams_client.ai.chats.versions import select_removed
 from durable_streams_client.ai.tanstack import requests as tanstack_requests
@@ -25,6 +26,7 @@ from durable_streams_client.types import START
 from tests.support.chats import create_context
 
 SUITE = json.loads((Path(__file__).parents[1] / "vectors" / "page_input.json").read_text())
+ORIGINS = SUITE["fileOrigins"]["valid"]
 
 
 def replacement(keep: int, add: Sequence[Any], **fields: object) -> dict[str, Any]:
@@ -39,11 +41,13 @@ def apply(frontend: str, stored: list[Any], body: dict[str, Any], removed: Seque
             record = transcript.encode(messages, {"responseId": "r", "isUpdate": True}, retains_result=False)
             transcript.apply(json.loads(record))
         request = ai_sdk_requests.parse_request({"answerId": "new", **body})
-        return {"messages": ai_sdk_requests.apply_request(transcript, request, "next", ["locate"], "ann")}
+        return {"messages": ai_sdk_requests.apply_request(transcript, request, "next", ["locate"], "ann", ORIGINS)}
     log = tanstack_transcript.Transcript("chat")
     log.extend([replacement(0, removed), replacement(0, stored)], START)
     log.extend(SUITE["tanstackResponse"], START)
-    log.extend(tanstack_requests.plan_request(log, tanstack_requests.parse_request(body), ["locate"], "ann"), START)
+    log.extend(
+        tanstack_requests.plan_request(log, tanstack_requests.parse_request(body), ["locate"], "ann", ORIGINS), START
+    )
     return {"messages": log.build_messages(), "resume": ag_ui_run_input(create_context("chat", body, []))["resume"]}
 
 
@@ -115,6 +119,30 @@ def test_page_supplies_only_allowed_file_urls(frontend: str) -> None:
             apply(frontend, [], {"messages": messages})
         # The backend can store any URL.
         assert apply(frontend, messages, {"messages": messages, "data": {}})["messages"][:1] == messages
+
+
+@pytest.mark.parametrize("frontend", ["aiSdk", "tanstack"])
+@pytest.mark.parametrize("template", SUITE["outputFiles"])
+def test_tool_result_has_only_allowed_file_urls(frontend: str, template: object) -> None:
+    def send_result(url: str) -> None:
+        base = next(item for item in SUITE["injections"] if item["frontend"] == frontend and item["stored"])
+        body = deepcopy(base["request"])
+        text = json.dumps(template).replace("URL", url)
+        body["messages"][-1]["parts"][-1] |= {"output": json.loads(text)} if frontend == "aiSdk" else {"content": text}
+        apply(frontend, base["stored"], body)
+
+    send_result("https://example.com/new")
+    with pytest.raises(RequestError, match="URL of a file"):
+        send_result("https://other.test/a")
+
+
+def test_file_origins_must_be_origins() -> None:
+    assert parse_file_origins(ORIGINS) == tuple(ORIGINS)
+    for origin in SUITE["fileOrigins"]["invalid"]:
+        with pytest.raises(ValueError, match="file_origins must list"):
+            parse_file_origins([origin])
+    with pytest.raises(TypeError, match="not a string"):
+        parse_file_origins(ORIGINS[0])
 
 
 @pytest.mark.parametrize("frontend", ["aiSdk", "tanstack"])

@@ -42,7 +42,7 @@ def question(message_id: str, text: str = "why?") -> dict[str, Any]:
 
 USER_MESSAGE = question("q")
 EMPTY_ANSWER = {"id": ANY, "role": "assistant", "parts": [], "metadata": {"tanstack": {}}}
-IMAGE = {"type": "image", "source": {"type": "url", "value": "https://example.com/cat.png"}}
+IMAGE = {"type": "image", "source": {"type": "url", "value": "data:image/png;base64,AAAA"}}
 TOOL_EVENTS = (
     {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look", "parentMessageId": "a"},
     {"type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": "{}"},

@@ -23,6 +23,12 @@ export type ChatOptions = {
      */
     clientTools?: string[];
     /**
+     * The origins of the file URLs that a page may supply, such as
+     * `https://files.example.com`. A framework or the provider downloads these files. By default, a page can supply only
+     * `data:` URLs.
+     */
+    fileOrigins?: string[];
+    /**
      * Enables sharing, and encrypts the share IDs. It is a random string of at least 32
      * characters, and the same in every process.
      */
@@ -117,6 +123,9 @@ export type RouteTable = {
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that outlasts an HTTP response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
+ * @property {string[]} [fileOrigins] The origins of the file URLs that a page may supply, such as
+ *   `https://files.example.com`. A framework or the provider downloads these files. By default, a page can supply only
+ *   `data:` URLs.
  * @property {string} [shareSecret] Enables sharing, and encrypts the share IDs. It is a random string of at least 32
  *   characters, and the same in every process.
  * @property {number} [ttlSeconds] A new chat expires after this long without a read or a write. By default, it never
@@ -163,6 +172,7 @@ export declare class ChatBackend {
     closeSignal: AbortSignal;
     prefix: string;
     clientTools: string[];
+    fileOrigins: string[];
     leaseSeconds: number;
     onError: (...data: any[]) => void;
     /**

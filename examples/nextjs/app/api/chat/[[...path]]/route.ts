@@ -22,13 +22,6 @@ const handler = createChatHandler({
   waitUntil: after,
   // The short lease shows a killed backend quickly. Keep the default in production, where pauses are more common.
   leaseSeconds: 5,
-  // The AI SDK or the provider downloads a file from its URL. If you store uploads, allow your own host here.
-  beforeSend({ newMessages }) {
-    const parts = newMessages.flatMap((message) => message.parts)
-    if (parts.some((part) => part.type === "file" && !part.url.startsWith("data:"))) {
-      return new Response("Attach the file itself, not a link to it.", { status: 400 })
-    }
-  },
   async generate({ messages, signal }) {
     const prompt = await convertToModelMessages(messages)
     const result = streamText({ model, tools, prompt, stopWhen: stepCountIs(5), abortSignal: signal })
