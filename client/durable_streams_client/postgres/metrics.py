@@ -5,7 +5,6 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
-from itertools import islice
 from typing import Literal, NamedTuple
 
 from prometheus_client import generate_latest
@@ -21,7 +20,6 @@ PREFIX = "durable_streams_postgres_"
 _SLOT_POLL_INTERVAL_S = 15.0
 _REQUEST_TIMEOUT_S = 5.0
 _MAX_REQUEST_BYTES = 16 * 1024
-_MAX_LISTED_PROBLEMS = 100
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +56,7 @@ METRICS = (
     MetricDefinition(
         "problems",
         "gauge",
-        "Tables and streams that are not being synced. The log and /readyz name them.",
+        "Tables and streams that are not being synced. The log names them.",
         lambda status, _: len(status.problems),
     ),
     MetricDefinition(
@@ -122,11 +120,12 @@ class SyncCollector(Collector):
 
 
 def _describe(status: SyncStatus) -> Iterator[str]:
+    """Yield the lines of ``/readyz``. They omit the problems' text, because a stream's path can name a tenant."""
     yield status.phase
     if status.lag_s > MAX_READY_LAG_S:
         yield f"the lag is {status.lag_s:.0f} seconds"
-    for subject, problem in islice(status.problems.items(), _MAX_LISTED_PROBLEMS):
-        yield f"{subject}: {problem}"
+    if status.problems:
+        yield f'problems: {len(status.problems)}; search the log for "sync problem"'
 
 
 async def start_ops_server(host: str, port: int, collector: SyncCollector, status: SyncStatus) -> asyncio.Server:

@@ -127,7 +127,7 @@ async def _compare(client: Client, config: SyncConfig, control: ControlStream, t
                 async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
                     await _wait_for_connector(config, control, lambda: _has_reached(control, lsn))
             except TimeoutError:
-                raise PostgresSyncError("the connector lags by more than a minute; check its /readyz") from None
+                raise PostgresSyncError("the connector lags by more than a minute; check its log") from None
             await load(as_recent=True)
         return [each for each in suspects if not index.is_recent(each.key)]
 

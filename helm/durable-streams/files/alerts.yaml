@@ -316,7 +316,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The connector of the replication slot {{ $labels.slot }} cannot sync a table or a stream."
-          description: Its readers see stale rows. The connector's log and `/readyz` name the cause.
+          description: Its readers see stale rows. The connector's log names the cause, as `sync problem`.
       - alert: DurableStreamsPostgresRowsSkipped
         # The `or` branch fires for rows that a new connector skipped before its first scrape.
         expr: >-

@@ -161,13 +161,16 @@ class Pipeline:
         self.wait_until(lambda: self._get("/readyz").status_code == 200, "the connector is not ready")
 
     def wait_for_problem(self, text: str) -> None:
-        """Wait until ``/readyz`` of the latest connector returns 503 with a problem that contains ``text``."""
+        """Wait until ``/readyz`` of the latest connector counts a problem, and its log has one with ``text``."""
 
         def is_reported() -> bool:
             response = self._get("/readyz")
-            return response.status_code == 503 and text in response.text
+            is_logged = any(
+                "sync problem" in line and text in line for line in self._connectors[-1].stderr.splitlines()
+            )
+            return response.status_code == 503 and "problems: " in response.text and is_logged
 
-        self.wait_until(is_reported, f"/readyz does not report {text!r}")
+        self.wait_until(is_reported, f"the connector does not report {text!r}")
 
     def read_metric(self, name: str) -> float:
         """Return a metric of the latest connector. ``name`` has no prefix."""
