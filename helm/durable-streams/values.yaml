@@ -392,7 +392,8 @@ networkPolicy:
   # -- NetworkPolicy `from` entries for your backends, which may reach the nodes' gRPC and HTTP ports and the gateways'
   # gRPC port. Empty allows only the release's own pods.
   clients: []
-  # -- NetworkPolicy `from` entries for the gateways' HTTP port. Empty allows all.
+  # -- NetworkPolicy `from` entries for the gateways' HTTP port. Empty allows all if authentication is enabled or the
+  # chart exposes the gateways, and otherwise only `networkPolicy.clients`.
   web: []
   # -- NetworkPolicy `from` entries for the ops port (metrics and probes). Empty allows all.
   monitoring: []

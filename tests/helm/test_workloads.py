@@ -16,6 +16,7 @@ pytestmark = pytest.mark.integration
 BUCKET_USERS = {"node", "backup", "final-backup", "restore", "debug-0"}
 TOKEN = secret_variable("DURABLE_STREAMS_TOKEN", "tokens", "token")
 BACKEND = {"podSelector": {"matchLabels": {"app": "backend"}}}
+NO_AUTH = {"existingSecret": "", "allowUnauthenticated": True}
 
 
 def test_every_workload_has_the_extension_points_of_its_component() -> None:
@@ -148,3 +149,28 @@ def test_grpc_ports_admit_only_the_release_and_its_backends(clients: list[Object
     assert is_admitted(gateways, "http", {"app": "stranger"})
     for workload, pod in find_pods(objects).items():
         assert is_admitted(nodes, "grpc", pod["metadata"]["labels"]), workload
+
+
+@pytest.mark.parametrize("clients", [[], [BACKEND]])
+def test_unauthenticated_gateways_admit_only_the_backends_and_the_test(clients: list[Object]) -> None:
+    objects = render_all({"auth": NO_AUTH, "networkPolicy": {"clients": clients}})
+    gateways = find_one(objects, "NetworkPolicy", f"{NAME}-gateway")
+    assert not is_admitted(gateways, "http", {"app": "stranger"})
+    assert is_admitted(gateways, "http", {"app": "backend"}) == bool(clients)
+    assert is_admitted(gateways, "http", find_pods(objects)["test"]["metadata"]["labels"])
+    assert is_admitted(gateways, "ops", {"app": "prometheus"})
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"ingress": {"enabled": True, "hosts": ["streams.example.com"]}},
+        {"httpRoute": {"enabled": True, "parentRefs": [{"name": "public"}]}},
+        {"gateway": {"service": {"type": "LoadBalancer"}}},
+        {"gateway": {"service": {"type": "NodePort"}}},
+        {"networkPolicy": {"web": [{"podSelector": {"matchLabels": {"app": "proxy"}}}]}},
+    ],
+)
+def test_exposed_gateways_admit_a_proxy_without_authentication(values: Object) -> None:
+    gateways = find_one(render_all({"auth": NO_AUTH, **values}), "NetworkPolicy", f"{NAME}-gateway")
+    assert is_admitted(gateways, "http", {"app": "proxy"})

@@ -8,6 +8,13 @@ app.kubernetes.io/component: gateway
 {{- default (ternary (include "ds.gatewayName" .) "default" $account.create) $account.name -}}
 {{- end -}}
 
+{{/* "true" if the gateways' HTTP port admits only `networkPolicy.clients` and the release's jobs. Without
+authentication, the NetworkPolicy is all that protects the streams, so only explicit values open the port. */}}
+{{- define "ds.gatewayIsPrivate" -}}
+{{- $isExposed := or .Values.ingress.enabled .Values.httpRoute.enabled (ne .Values.gateway.service.type "ClusterIP") -}}
+{{- if not (or .Values.auth.existingSecret .Values.networkPolicy.web $isExposed) }}true{{ end -}}
+{{- end -}}
+
 {{- define "ds.gatewayToml" -}}
 {{- $host := .Values.bindHost -}}
 {{- $managed := dict "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}

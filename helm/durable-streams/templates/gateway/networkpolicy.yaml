@@ -15,9 +15,9 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: http}]
-      {{- with .web }}
+      {{- if or .web (include "ds.gatewayIsPrivate" $) }}
       from:
-        {{- toYaml . | nindent 8 }}
+        {{- include "ds.items" (.web | default .clients) | nindent 8 }}
         - podSelector:
             matchLabels:
               {{- include "ds.jobLabels" $ | nindent 14 }}
