@@ -16,11 +16,11 @@ from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.streams import format_page_text
 from durable_streams_client.client import Client
+from durable_streams_client.streams.process_runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.types import SubscriptionInfo
 from durable_streams_common.signals import termination_signals
 
-_TERMINATION_GRACE_S = 10.0
 _DESCRIPTION = """\
 Manage subscriptions. A subscription tracks the processed offset of many streams. When there is new data, it wakes a
 webhook or one of any number of workers. Only one worker holds a subscription's lease at a time.
@@ -40,6 +40,11 @@ Run COMMAND for each message, with the message on its standard input and with
 DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION and DURABLE_STREAMS_GENERATION in its environment. Exit code 0
 acknowledges the message. If COMMAND fails, the message is retried with backoff, and finally moved to the stream
 PATH.dead-letters/ID. Without COMMAND, print the new data.
+
+The processes of COMMAND get SIGTERM if the worker stops or loses its lease, if the attempt times out, or if they
+outlive COMMAND by 2 seconds. SIGKILL follows after 10 seconds, or at once if the worker is killed. COMMAND has no
+controlling terminal. On macOS, only the process group of COMMAND is signalled, and background processes can outlive
+it until the worker stops. On Windows, the worker ends only COMMAND itself.
 """
 
 
@@ -203,7 +208,8 @@ async def _run_worker(client: Client, options: argparse.Namespace) -> int:
     # A closed standard output is not the message's fault, so the worker is closed before it sees the error.
     async with worker, contextlib.aclosing(worker):
         if options.command:
-            await worker.run(partial(_run_command, options.command), concurrency=1)
+            with contextlib.closing(ProcessRunner()) as runner:
+                await worker.run(partial(_run_command, runner, options.command), concurrency=1)
         else:
             async for work in worker:
                 sys.stdout.buffer.write(format_page_text(work.page))
@@ -211,20 +217,24 @@ async def _run_worker(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
-async def _run_command(command: Sequence[str], work: WorkItem) -> None:
+async def _run_command(runner: ProcessRunner, command: Sequence[str], work: WorkItem) -> None:
     variables = {"PATH": work.path, "SUBSCRIPTION": work.subscription, "GENERATION": str(work.generation)}
     environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
+    run = _run_on_windows if sys.platform == "win32" else runner.run
+    if status := await run(command, environ, format_page_text(work.page)):
+        raise ChildProcessError(f"{command[0]} exited with code {status}")
+
+
+async def _run_on_windows(command: Sequence[str], environ: Mapping[str, str], data: bytes) -> int:
+    """Run a command without a guard, which needs POSIX sessions."""
     process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.PIPE, env=environ)
     try:
-        await process.communicate(format_page_text(work.page))
+        await process.communicate(data)
     finally:
         if process.returncode is None:
-            process.terminate()
-            kill = asyncio.get_running_loop().call_later(_TERMINATION_GRACE_S, process.kill)
-            await process.wait()
-            kill.cancel()
-    if process.returncode:
-        raise ChildProcessError(f"{command[0]} exited with code {process.returncode}")
+            process.kill()
+        status = await process.wait()
+    return status
 
 
 def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> int:

@@ -28,6 +28,12 @@ def _find_interpreter() -> str:
     return str(path) if path.exists() else sys.executable
 
 
+def build_guard_command() -> list[str]:
+    """Return the command that starts a guard, without the guard's arguments."""
+    is_utf8 = sys.getfilesystemencoding() == "utf-8"  # Both processes must use the same encoding for the arguments.
+    return [_find_interpreter(), "-IS", f"-Xutf8={int(is_utf8)}", process_guard.__file__]
+
+
 def _to_plain_str(value: str | os.PathLike[str]) -> str:
     """Convert a path or a subclass of ``str``, because the guard cannot unpickle the application's classes."""
     return os.fsdecode(os.fsencode(value))
@@ -69,11 +75,9 @@ class ProcessGroup:
             command_reader, command_writer = _open_pipe(cleanup)
             # While the reading end is open, a request to a guard that has exited causes no SIGPIPE.
             request_reader, self._requests = _open_pipe(cleanup)
-            # Both processes must use the same encoding for the arguments.
-            python = [_find_interpreter(), "-IS", f"-Xutf8={int(sys.getfilesystemencoding() == 'utf-8')}"]
             with command_reader, report_writer:
                 self._guard = subprocess.Popen(  # noqa: S603
-                    [*python, process_guard.__file__, str(request_reader.fileno()), str(os.getpid())],
+                    [*build_guard_command(), str(request_reader.fileno()), str(os.getpid())],
                     stdin=command_reader,
                     stdout=report_writer,
                     stderr=self._writer,

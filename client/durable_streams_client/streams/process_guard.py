@@ -1,9 +1,9 @@
-"""The guard: a program that starts a job's command, and kills its processes when the worker asks for it or dies.
+"""The guard: a program that starts commands, and kills their processes when the worker asks for it or dies.
 
 The guard leads the command's session. The command must not lead a session or a process group, because ``setsid`` would
 then fork and report success at once. On Linux, the guard also adopts orphans, so that a daemon remains its descendant.
 
-The guard may import only the standard library. It has four pipes to the worker:
+The guard may import only the standard library. The guard of a job runs one command, and has four pipes to the worker:
 
 - Standard input carries the pickled arguments, working directory and environment of the command.
 - Standard output carries the pickled result: the exit status, or the exception that prevented the start.
@@ -11,6 +11,10 @@ The guard may import only the standard library. It has four pipes to the worker:
 - The descriptor in the first argument carries requests. Its end means ``KILL``, because the worker has died.
 
 The second argument is the PID of the worker.
+
+With the single argument ``SERVE``, the guard runs one command after another, and they inherit its output. Standard
+input is then a ``multiprocessing`` connection, whose end means ``KILL``. The worker sends a command's arguments,
+environment and input, and may send ``TERMINATE``. The guard sends the result, and then ``IDLE`` once it has no child.
 """
 
 import contextlib
@@ -21,11 +25,13 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 TERMINATE = b"T"
 KILL = b"K"
+IDLE = b"I"
+SERVE = "serve"
 WORKER_CHECK_INTERVAL_S = 0.5
 KILL_INTERVAL_S = 0.02
 MAX_KILL_ATTEMPTS = 25
@@ -141,15 +147,19 @@ def _adopt_orphans() -> None:
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
 
 
-def _reap_children(command: subprocess.Popen[bytes]) -> None:
+def _reap_children(command: subprocess.Popen[bytes], report: Callable[[int], None]) -> None:
     """Reap the command and the adopted processes, and report the command's status."""
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status = os.wait()
             if pid == command.pid and command.returncode is None:
                 command.returncode = os.waitstatus_to_exitcode(status)
-                with contextlib.suppress(BrokenPipeError):  # The worker has died.
-                    _report(command.returncode)
+                with contextlib.suppress(ConnectionError):  # The worker has died.
+                    report(command.returncode)
+
+
+def _supervise_job(command: subprocess.Popen[bytes]) -> None:
+    _reap_children(command, _report)
     os.close(sys.stderr.fileno())  # The end of the output ends the worker's grace period.
 
 
@@ -168,10 +178,7 @@ def _read_request(requests: int, worker: int) -> bytes:
     return os.read(requests, 1)
 
 
-def _main(requests: int, worker: int) -> None:
-    _survive_group_signals()
-    _adopt_orphans()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # An inherited ``SIG_IGN`` would discard the exit status.
+def _run_job(requests: int, worker: int) -> None:
     try:
         args, cwd, env = pickle.load(sys.stdin.buffer)  # noqa: S301
         with _create_command_group() as group:
@@ -182,7 +189,7 @@ def _main(requests: int, worker: int) -> None:
         _report(error)
         return
     try:
-        reaper = threading.Thread(target=_reap_children, args=[command])
+        reaper = threading.Thread(target=_supervise_job, args=[command])
         reaper.start()
         while _read_request(requests, worker) == TERMINATE:
             _terminate(command)
@@ -191,5 +198,57 @@ def _main(requests: int, worker: int) -> None:
         os.killpg(os.getpid(), signal.SIGKILL)
 
 
+def _supervise_with_input(command: subprocess.Popen[bytes], data: bytes, send: Callable[[object], None]) -> None:
+    assert command.stdin is not None
+    with contextlib.suppress(BrokenPipeError), command.stdin:  # The command need not read its input.
+        command.stdin.write(data)
+    _reap_children(command, send)
+    with contextlib.suppress(ConnectionError):  # The worker has died.
+        send(IDLE)
+
+
+def _serve() -> None:
+    from multiprocessing.connection import Connection  # The import would slow down the start of each job.
+
+    connection = Connection(sys.stdin.fileno())
+    command: subprocess.Popen[bytes] | None = None
+    reaper: threading.Thread | None = None
+    try:
+        while True:
+            request = connection.recv()
+            if request == TERMINATE:
+                if command is not None:
+                    _terminate(command)
+                continue
+            if reaper is not None:
+                reaper.join()
+            args, env, data = request
+            try:
+                with _create_command_group() as group:
+                    command = subprocess.Popen(args, env=env, stdin=subprocess.PIPE, process_group=group)  # noqa: S603
+            except Exception as error:
+                connection.send(error)
+                connection.send(IDLE)
+                continue
+            reaper = threading.Thread(target=_supervise_with_input, args=[command, data, connection.send])
+            reaper.start()
+    except (EOFError, OSError):  # The worker has closed the connection, or has died.
+        if command is not None and reaper is not None:
+            _kill(command, reaper)
+    finally:
+        os.killpg(os.getpid(), signal.SIGKILL)
+
+
+def _main(arguments: list[str]) -> None:
+    _survive_group_signals()
+    _adopt_orphans()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # An inherited ``SIG_IGN`` would discard the exit status.
+    if arguments == [SERVE]:
+        _serve()
+    else:
+        requests, worker = arguments
+        _run_job(int(requests), int(worker))
+
+
 if __name__ == "__main__":
-    _main(int(sys.argv[1]), int(sys.argv[2]))  # noqa: TID251
+    _main(sys.argv[1:])  # noqa: TID251

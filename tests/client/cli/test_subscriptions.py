@@ -1,6 +1,7 @@
 """Tests for ``durable-streams sub``, against a real node."""
 
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
@@ -65,10 +66,10 @@ def test_signal_terminates_command_and_releases_its_item(run: Run, signal_name: 
     run("append", f"{name}/a", "--create", "one")
     # The command signals the worker, and sends a SIGHUP while the worker is stopping.
     script = f"""
-        trap 'kill -HUP $PPID; echo stopped; exit' TERM
+        trap 'kill -HUP {os.getpid()}; echo stopped; exit' TERM
         cat > /dev/null
-        kill -{signal_name} $PPID
-        while kill -0 $PPID; do sleep 0.01; done
+        kill -{signal_name} {os.getpid()}
+        while kill -0 {os.getpid()}; do sleep 0.01; done 2> /dev/null
     """
     assert run("sub", "work", name, "--", "sh", "-c", script)[:2] == (130, "stopped\n")
     details = json.loads(run("sub", "show", name, "-o", "json")[1])

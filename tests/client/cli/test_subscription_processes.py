@@ -1,0 +1,93 @@
+"""The processes of a ``sub work`` command end with it."""
+
+import contextlib
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+from durable_streams_client.cli import main
+from tests.support.server_process import LOOPBACK, Server
+
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux programs")]
+
+TIMEOUT_S = 60
+TREE = "exec 3>fifo; sleep 120 & timeout 120 sleep 120 & (setsid sh -c 'echo >&3; exec sleep 120' &)"
+"""A child, a child in another process group, and a daemon. All keep the FIFO open while they live."""
+
+Start = Callable[..., "subprocess.Popen[bytes]"]
+
+
+@pytest.fixture
+def fifo(tmp_path: Path) -> Iterator[int]:
+    os.mkfifo(tmp_path / "fifo")
+    descriptor = os.open(tmp_path / "fifo", os.O_RDONLY | os.O_NONBLOCK)
+    yield descriptor
+    os.close(descriptor)
+
+
+@pytest.fixture
+def name(server: Server, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the ID of a subscription with one pending message."""
+    monkeypatch.setenv("DURABLE_STREAMS_TARGET", f"{LOOPBACK}:{server.ports['grpc']}")
+    name = uuid4().hex
+    assert main.main(["sub", "create", name, f"{name}/*", "--lease", "5s"]) == 0
+    assert main.main(["append", f"{name}/a", "--create", "one"]) == 0
+    return name
+
+
+@pytest.fixture
+def start(name: str, tmp_path: Path) -> Iterator[Start]:
+    with contextlib.ExitStack() as cleanup:
+
+        def start_worker(script: str, *options: str) -> "subprocess.Popen[bytes]":
+            command = [sys.executable, "-m", "durable_streams_client.cli", "sub", "work", name, "--max-attempts", "1"]
+            worker = subprocess.Popen([*command, *options, "--", "sh", "-c", script], cwd=tmp_path, process_group=0)
+            cleanup.callback(worker.wait)
+            cleanup.callback(worker.kill)
+            return worker
+
+        yield start_worker
+
+
+def read(fifo: int) -> bytes:
+    """Return the next byte, or no byte once all processes have ended."""
+    assert select.select([fifo], [], [], TIMEOUT_S)[0], "the processes did not start or did not end"
+    return os.read(fifo, 1)
+
+
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL", "SIGINT"])
+def test_processes_end_with_the_worker(
+    start: Start, fifo: int, send: Callable[[int, int], None], signal_name: str
+) -> None:
+    worker = start(f"{TREE}; wait")
+    assert read(fifo) == b"\n"
+    send(worker.pid, signal.Signals[signal_name])
+    assert read(fifo) == b""
+
+
+def test_processes_end_after_the_attempt_timeout(start: Start, fifo: int) -> None:
+    worker = start(f"{TREE}; wait", "--attempt-timeout", "3s")
+    assert (read(fifo), read(fifo), worker.poll()) == (b"\n", b"", None)
+
+
+def test_processes_end_when_the_lease_is_lost(start: Start, fifo: int, name: str) -> None:
+    start(f"{TREE}; wait")
+    assert read(fifo) == b"\n"
+    assert main.main(["sub", "delete", name]) == 0
+    assert read(fifo) == b""
+
+
+@pytest.mark.parametrize("ending", ["exit 0", "exit 1"])
+def test_background_processes_end_before_the_next_message(start: Start, name: str, tmp_path: Path, ending: str) -> None:
+    assert main.main(["append", f"{name}/b", "--create", "two"]) == 0
+    script = f"exec 3>lock; flock -n 3 && echo alone >>log; sleep 120 & {ending}"
+    assert start(script, "--idle", "100ms").wait(TIMEOUT_S) == 0
+    assert (tmp_path / "log").read_text() == "alone\nalone\n"
