@@ -1,5 +1,6 @@
 // The state of the TanStack AI client, which a connection can change only through events.
 import { CANCELLED, INTERMEDIATE, MESSAGE_START_TYPES, TERMINAL_TYPES } from "./events.js";
+import { ShownCalls } from "./shown-calls.js";
 
 /** @import { ChatEvent, Message } from "./events.js" */
 
@@ -24,6 +25,7 @@ export class ClientState {
   #activityIds = new Set();
   /** @type {Set<string | undefined>} The questions that the page has received with metadata. */
   #idsWithMetadata = new Set();
+  #calls = new ShownCalls();
   /** @type {string | undefined} The error of the last failed answer. */
   #failureText;
 
@@ -40,15 +42,21 @@ export class ClientState {
     return this.#runIds.size > 0;
   }
 
-  /** @param {string} requestId */
-  startRequest(requestId) {
+  /**
+   * @param {string} requestId
+   * @param {Message[]} messages
+   */
+  startRequest(requestId, messages) {
+    this.#calls.add(messages);
     this.requestId = requestId;
     this.error = { kind: "none" };
     this.#isWaitingForAnswer = false;
   }
 
   /** @param {ChatEvent} event */
-  observe({ type, runId, messageId, role, message, metadata, messages }) {
+  observe(event) {
+    const { type, runId, messageId, role, message, metadata, messages } = event;
+    this.#calls.observe(event);
     if (role === "user" && metadata) this.#idsWithMetadata.add(messageId);
     if (type === "MESSAGES_SNAPSHOT") {
       const questions = messages?.filter((item) => item.role === "user" && item.metadata);
@@ -85,7 +93,8 @@ export class ClientState {
     if (this.#isWaitingForAnswer) yield* emptyAnswer(CANCELLED);
     // A snapshot keeps the metadata that it omits, which the next request would store again as an edit. A question
     // that has lost its metadata therefore leaves the page first.
-    const kept = messages.filter(({ id, metadata }) => metadata || !this.#idsWithMetadata.has(id));
+    const withMetadata = messages.filter(({ id, metadata }) => metadata || !this.#idsWithMetadata.has(id));
+    const kept = this.#calls.omitReused(withMetadata);
     if (kept.length < messages.length) yield { type: "MESSAGES_SNAPSHOT", messages: kept };
     // A snapshot keeps the activities that it omits, so they first become ordinary messages.
     const activities = [...this.#activityIds].map((id) => ({ id, role: "user", parts: [] }));

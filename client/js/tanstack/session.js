@@ -131,7 +131,7 @@ export class Session {
     if (isToolResult(messages, run)) this.#answeredId = this.#position.appliedId;
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     this.#reading.abort();
-    this.#client.startRequest(run.runId);
+    this.#client.startRequest(run.runId, messages);
     this.#isInherited = false;
     this.#wait.cancel();
     this.#wait = new Wait();

@@ -390,6 +390,49 @@ test("a change of metadata removes no message, and another tab does not undo it"
   }
 });
 
+/** Replace a page's chat with a question whose call has the ID "call_0", and stop the answer during that call. */
+async function replaceWithStoppedCall(page) {
+  page.setMessagesManually([question("replacement", "server_tool-hangs")]);
+  page.reload();
+  await eventually(() => assert.deepEqual(callStatesOf(page.getMessages()), ["input-streaming"]));
+  await page.stopResponse();
+  await waitForText([page], ["server_tool-hangs"]);
+}
+
+test("a page that catches up does not give a removed call's result to a stopped call with the same ID", async (t) => {
+  const app = new Application(t);
+  let lag;
+  const page = await app.open("reuse");
+  const lagging = await app.open("reuse", {}, async (_, send) => {
+    await lag;
+    return send();
+  });
+  await page.sendMessage("server_tool");
+  await waitForText([page, lagging], ["server_tool", "An answer"]);
+  let catchUp;
+  lag = new Promise((resolve) => (catchUp = resolve));
+  await replaceWithStoppedCall(page);
+  catchUp();
+  await waitForText([lagging], ["server_tool-hangs"]);
+  assert.deepEqual(callStatesOf(lagging.getMessages()), ["input-complete"]);
+  assert.doesNotMatch(JSON.stringify(lagging.getMessages()), /Visited/);
+});
+
+test("a refused return to a branch does not give its call's result to a stopped call with the same ID", async (t) => {
+  const refusals = [];
+  const page = await new Application(t).open("reuse", {}, async ({ body }, send) => (body && refusals.pop()) || send());
+  await page.sendMessage("server_tool");
+  await waitForText([page], ["server_tool", "An answer"]);
+  const branch = page.getMessages();
+  await replaceWithStoppedCall(page);
+  page.setMessagesManually(branch);
+  refusals.push(new Response(null, { status: 403 }));
+  await page.sendMessage("text");
+  await waitForText([page], ["server_tool-hangs"]);
+  assert.deepEqual(callStatesOf(page.getMessages()), ["input-complete"]);
+  assert.doesNotMatch(JSON.stringify(page.getMessages()), /Visited/);
+});
+
 /** Open pages for Ann and Bob. One response waits for `release`, and Bob's requests wait for `beforePost`. */
 async function openTeam(t, heldResponseNumber = 1) {
   const team = { users: [], statuses: [] };
