@@ -26,6 +26,8 @@ x-settings: &settings
   DURABLE_STREAMS_OPS: 0.0.0.0:4440
   # Any client on the Compose network can read and write. Only the gateway is published, and only on localhost.
   DURABLE_STREAMS_ALLOW_UNAUTHENTICATED: "true"
+  # Accept only IP addresses and local names in Host, so that a website cannot reach a container by DNS rebinding.
+  DURABLE_STREAMS_CHECK_HOST: "true"
 
 services:
   n1:
@@ -51,6 +53,7 @@ services:
       DURABLE_STREAMS_HTTP: 0.0.0.0:4537
       DURABLE_STREAMS_OPS: 0.0.0.0:4440
       DURABLE_STREAMS_ALLOW_UNAUTHENTICATED: "true"
+      DURABLE_STREAMS_CHECK_HOST: "true"
     ports: ["127.0.0.1:4537:4537"]
 
 volumes:

@@ -1,5 +1,7 @@
 """The HTTP admin API of three nodes and a gateway without authentication: outages, and attacks from Chromium."""
 
+import asyncio
+import contextlib
 import os
 import signal
 from collections.abc import Iterator
@@ -108,7 +110,8 @@ async def test_other_websites_cannot_administer_the_cluster(servers: dict[str, S
             posts = count_posts(server)
             tab = await open_page(browser, f"{page_origin}/blank.html")
             results = await tab.evaluate(f"{REQUESTS}({target!r})")
-            assert results == {"stream": True, "status": "blocked", "transfer": "blocked", "simple": "blocked"}
+            is_local = page_origin == other_origin
+            assert results == {"stream": is_local, "status": "blocked", "transfer": "blocked", "simple": "blocked"}
             await tab.evaluate(f"{SUBMIT_FORM}({target + TRANSFER!r})")
             await tab.wait_until("document.body?.innerText.includes('pages of other origins')")
             assert count_posts(server) == posts + 3, "each attack reached the server"
@@ -130,18 +133,40 @@ async def test_other_websites_cannot_administer_the_cluster(servers: dict[str, S
             assert get_shard(servers["n1"])["term"] > before["term"]
 
 
-async def test_other_websites_can_use_only_streams_that_they_name(tmp_path: Path) -> None:
+@pytest.mark.parametrize("origins", ["auto", "*"])
+async def test_other_websites_can_use_streams_only_with_the_wildcard(origins: str, tmp_path: Path) -> None:
     named = {"create": 201, "append": 204, "read": 200, "follow": 200, "delete": 204}
     bulk = ("list", "followPrefix", "deleteAll")
-    with running_server() as server, serve_pages(Reports()) as local_origin:
+    foreign = named if origins == "*" else dict.fromkeys(named, 403)
+    with running_server(cors_origins=origins) as server, serve_pages(Reports()) as local_origin:
         async with running_browser(tmp_path, RESOLVER_RULES) as browser:
             # Chromium sends Sec-Fetch-Site only to the first of these URLs.
             for target in (server.url, server.url.replace(LOOPBACK, "node.internal")):
                 tab = await open_page(browser, f"{local_origin.replace(LOOPBACK, 'evil.test')}/blank.html")
-                assert await tab.evaluate(f"{STREAM_REQUESTS}({target!r})") == named | dict.fromkeys(bulk, 403)
+                assert await tab.evaluate(f"{STREAM_REQUESTS}({target!r})") == foreign | dict.fromkeys(bulk, 403)
 
             tab = await open_page(browser, f"{server.url.replace(LOOPBACK, 'evil.test')}/openapi.json")
             assert await tab.evaluate(f"{STREAM_REQUESTS}('')") == dict.fromkeys([*named, *bulk], 403)
 
             tab = await open_page(browser, f"{local_origin}/blank.html")
             assert await tab.evaluate(f"{STREAM_REQUESTS}({server.url!r})") == named | dict.fromkeys(bulk, 200)
+
+
+async def test_only_local_pages_can_embed_a_stream_but_any_page_can_link_to_it(tmp_path: Path) -> None:
+    image = '<svg xmlns="http://www.w3.org/2000/svg" width="1" height="1"/>'
+    load_image = "((src) => Object.assign(new Image(), {src}).decode().then(() => true, () => false))"
+    with running_server() as server, serve_pages(Reports()) as local_origin:
+        async with httpx.AsyncClient(base_url=server.stream("")) as client:
+            await client.put("image", content=image, headers={"content-type": "image/svg+xml"})
+            await client.put("text", content="hello", headers={"content-type": "text/plain"})
+        async with running_browser(tmp_path, RESOLVER_RULES) as browser:
+            for host, is_loaded in (("localhost", True), ("evil.test", False)):
+                tab = await open_page(browser, f"{local_origin.replace(LOOPBACK, host)}/blank.html")
+                assert await tab.evaluate(f"{load_image}({server.stream('image')!r})") == is_loaded
+            await tab.evaluate(f"location.href = {server.stream('text')!r}")
+            # A stream's document is sandboxed, so it cannot run the timers of ``wait_until``.
+            async with asyncio.timeout(TIMEOUT_S):
+                text = ""
+                while text != "hello":
+                    with contextlib.suppress(AssertionError):  # The navigation has interrupted the script.
+                        text = await tab.evaluate("document.body?.innerText ?? ''")

@@ -9,6 +9,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.http_server.exchange import App
 from durable_streams_cluster.http_server.server import HttpServer
@@ -38,7 +39,7 @@ def http_app(
         rng=rng or Random(1),
         metrics=metrics,
         public_url=public_url,
-        origins=None,
+        page_guard=ForeignPageGuard(None, public_url, opens_streams=False),
         cache_all_pages=cache_all_pages,
         extensions=extensions,
     )

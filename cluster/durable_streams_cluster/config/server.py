@@ -28,9 +28,9 @@ OPS_HELP = "listen address for /livez, /readyz and /metrics"
 
 
 def parse_origins(text: str) -> frozenset[bytes] | None:
-    """Parse comma-separated ``SCHEME://HOST[:PORT]`` origins. Return None for ``*``. Raises ValueError."""
+    """Parse comma-separated ``SCHEME://HOST[:PORT]`` origins. Return None for ``*`` or ``auto``. Raises ValueError."""
     origins = split_list(text)
-    if origins == ["*"]:
+    if origins in (["*"], ["auto"]):
         return None
     for origin in origins:
         if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9.:\[\]_-]+", origin):
@@ -66,10 +66,18 @@ class ServerConfig(ABC):
     origins: frozenset[bytes] | None = LISTEN.setting(
         "cors-origins",
         ValueType("URL,...", parse_origins, "list"),
-        "*",
-        "allowed CORS origins, such as https://app.example.com, which may send credentials; * allows all, without them",
+        "auto",
+        "allowed CORS origins, such as https://app.example.com, which may send credentials; * allows all, without "
+        "them; auto allows all with an auth file, and otherwise only local pages",
     )
-    """None allows all origins."""
+    """None if the responses allow all origins. The application may still reject a page; see ``lists_any_origin``."""
+    always_checks_host: bool = LISTEN.setting(
+        "check-host",
+        SWITCH,
+        "false",
+        "reject unknown host names on non-loopback listeners too, to prevent DNS rebinding; ignored with TLS or an "
+        "auth file",
+    )
     cache_all_pages: bool = LISTEN.setting(
         "cache-all-pages",
         SWITCH,
@@ -124,13 +132,21 @@ class ServerConfig(ABC):
         """Parse the settings and check them against each other. Raises ConfigError."""
         return values.build(cls, values=values)._validate()
 
+    @property
+    def lists_any_origin(self) -> bool:
+        """Whether ``cors-origins`` is ``*``, which opens the streams to every website even without authentication."""
+        return split_list(self.values.text("cors-origins")) == ["*"]
+
     def allowed_hosts(self, listener: Address) -> frozenset[bytes] | None:
         """Return the public DNS names that an HTTP listener accepts in ``Host``, or None if it accepts all.
 
-        The check prevents DNS rebinding, which fails anyway against TLS or an auth file. It does not apply to a
-        listener that other machines can reach, because they may know this server by any name.
+        The check prevents DNS rebinding, which fails anyway against TLS or an auth file. A listener that other
+        machines can reach needs ``check-host``, because they may know this server by any name. For example, the
+        Kubernetes name ``streams.dev`` is also a name in the public DNS.
         """
-        if not listener.is_loopback or self.auth_file is not None or self.tls is not None:
+        if self.auth_file is not None or self.tls is not None:
+            return None
+        if not (listener.is_loopback or self.always_checks_host):
             return None
         return frozenset(name.lower().encode() for name in self._configured_host_names())
 
@@ -166,7 +182,8 @@ class ServerConfig(ABC):
                     f"{address} can be reached by other machines without authentication; listen on 127.0.0.1, "
                     f"{fix}, or pass --allow-unauthenticated",
                 )
-        if (http := listeners["http"]).is_loopback or self.origins is not None:
+        allows_any_website = self.lists_any_origin or (self.origins is None and self.auth_file is not None)
+        if (http := listeners["http"]).is_loopback or not allows_any_website:
             return self
         problem = f"cors-origins: {http} accepts requests from any website"
         return replace(self, warnings=(f"{problem}; list your origins, e.g. https://app.example.com",))

@@ -50,6 +50,10 @@ class Values:
         """Return the source of a setting's value."""
         return self._values[key].source
 
+    def text(self, key: str) -> str:
+        """Return the unparsed value of a setting."""
+        return self._values[key].text
+
     def override(self, values: Mapping[str, object], source: str) -> "Values":
         """Return a copy with new ``values``, by key. ``str`` converts them to text."""
         overrides = {key: SettingValue(str(value), source) for key, value in values.items()}

@@ -110,7 +110,7 @@ class HttpApp:
         rng: Random,
         metrics: Metrics,
         public_url: str | None,
-        origins: frozenset[bytes] | None,
+        page_guard: cors.ForeignPageGuard,
         cache_all_pages: bool,
         extensions: Sequence[HttpExtension],
         deployment: Callable[[], str],
@@ -126,7 +126,7 @@ class HttpApp:
             rng: For jitter.
             metrics: Receives the request counts and latencies.
             public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
-            origins: The origins that ``cors-origins`` lists, or None. Their pages may use every route.
+            page_guard: Decides which web pages may use the API while authentication is disabled.
             cache_all_pages: Whether caches may reuse pages that can be stale; see ``caching.cache_control``.
             extensions: Factories of additional routes.
             deployment: Returns the deployment ID, or an empty string while it is unknown.
@@ -147,9 +147,7 @@ class HttpApp:
         self.holder = RequestHolder(limits, registry)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
-        self._trusted_origins = origins or frozenset()
-        if public_url is not None:
-            self._trusted_origins |= {cors.origin_of(public_url)}
+        self._page_guard = page_guard
         self.budget = budget
         auth = self.auth = HttpAuthenticator(authenticator, clock)
         self._decompressor = BodyDecompressor(limits.max_append_bytes, auth)
@@ -163,6 +161,7 @@ class HttpApp:
             metrics=metrics,
             paths=self._path_cache,
             auth=auth,
+            page_guard=page_guard,
             catch_up=self._catch_up,
             asgi_app=self,
             deployment=deployment,
@@ -192,9 +191,9 @@ class HttpApp:
         self._stream_api = HttpApi(
             routes={
                 "stream.append": self._update_route("append", self._append, *APPEND_CONDITIONS.headers),
-                "stream.read": Route(_require("read"), self._read, is_multiplexable=True, allows_any_origin=True),
+                "stream.read": Route(_require("read"), self._read, is_multiplexable=True, is_stream_route=True),
                 "stream.create": self._create_route(),
-                "stream.head": Route(_require("read"), self._head, allows_any_origin=True),
+                "stream.head": Route(_require("read"), self._head, is_stream_route=True),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
                 "stream.renew_lease": self._update_route("append", self._renew_lease, "Stream-Expected-Id"),
                 "stream.trim": self._update_route("delete", self._trim, "Stream-Trim-Before"),
@@ -202,7 +201,7 @@ class HttpApp:
                 "stream.list": Route(_authorize_list, self._list),
                 # Its streams and prefixes are authorized one by one.
                 "stream.multiplex": Route(
-                    lambda _request, _path, _principal: None, self._multiplex, allows_any_origin=True
+                    lambda _request, _path, _principal: None, self._multiplex, is_stream_route=True
                 ),
             },
             resolve=self._resolve_stream_route,
@@ -308,8 +307,8 @@ class HttpApp:
         number of requests for the rate limit.
         """
         route = api.routes[name]
-        if not route.allows_any_origin:
-            self._reject_foreign_page(request)
+        if not route.has_own_credentials:
+            self._reject_foreign_page(request, is_stream_route=route.is_stream_route)
         if route.authenticate is None:
             principal = await self.auth.authenticate(request.scope, request.headers)
         else:
@@ -337,17 +336,24 @@ class HttpApp:
             raise ResponseAborted from None
         return None
 
-    def _reject_foreign_page(self, request: Request) -> None:
+    def _reject_foreign_page(self, request: Request, *, is_stream_route: bool) -> None:
         """Raise ``RequestRejected`` if authentication is disabled and a page of a foreign website sent the request."""
-        if self.auth.is_enabled or not cors.is_foreign_page(request.headers, self._trusted_origins):
+        if self.auth.is_enabled:
+            return
+        if is_stream_route:
+            is_allowed = self._page_guard.allows_stream_request(request.method, request.headers)
+        else:
+            is_allowed = not self._page_guard.is_foreign(request.headers)
+        if is_allowed:
             return
         self._metrics.cors_rejections += 1
         origin = truncate(request.headers.get(b"origin", b"not sent").decode("latin-1"))
         message = (
-            f"without authentication, a page of another website (origin: {origin}) may use only streams whose paths it "
-            "knows. Next step: serve the page from localhost, add its origin to cors-origins, or set auth-file"
+            f"without authentication, this server rejects pages of other websites (origin: {origin}). Next step: serve "
+            "the page from localhost, add its origin to cors-origins, or set auth-file"
         )
-        raise RequestRejected(responses.problem(403, "forbidden", message, field="Origin"))
+        is_producer = _is_producer_append(request.scope)
+        raise RequestRejected(responses.forbidden(message, (), is_producer=is_producer, field="Origin"))
 
     async def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
         """Return the description of the API. It reveals no data, so it needs no credentials."""
@@ -415,7 +421,7 @@ class HttpApp:
             return write(request, path, principal)
 
         evaluated = Conditions([*conditions, "If-None-Match"])
-        return Route(_require(operation), handle, conditions=evaluated, allows_any_origin=True)
+        return Route(_require(operation), handle, conditions=evaluated, is_stream_route=True)
 
     async def _reject_update(self, path: str) -> Response:
         """Reject a write that needs an existing stream, but whose ``If-None-Match: *`` requires that there is none."""
@@ -460,7 +466,7 @@ class HttpApp:
         conditions = Conditions(["If-None-Match"])
         fallback = Route(self._authorize_repeated_create, self._confirm_existing, conditions=conditions)
         return Route(
-            self._authorize_create, self._create, conditions=conditions, allows_any_origin=True, fallback=fallback
+            self._authorize_create, self._create, conditions=conditions, is_stream_route=True, fallback=fallback
         )
 
     def _authorize_create(self, request: Request, path: str, principal: Principal) -> None:
@@ -612,7 +618,7 @@ class HttpApp:
             decoded = await self._decode(multiplex_request.decode, request, reservation, body, body, self._limits)
             del body
             if decoded.prefixes:
-                self._reject_foreign_page(request)
+                self._reject_foreign_page(request, is_stream_route=False)
             if (size := decoded.estimate_bytes()) > multiplex_request.SMALL_REQUEST_BYTES:
                 await self.holder.reserve(partial(reservation.grow_to, size), request.headers, body_bytes=size)
             await self._multiplexed.serve(decoded, request, principal, reservation)
@@ -734,12 +740,16 @@ async def reject_origin(scope: Scope, _receive: Receive, send: Send) -> None:
     await respond(scope, send, responses.forbidden(message, (), is_producer=_is_producer_append(scope), field="Origin"))
 
 
-async def reject_host(scope: Scope, _receive: Receive, send: Send) -> None:
-    """Serve a request whose ``Host`` has failed ``cors.is_allowed_host`` (ASGI 3)."""
+async def reject_host(scope: Scope, _receive: Receive, send: Send, *, separator: str = "-") -> None:
+    """Serve a request whose ``Host`` has failed ``cors.is_allowed_host`` (ASGI 3).
+
+    ``separator`` joins the words of a setting's name. The settings of an embedded node are keyword arguments.
+    """
     host = truncate(dict(scope["headers"])[b"host"].decode("latin-1"))
     message = (
         f"the host {host} is not allowed: without authentication, this server accepts only local names, to prevent DNS "
-        "rebinding. Next step: use localhost or an IP address, set public-url to a URL with this host, or set auth-file"
+        f"rebinding. Next step: use localhost or an IP address, set public{separator}url to a URL with this host, "
+        f"or set auth{separator}file"
     )
     await respond(scope, send, responses.forbidden(message, (), is_producer=_is_producer_append(scope), field="Host"))
 

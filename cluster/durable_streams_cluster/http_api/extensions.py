@@ -79,8 +79,10 @@ class Route(Generic[T]):
             allows all of them, for a route that forwards the request to another server.
         is_multiplexable: Whether a multiplexed read may use the route. Its handler must serve ``live=sse`` with
             ``LiveReads``.
-        allows_any_origin: Whether a page of any website may use the route while authentication is disabled. Set it only
-            if the request concerns streams whose paths the page must already know, or has its own credentials.
+        is_stream_route: Whether the request concerns only streams whose paths it names. While authentication is
+            disabled, ``cors-origins = "*"`` opens such a route to the pages of all websites.
+        has_own_credentials: Whether the route needs credentials even while authentication is disabled. A page of any
+            website may then use it.
         fallback: The route that serves a principal that ``authorize`` denies. Its handler must change nothing. A
             request never moves to it later, so a principal that loses its scope cannot finish a write.
     """
@@ -90,7 +92,8 @@ class Route(Generic[T]):
     authenticate: Callable[[Request, T], Awaitable[Principal]] | None = None
     conditions: Conditions | None = NO_CONDITIONS
     is_multiplexable: bool = False
-    allows_any_origin: bool = False
+    is_stream_route: bool = False
+    has_own_credentials: bool = False
     fallback: "Route[T] | None" = None
 
     def select(self, request: Request, target: T, principal: Principal) -> "Route[T]":

@@ -30,6 +30,7 @@ from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.conditions import APPEND_CONDITIONS, CONDITION_HEADERS, NO_CONDITIONS
+from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.holding import should_hold
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
@@ -97,6 +98,7 @@ class FastPath:
         metrics: Metrics,
         paths: PathCache[bytes, str],
         auth: HttpAuthenticator,
+        page_guard: ForeignPageGuard,
         catch_up: CatchUpReads,
         asgi_app: Callable[[Scope, Receive, Send], Awaitable[None]],
         deployment: Callable[[], str],
@@ -110,6 +112,7 @@ class FastPath:
         self._read_seconds = metrics.http_request_seconds["stream.read"]
         self._paths = paths
         self._auth = auth
+        self._page_guard = page_guard
         self._catch_up = catch_up
         self._asgi_app = asgi_app
         self._max_body_bytes = min(INLINE_DECODE_BYTES, limits.max_append_bytes)
@@ -118,9 +121,13 @@ class FastPath:
 
     def begin(self, request: FastRequest) -> bool:
         """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
-        expected = request.headers.get(h.DEPLOYMENT)
+        headers = request.headers
+        expected = headers.get(h.DEPLOYMENT)
         if expected is not None and (not expected or expected != self._deployment().encode()):
             return False
+        # Looking for the headers first saves a call for clients other than browsers.
+        if (b"origin" in headers or b"sec-fetch-site" in headers) and not self._allows_page(request):
+            return False  # The ASGI path reports the error.
         try:
             if request.method == "POST":
                 return self._begin_append(request)
@@ -128,6 +135,9 @@ class FastPath:
         finally:
             if self._auth.is_enabled:
                 current_principal.set(None)  # The context belongs to the connection, not to the request.
+
+    def _allows_page(self, request: FastRequest) -> bool:
+        return self._auth.is_enabled or self._page_guard.allows_stream_request(request.method, request.headers)
 
     def _start_task(self, serving: Awaitable[None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(serving)

@@ -10,6 +10,7 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
@@ -19,7 +20,7 @@ from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, 
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.http_api import cors, responses
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api.app import handle_lifespan, reject_origin, respond
+from durable_streams_cluster.http_api.app import handle_lifespan, reject_host, reject_origin, respond
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.resources.backpressure import ResponseBudget
@@ -52,10 +53,26 @@ class _Target(NamedTuple):
 class MountedApp:
     """Forwards requests to the current embedded node. One instance outlives any number of node restarts."""
 
-    def __init__(self, limits: Limits, origins: frozenset[bytes] | None) -> None:
-        """Create the application. ``origins`` are the origins that CORS allows; None allows all."""
+    def __init__(
+        self,
+        limits: Limits,
+        origins: frozenset[bytes] | None,
+        *,
+        hosts: frozenset[bytes] | None = None,
+        always_checks_host: bool = False,
+    ) -> None:
+        """Create the application.
+
+        Args:
+            limits: Request and response limits.
+            origins: The origins that CORS allows. None allows all.
+            hosts: The public DNS names that ``Host`` may have; see ``cors.is_allowed_host``. None allows all.
+            always_checks_host: Whether ``hosts`` applies to all requests, or only to direct ones over loopback.
+        """
         self._limits = limits
         self._origins = origins
+        self._hosts = hosts
+        self._always_checks_host = always_checks_host
         self._target: _Target | ClusterError = Unavailable(NOT_STARTED)
         """The node that serves new requests, or the error with which they are rejected."""
         self._in_flight: dict[asyncio.Task[None], _Exchange] = {}
@@ -117,12 +134,11 @@ class MountedApp:
             await self(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        origins = self._origins
         target = self._target
-        if origins is not None and cors.is_forbidden_write(scope["method"], dict(scope["headers"]), origins):
+        if (reject := self._select_rejection(scope)) is not None:
             if isinstance(target, _Target):
                 target.metrics.count_cors_rejection(scope["method"])
-            await reject_origin(scope, receive, send)
+            await reject(scope, receive, send)
             return
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
             target = Unavailable("the embedded node runs in another event loop; nothing was stored")
@@ -143,6 +159,17 @@ class MountedApp:
         finally:
             del self._in_flight[task]
             self._request_ended.set()
+
+    def _select_rejection(self, scope: Scope) -> App | None:
+        """Return the application that rejects the request because of its ``Host`` or ``Origin``, if there is one."""
+        headers = dict(scope["headers"])
+        host = headers.get(b"host", b"")
+        is_unknown_host = self._hosts is not None and not cors.is_allowed_host(host, self._hosts)
+        if is_unknown_host and (self._always_checks_host or cors.is_direct_loopback_request(host, scope.get("server"))):
+            return partial(reject_host, separator="_")
+        if self._origins is not None and cors.is_forbidden_write(scope["method"], headers, self._origins):
+            return reject_origin
+        return None
 
     async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
         # After either error the response is incomplete, so the host's server closes the connection.

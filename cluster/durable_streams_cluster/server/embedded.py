@@ -37,7 +37,7 @@ from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
 
 SUPPORTED_SETTINGS = (
-    *("node", "auth-file", "allow-unauthenticated", "cors-origins", "console", "traces"),
+    *("node", "auth-file", "allow-unauthenticated", "cors-origins", "check-host", "console", "traces"),
     *("bucket", "pack-after", "erase-within"),
     *(setting.key for setting in Config.settings().values() if setting.group == "limits"),
 )
@@ -81,9 +81,10 @@ class EmbeddedNode:
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
                 ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach), ``cors_origins`` (the
-                only websites that may call the mounted application, also with credentials), ``console`` (False to
-                omit the web console), ``traces`` (to record writes as child spans of the application's spans), and
-                ``bucket``, ``pack_after`` and ``erase_within``.
+                only websites that may call the mounted application, also with credentials), ``check_host`` (to prevent
+                DNS rebinding in a container or behind a reverse proxy), ``console`` (False to omit the web console),
+                ``traces`` (to record writes as child spans of the application's spans), and ``bucket``, ``pack_after``
+                and ``erase_within``.
 
         Raises:
             ConfigError: A setting is unknown or invalid.
@@ -95,9 +96,14 @@ class EmbeddedNode:
         }
         values |= {"in-memory": True} if data_dir is None else {"data-dir": os.fspath(data_dir)}
         values |= dict.fromkeys(("http", "peer", "ops"), NO_LISTENER)
-        self._config = Config.from_arguments(values)
+        config = self._config = Config.from_arguments(values)
         self._has_grpc_listener = grpc is not None
-        self._mount = MountedApp(self._config.limits, self._config.origins)
+        self._mount = MountedApp(
+            config.limits,
+            config.origins,
+            hosts=config.allowed_hosts(config.listen.http),
+            always_checks_host=config.always_checks_host,
+        )
         self._run: _Run | None = None
         self._entered = False
         self.failed = asyncio.Event()

@@ -33,6 +33,7 @@ from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S, GrpcServer
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import HttpRoutes
 from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
@@ -209,7 +210,7 @@ class Gateway:
             rng=SystemRandom(),
             metrics=self.metrics,
             public_url=config.public_url,
-            origins=config.origins,
+            page_guard=ForeignPageGuard(config.origins, config.public_url, opens_streams=config.lists_any_origin),
             cache_all_pages=config.cache_all_pages,
             deployment=lambda: self._topology.pinned_id,
             extensions=[

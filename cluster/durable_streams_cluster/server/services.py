@@ -32,6 +32,7 @@ from durable_streams_cluster.grpc_api.control_admin import serve_admin_calls
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.membership.manager import MembershipManager
@@ -344,7 +345,7 @@ class NodeServices(Generic[F]):
             rng=self._rng,
             metrics=self._metrics,
             public_url=config.public_url,
-            origins=config.origins,
+            page_guard=ForeignPageGuard(config.origins, config.public_url, opens_streams=config.lists_any_origin),
             cache_all_pages=config.cache_all_pages,
             deployment=self._grpc_handlers.deployment,
             extensions=[

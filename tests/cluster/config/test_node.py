@@ -477,7 +477,7 @@ def test_effective_config_lists_sources() -> None:
     assert 'advertise = "127.0.0.1"  # default: the host of --peer' in rows
     assert "# join is not set" in rows
     assert "shards = 1  # default" in rows
-    assert 'cors-origins = ["*"]  # default' in rows
+    assert 'cors-origins = ["auto"]  # default' in rows
 
 
 # --- Settings passed from Python.
@@ -538,3 +538,17 @@ def test_warns_if_own_entry_differs_from_advertised_address(
 )
 def test_does_not_warn_if_own_entry_matches_advertised_address(listed: str, flags: dict[str, str]) -> None:
     assert load({"initial-cluster": f"n2=b:5439,n1={listed}", **flags}).warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("flags", "has_warning"),
+    [
+        ({}, False),
+        ({"cors-origins": "*"}, True),
+        ({"auth-file": "auth.toml"}, True),
+        ({"auth-file": "auth.toml", "cors-origins": "https://a.test"}, False),
+    ],
+)
+def test_warns_if_public_listener_accepts_any_website(flags, has_warning) -> None:
+    config = load({"http": "0.0.0.0:4437", "allow-unauthenticated": "true", **flags})
+    assert any("any website" in warning for warning in config.warnings) == has_warning

@@ -16,9 +16,9 @@ OTHER = "https://other.test"
     ("origins", "origin", "expected"),
     [
         ([MINE], MINE, (MINE, "true", "origin")),
-        ([MINE], OTHER, (None, None, "origin")),
-        ([MINE], "null", (None, None, "origin")),
+        ([MINE], "http://localhost", (None, None, "origin")),
         (["*"], MINE, ("*", None, None)),
+        (["auto"], "http://localhost", ("*", None, None)),
     ],
 )
 async def test_allows_credentials_only_for_listed_origin(
@@ -84,42 +84,119 @@ def test_ignores_default_port_of_listed_origin() -> None:
 def test_allows_only_configured_hosts_and_those_outside_the_public_dns() -> None:
     names = frozenset([b"mine.test"])
     allowed = b"x gateway:4537 LOCALHOST:1 localhost. a.localhost host.docker.internal:80 10.0.0.1:9 [::1] [::1]:1"
-    for host in (b"", b"Mine.test:8443", *allowed.split()):
+    kubernetes = b"gateway.prod.svc:4537 gateway.prod.svc.cluster.local. n-0.peers.prod.svc.cluster.local:4437"
+    for host in (b"", b"Mine.test:8443", *allowed.split(), *kubernetes.split()):
         assert cors.is_allowed_host(host, names), host
     rejected = (
         b"evil.test evil.test.:1 evil. a.mine.test localhost.evil.test 127.0.0.1.evil.test a.notlocalhost a.test:"
     )
-    for host in rejected.split():
+    for host in (*rejected.split(), b"a.svc.evil.test", b"evil.local"):
         assert not cors.is_allowed_host(host, names), host
 
 
-@pytest.mark.parametrize(
-    ("headers", "status"),
-    [
-        ({}, 200),
-        ({"sec-fetch-site": "none"}, 200),
-        ({"origin": "http://localhost:5173", "sec-fetch-site": "cross-site"}, 200),
-        ({"origin": "http://127.0.0.1:3000"}, 200),
-        ({"origin": "http://[::1]:3000"}, 200),
-        ({"origin": "tauri://localhost"}, 200),
-        ({"origin": MINE, "sec-fetch-site": "cross-site"}, 200),
-        ({"origin": "https://public.test"}, 200),
-        ({"origin": "http://10.0.0.1:8000", "host": "10.0.0.1:8000"}, 200),
-        ({"origin": "https://app.test", "host": "app.test", "sec-fetch-site": "same-origin"}, 200),
-        ({"origin": OTHER}, 403),
-        ({"origin": "null"}, 403),
-        ({"origin": "http://localhost.evil.test"}, 403),
-        ({"origin": "http://127.0.0.1.evil.test"}, 403),
-        ({"origin": "http://203.0.113.1"}, 403),
-        ({"origin": "http://rebound.test", "host": "rebound.test"}, 403),
-        ({"sec-fetch-site": "cross-site"}, 403),
-    ],
-)
-async def test_deletes_prefix_only_for_local_listed_or_own_page(headers: dict[str, str], status: int) -> None:
+CROSS_SITE = {"sec-fetch-site": "cross-site"}
+LINK = {**CROSS_SITE, "sec-fetch-dest": "document", "referer": f"{OTHER}/"}
+TRUSTED_PAGES = [
+    {},
+    {"sec-fetch-site": "none"},
+    {"origin": "http://localhost:5173", **CROSS_SITE},
+    {"origin": "http://127.0.0.1:3000"},
+    {"origin": "http://[::1]:3000"},
+    {"origin": "tauri://localhost"},
+    {"origin": "https://public.test"},
+    {"origin": "http://10.0.0.1:8000", "host": "10.0.0.1:8000"},
+    {"origin": "http://10.0.0.1:3000", "host": "10.0.0.1:8000"},
+    {"origin": "http://laptop", "host": "Laptop:8000"},
+    {"origin": "https://app.test", "host": "app.test", "sec-fetch-site": "same-origin"},
+    {"origin": "https://app.test", "host": "127.0.0.1:8000", "sec-fetch-site": "same-origin"},
+    {"referer": "http://localhost:5173/gallery", **CROSS_SITE},
+    {"referer": "https://public.test/", "sec-fetch-site": "same-site"},
+]
+FOREIGN_PAGES = [
+    {"origin": OTHER},
+    {"origin": "null"},
+    {"origin": "null", "host": "null"},
+    {"origin": "null", "referer": "http://localhost/", **CROSS_SITE},
+    {"origin": "http://localhost.evil.test"},
+    {"origin": "http://127.0.0.1.evil.test"},
+    {"origin": "http://203.0.113.1"},
+    {"origin": "http://10.0.0.2:8000", "host": "10.0.0.1:8000"},
+    {"origin": "http://rebound.test", "host": "rebound.test"},
+    {"origin": "http://rebound.test:3000", "host": "rebound.test:8000"},
+    CROSS_SITE,
+    {"sec-fetch-site": "same-site"},
+    {"referer": f"{OTHER}/http://localhost/", **CROSS_SITE},
+    {"referer": "http://localhost.evil.test/", **CROSS_SITE},
+    {**LINK, "sec-fetch-dest": "iframe"},
+]
+
+
+async def send_requests(headers, **settings):
+    """Return the statuses of a read, an append, a deletion and a prefix deletion, and whether the streams changed."""
     async with (
-        EmbeddedNode(None, cors_origins=[MINE], public_url="https://Public.test:443/streams") as node,
+        EmbeddedNode(None, public_url="https://Public.test:443/streams", **settings) as node,
         httpx.AsyncClient(transport=httpx.ASGITransport(node.asgi), base_url="http://h/v1/stream/") as client,
     ):
-        await client.put("a/1")
-        assert (await client.delete("__ds/prefix?prefix=a/", headers=headers)).status_code == status
-        assert (await client.head("a/1")).status_code == (404 if status == 200 else 200)
+        client.headers["content-type"] = "text/plain"
+        await client.put("a/1", content="x")
+        responses = [
+            await client.get("a/1", headers=headers),
+            await client.post("a/1", content="y", headers=headers),
+            await client.delete("a/1", headers=headers),
+            await client.delete("__ds/prefix?prefix=a/", headers=headers),
+        ]
+        has_changed = (await client.get("a/1")).text != "x"
+    return [response.status_code for response in responses], has_changed
+
+
+@pytest.mark.parametrize("headers", TRUSTED_PAGES)
+async def test_serves_local_and_own_pages(headers):
+    assert await send_requests(headers) == ([200, 204, 204, 200], True)
+
+
+@pytest.mark.parametrize("headers", FOREIGN_PAGES)
+async def test_rejects_foreign_pages(headers):
+    assert await send_requests(headers) == ([403] * 4, False)
+
+
+async def test_foreign_page_can_only_link_to_a_stream():
+    assert await send_requests(LINK) == ([200, 403, 403, 403], False)
+
+
+async def test_list_opens_every_route_to_its_origins_only():
+    assert await send_requests({"origin": MINE}, cors_origins=[MINE]) == ([200, 204, 204, 200], True)
+    assert await send_requests({"origin": OTHER}, cors_origins=[MINE]) == ([403] * 4, False)
+
+
+async def test_wildcard_opens_only_the_stream_routes():
+    assert await send_requests({"origin": OTHER}, cors_origins="*") == ([200, 204, 204, 403], True)
+
+
+@pytest.mark.parametrize(
+    ("host", "server", "settings", "status"),
+    [
+        ("evil.test:8000", ("127.0.0.1", 8000), {}, 403),
+        ("evil.test:8000", ("::ffff:127.0.0.1", 8000), {}, 403),
+        ("evil.test:8000", ("::1", 8000), {}, 403),
+        ("evil.test", ("127.0.0.1", 80), {}, 403),
+        ("localhost:8000", ("127.0.0.1", 8000), {}, 200),
+        ("app.test:8000", ("127.0.0.1", 8000), {"public_url": "http://app.test:8000"}, 200),
+        ("app.test", ("127.0.0.1", 8000), {}, 200),
+        ("app.test", ("/run/app.sock", None), {}, 200),
+        ("app.test", None, {}, 200),
+        ("app.prod:8000", ("10.0.0.1", 8000), {}, 200),
+        ("evil.test:80", ("10.0.0.1", 8000), {"check_host": True}, 403),
+        ("app.prod.svc:8000", ("10.0.0.1", 8000), {"check_host": True}, 200),
+    ],
+)
+async def test_embedded_node_rejects_rebound_host(host, server, settings, status):
+    async def app(scope, receive, send):
+        await node.asgi({**scope, "server": server}, receive, send)
+
+    async with (
+        EmbeddedNode(None, **settings) as node,
+        httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client,
+    ):
+        response = await client.get(f"http://{host}/v1/stream/")
+    assert response.status_code == status
+    assert ("public_url" in response.text) == (status == 403)

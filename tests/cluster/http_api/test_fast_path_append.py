@@ -112,9 +112,9 @@ async def test_response_matches_asgi_path() -> None:
         b"",
         b"connection: close\r\n",
         b"if-match: %016d_%016d\r\n" % (1, 4),
-        b"origin: https://a\r\n",
+        b"origin: http://localhost\r\n",
     ):
-        for origins in (None, frozenset({b"https://a"})):
+        for origins in (None, frozenset({b"http://localhost"})):
             for outcome in (Appended(Offset(1, 5), False), Appended(Offset(1, 5), False, 2, 3)):
                 await assert_paths_agree(extra_headers, origins, outcome)
 

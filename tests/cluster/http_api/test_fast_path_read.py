@@ -128,11 +128,11 @@ async def test_response_matches_asgi_path() -> None:
                     assert responses == [responses[0]] * 5
 
 
-@pytest.mark.parametrize("origins", [None, frozenset(), frozenset({b"https://a"})])
+@pytest.mark.parametrize("origins", [None, frozenset(), frozenset({b"http://localhost"})])
 async def test_serialized_response_matches_the_general_one(origins: frozenset[bytes] | None) -> None:
     async with serve_fast_path(origins) as world:
         for world.streams.result in (page(b"one"), page(bytes(100_000), closed=True)):
-            for extra_headers in ("origin: https://a\r\n", "cookie: a=b\r\n", "connection: close\r\n"):
+            for extra_headers in ("origin: http://localhost\r\n", "cookie: a=b\r\n", "connection: close\r\n"):
                 responses = []
                 for world.streams.is_synchronous in (True, False):
                     responses.append(await round_trip(await world.connect(), get(extra_headers=extra_headers)))

@@ -15,7 +15,7 @@ from tests.support.virtual_time_node import create, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
-ORIGINS = frozenset({b"https://mine.test"})
+ORIGINS = frozenset({b"http://localhost"})
 APPEND = "POST /v1/stream/s\nContent-Type: text/plain\n\nhello"
 
 
@@ -83,7 +83,7 @@ async def test_listener_counts_cors_rejection_and_times_the_fast_path() -> None:
     await world.streams.submit(create("s"))
     async with serving(world.app, Limits(), ORIGINS, metrics=world.metrics) as server:
         client = await server.connect()
-        for origin, status in ((b"https://other.test", 403), (b"https://mine.test", 204)):
+        for origin, status in ((b"https://other.test", 403), (b"http://localhost", 204)):
             head = b"POST /v1/stream/s HTTP/1.1\r\nhost: h\r\ncontent-type: text/plain\r\ncontent-length: 2\r\n"
             client.send(b"%borigin: %b\r\n\r\nhi" % (head, origin))
             assert await client.status() == status

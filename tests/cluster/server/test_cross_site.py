@@ -1,34 +1,59 @@
-"""Requests from other websites to a node and a gateway that have no auth file."""
+"""Requests from other websites to a node, a gateway and an embedded node that have no auth file."""
 
+import contextlib
 import re
 from collections.abc import Iterator
 
 import httpx
 import pytest
+import yaml
 
+from durable_streams_cluster import EmbeddedNode
+from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
+from tests.support import nginx
+from tests.support.asgi_server import serving
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, Server, running, running_server
+from tests.support.server_process import LOOPBACK, ROOT, Server, free_ports, running, running_server
 
 pytestmark = pytest.mark.integration
 
 FOREIGN = {"origin": "https://evil.test"}
-OPEN_ROUTES = re.compile(r"stream\.(?!list).*|view\..*|yjs\..*|proxy\.(?!passthrough).*")
-"""The routes that a foreign page may use. They concern streams that the page names, or need their own credentials."""
+PROXY_ROUTES = r"proxy\.(?!passthrough).*"
+"""The routes that need their own credentials."""
+STREAM_ROUTES = r"stream\.(?!list).*|view\..*|yjs\..*"
+"""The routes that concern streams that the page names."""
+
+
+@contextlib.contextmanager
+def running_node_and_gateway(directory, **settings):
+    settings["public_url"] = "https://streams.test"
+    proxy = {"proxy_secret": "p" * 32, "proxy_allow": "http://upstream.test", "proxy_routes": "x=http://upstream.test"}
+    with running_server(**settings, **proxy) as node:
+        targets = [f"{LOOPBACK}:{node.ports['grpc']}"]
+        config = directory / "gateway.toml"
+        config.write_text("".join(f'{key.replace("_", "-")} = "{value}"\n' for key, value in settings.items()))
+        with running(GatewayServer(directory, targets, ["--config", str(config)])) as gateway:
+            yield [node, gateway]
 
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Server]]:
-    public_url = ["--public-url", "https://streams.test"]
-    proxy = {"proxy_secret": "p" * 32, "proxy_allow": "http://upstream.test", "proxy_routes": "x=http://upstream.test"}
-    with running_server(*public_url, **proxy) as node:
-        targets = [f"{LOOPBACK}:{node.ports['grpc']}"]
-        with running(GatewayServer(tmp_path_factory.mktemp("gateway"), targets, public_url)) as gateway:
-            yield [node, gateway]
+    with running_node_and_gateway(tmp_path_factory.mktemp("gateway")) as started:
+        yield started
 
 
-def test_foreign_page_is_rejected_on_all_but_the_open_routes(servers: list[Server]) -> None:
-    for server in servers:
+@pytest.fixture(scope="module")
+def wildcard_servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Server]]:
+    with running_node_and_gateway(tmp_path_factory.mktemp("gateway"), cors_origins="*") as started:
+        yield started
+
+
+@pytest.mark.parametrize(
+    ("fixture", "open_routes"), [("servers", PROXY_ROUTES), ("wildcard_servers", f"{PROXY_ROUTES}|{STREAM_ROUTES}")]
+)
+def test_foreign_page_is_rejected_on_all_but_the_open_routes(fixture, open_routes, request) -> None:
+    for server in request.getfixturevalue(fixture):
         with httpx.Client(base_url=server.url, headers=FOREIGN) as client:
             rejected = set()
             for path, operations in client.get("/openapi.json").json()["paths"].items():
@@ -36,7 +61,7 @@ def test_foreign_page_is_rejected_on_all_but_the_open_routes(servers: list[Serve
                     if method == "parameters" or not (routes := operation.get("x-routes")):
                         continue
                     url = re.sub(r"\{.*?\}", "x", path) + ("?live=sse" if "stream.multiplex" in routes else "")
-                    is_open = all(OPEN_ROUTES.fullmatch(route) for route in routes)
+                    is_open = all(re.fullmatch(open_routes, route) for route in routes)
                     response = client.request(method, url)
                     assert (response.status_code != 403) == is_open, (method, url, response.text)
                     if not is_open:
@@ -44,8 +69,23 @@ def test_foreign_page_is_rejected_on_all_but_the_open_routes(servers: list[Serve
             assert {"stream.list", "prefix.delete", "subscription.create", "tokens.revoke"} <= rejected
 
 
-def test_foreign_page_can_follow_a_stream_but_not_a_prefix(servers: list[Server]) -> None:
+@pytest.mark.parametrize("page", [FOREIGN, {"sec-fetch-site": "cross-site"}])
+def test_fast_path_rejects_foreign_page(servers: list[Server], page) -> None:
+    producer = {"producer-id": "p", "producer-epoch": "0", "producer-seq": "0"}
     for server in servers:
+        with httpx.Client(headers={"content-type": "text/plain"}) as client:
+            stream = server.stream("private")
+            client.put(stream, content="secret").raise_for_status()
+            for response in (client.get(stream, headers=page), client.post(stream, content="x", headers=page)):
+                assert response.status_code == 403
+                assert "cors-origins" in response.text
+            response = client.post(stream, content="x", headers=page | producer)
+            assert response.status_code == 401, "a producer would take 403 for a stale epoch"
+            assert client.get(stream, headers={"origin": "http://localhost:3000"}).text == "secret"
+
+
+def test_wildcard_lets_foreign_page_follow_a_stream_but_not_a_prefix(wildcard_servers: list[Server]) -> None:
+    for server in wildcard_servers:
         with httpx.Client(base_url=server.stream(""), headers=FOREIGN) as client:
             client.put("closed", headers={"stream-closed": "true"}).raise_for_status()
             streams = {"streams": [{"url": "closed"}]}
@@ -73,6 +113,22 @@ def test_listeners_reject_rebound_host(servers: list[Server]) -> None:
             assert response.status_code == 401, "a producer would take 403 for a stale epoch"
 
 
+@pytest.mark.parametrize("forwarded_host", ["$host", "$http_host", "$proxy_host"])
+async def test_embedded_node_rejects_rebound_host_but_serves_a_local_nginx(forwarded_host, tmp_path) -> None:
+    (port,) = free_ports(1)
+    async with EmbeddedNode(None) as node, serving(node.asgi) as (_, url), httpx.AsyncClient() as client:
+        location = f"location / {{ proxy_pass {url}; proxy_set_header Host {forwarded_host}; }}"
+        config = nginx.complete_config(tmp_path, f"server {{ listen {LOOPBACK}:{port}; {location} }}")
+        with nginx.running_config(tmp_path, config, port):
+            proxied = f"http://{LOOPBACK}:{port}/v1/stream/s"
+            headers = {"host": f"app.test:{port}", "content-type": "text/plain"}
+            assert (await client.put(proxied, content="secret", headers=headers)).status_code == 201
+            assert (await client.get(proxied, headers=headers)).text == "secret"
+        rebound = await client.get(f"{url}/v1/stream/s", headers={"host": f"evil.test:{httpx.URL(url).port}"})
+        assert rebound.status_code == 403
+        assert "public_url" in rebound.text
+
+
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
@@ -81,8 +137,21 @@ def test_listeners_reject_rebound_host(servers: list[Server]) -> None:
         ({"advertise": "n1", "cors-origins": "http://b.test:3000"}, {b"n1", b"b.test"}),
         ({"auth-file": "auth.toml"}, None),
         ({"http": "0.0.0.0:4437", "allow-unauthenticated": "true"}, None),
+        ({"advertise": "n1", "http": "0.0.0.0:4437", "allow-unauthenticated": "true", "check-host": "true"}, {b"n1"}),
+        ({"auth-file": "auth.toml", "check-host": "true"}, None),
     ],
 )
-def test_checks_host_only_on_loopback_without_auth_file(flags: dict[str, str], expected: set[bytes] | None) -> None:
+def test_checks_host_on_loopback_or_on_request_without_auth_file(
+    flags: dict[str, str], expected: set[bytes] | None
+) -> None:
     config = Config.load(flags, {}, None)
     assert config.allowed_hosts(config.listen.http) == expected
+
+
+def test_compose_example_checks_host() -> None:
+    services = yaml.safe_load((ROOT / "examples/compose/compose.yaml").read_text())["services"]
+    gateway = GatewayConfig.load({}, services.pop("gateway")["environment"], None)
+    assert gateway.allowed_hosts(gateway.http) == set()
+    for name, service in services.items():
+        node = Config.load({}, service["environment"], None)
+        assert node.allowed_hosts(node.listen.http) == {name.encode()}

@@ -37,7 +37,7 @@ NOT_DESCRIBED = {
     *("cross-origin-resource-policy", "x-accel-buffering", "x-content-type-options", "x-request-id"),
     "content-security-policy",
     # The server only rejects these, or notes their presence.
-    *("content-range", "cookie", "sec-fetch-site"),
+    *("content-range", "cookie", "referer", "sec-fetch-dest", "sec-fetch-site"),
     # Header values and SSE fields that look like header names.
     *("100-continue", "cross-origin", "no-cache", "no-store", "same-origin", "x-gzip", "event", "data", "id"),
     # It applies to every route, so docs/reference/http.md describes it once.

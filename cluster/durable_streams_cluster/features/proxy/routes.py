@@ -74,8 +74,8 @@ class ProxyApi:
             "proxy.abort_named": Route(require_proxy_scope, self._abort_named, self._authenticate_client),
             "proxy.delete": Route(require_proxy_scope, self._delete, self._authenticate_client, credentials_only),
         }
-        # Every route needs a secret, a token or a signed URL, which a foreign website does not have.
-        routes = {name: replace(route, allows_any_origin=True) for name, route in routes.items()}
+        # Every route needs a secret, a token or a signed URL.
+        routes = {name: replace(route, has_own_credentials=True) for name, route in routes.items()}
         return HttpApi(routes=routes, resolve=_resolve, drain=self._responses.drain)
 
     # -------------------------------------------------------------------------------------------------- authentication

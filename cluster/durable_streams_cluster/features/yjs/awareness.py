@@ -67,7 +67,7 @@ class AwarenessHandler:
                 self._serve,
                 conditions=conditions,
                 is_multiplexable=method == "GET",
-                allows_any_origin=True,
+                is_stream_route=True,
                 fallback=Route(authorize_repeated_create, self._serve) if method == "PUT" else None,
             )
             for method in METHODS

@@ -69,22 +69,22 @@ class YjsApi:
     def build_api(self) -> HttpApi[Document]:
         """Declare the routes of documents and of their awareness streams."""
         routes = {
-            "yjs.document.get": Route(require("read"), self._read, is_multiplexable=True, allows_any_origin=True),
-            "yjs.document.head": Route(require("read"), self._head, allows_any_origin=True),
+            "yjs.document.get": Route(require("read"), self._read, is_multiplexable=True, is_stream_route=True),
+            "yjs.document.head": Route(require("read"), self._head, is_stream_route=True),
             "yjs.document.post": Route(
                 require("append"),
                 self._append,
                 conditions=Conditions(["Stream-Expected-Id"]),
-                allows_any_origin=True,
+                is_stream_route=True,
                 fallback=Route(_authorize_disconnect, self._disconnect),
             ),
             "yjs.document.put": Route(
                 require("create"),
                 self._create,
-                allows_any_origin=True,
+                is_stream_route=True,
                 fallback=Route(authorize_repeated_create, self._confirm_existing),
             ),
-            "yjs.document.delete": Route(require("delete"), self._delete, allows_any_origin=True),
+            "yjs.document.delete": Route(require("delete"), self._delete, is_stream_route=True),
             **self._awareness.routes(),
         }
         return HttpApi(routes=routes, resolve=_resolve, translate_error=translate_error, drain=self._awareness.drain)
