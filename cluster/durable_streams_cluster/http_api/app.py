@@ -703,7 +703,7 @@ def _is_multiplexed(raw_path: bytes, method: str, query: bytes) -> bool:
     return raw_path in paths.LIST_PATHS and method == "POST" and b"live=sse" in query.split(b"&")
 
 
-def _is_producer_append(scope: Scope) -> bool:
+def _is_producer_append(scope: Mapping[str, Any]) -> bool:
     return scope["method"] == "POST" and any(name == b"producer-id" for name, _ in scope["headers"])
 
 
