@@ -187,6 +187,46 @@ describe("createChatHandler", { concurrency: 6, timeout: 240_000 }, () => {
     assert.deepEqual(await (await visit(`/shared/${shareId}/changes?after=`)).json(), { responseId });
   });
 
+  for (const [name, deltas] of Object.entries({ running: ["Secret"], silent: [] })) {
+    it(`ends a visitor's ${name} answer when another process stops sharing`, async (context) => {
+      const revocation = createGate();
+      const end = createGate();
+      context.after(end.open);
+      const app = new Application({ generate: answerWith("Public", revocation.opened, ...deltas, end.opened) });
+      const sent = await app.start("c");
+      const { shareId } = await (await app.call("POST", "/c/share")).json();
+      const live = await app.call("GET", `/shared/${shareId}/stream`, { user: "" });
+      for await (const text of live.body.pipeThrough(new TextDecoderStream())) {
+        assert.doesNotMatch(text, /Secret/);
+        if (!text.includes("Public")) continue;
+        await new Application({ user: app.user }).call("DELETE", "/c/share");
+        revocation.open();
+      }
+      end.open();
+      assert.match(await sent.text(), /finished/);
+      assert.deepEqual((await app.messages("c")).map(textOf), ["Hi", `Public${deltas.join("")}`]);
+      assert.deepEqual(app.errors, []);
+    });
+  }
+
+  it("releases the read of a visitor who disconnects", async (context) => {
+    const end = createGate();
+    context.after(end.open);
+    const owner = new Application({ generate: answerWith("Hel", end.opened) });
+    await owner.start("c");
+    const { shareId } = await (await owner.call("POST", "/c/share")).json();
+    const signals = [];
+    function recordLiveRead(init, send) {
+      if (init.method === "POST") signals.push(init.signal);
+      return send();
+    }
+    const app = new Application({ cluster: faultyCluster(recordLiveRead) });
+    const reader = (await app.call("GET", `/shared/${shareId}/stream`, { user: "" })).body.getReader();
+    await reader.read();
+    await reader.cancel();
+    await eventually(() => assert.ok(signals[0].aborted));
+  });
+
   it("removes an expired chat from the list", async (context) => {
     const app = new Application({ ttlSeconds: 10 });
     const shows = app.followList(context);

@@ -117,15 +117,20 @@ class SharedChat {
     await this.#run(messages, chunks);
   }
 
-  /** Run a response. One visitor arrives while it is in flight, and all visitors receive its chunks before its end. */
-  async #run(messages, chunks, { end = "finish" } = {}) {
-    const text = crypto.randomUUID();
+  /** Start a response. Return the writer of its chunks, and the owner's HTTP response. */
+  async start(messages) {
     const answer = new TransformStream();
     this.#answer = answer.readable;
-    const writer = answer.writable.getWriter();
     const { responseId: lastResponseId } = await (await this.fetch(`${API}/chat`)).json();
     const response = await this.post("", { id: "chat", messages, lastResponseId });
     assert.equal(response.status, 200);
+    return { writer: answer.writable.getWriter(), response };
+  }
+
+  /** Run a response. One visitor arrives while it is in flight, and all visitors receive its chunks before its end. */
+  async #run(messages, chunks, { end = "finish" } = {}) {
+    const text = crypto.randomUUID();
+    const { writer, response } = await this.start(messages);
     for (const chunk of [...chunks, { type: "data-progress", data: text }]) await writer.write(chunk);
     await this.visit();
     await eventually(() => {
@@ -238,4 +243,20 @@ test("a visitor gets no call whose output assistant-ui treats as a missing resul
     chat,
   );
   await chat.assertCalls(["a output-available"]);
+});
+
+test("a visitor's page is denied during an answer when the owner stops sharing", async (t) => {
+  const chat = await SharedChat.create(t);
+  const { writer, response } = await chat.start([...(await chat.messages()), chat.question()]);
+  await writer.write({ type: "data-progress", data: "public" });
+  const [{ chat: page }] = chat.visitors;
+  let connection;
+  t.after(page.connect((state) => (connection = state)));
+  await eventually(() => assert.equal(page.lastMessage.parts.at(-1)?.data, "public"));
+  await chat.fetch(`${API}/chat/share`, { method: "DELETE" });
+  await writer.write({ type: "data-progress", data: "secret" });
+  await eventually(() => assert.equal(connection, "denied"));
+  assert.doesNotMatch(JSON.stringify(page.messages), /secret/);
+  await writer.close();
+  assert.match(await response.text(), /secret/);
 });

@@ -13,6 +13,8 @@ const MIN_SECRET_LENGTH = 32;
 const IV_BYTES = 16;
 /** How long a revoked ID is remembered. */
 const REVOKED_TTL_MS = 60_000;
+/** How much of an event stream is read while earlier events wait for their lookup. */
+const READ_AHEAD_BYTES = 64 * 1024;
 const NOT_SHARED_TEXT = "This chat does not exist, or is no longer shared.";
 
 /** The issuer and verifier of one handler's share IDs. */
@@ -51,7 +53,7 @@ export class ShareAuthority {
   }
 
   /**
-   * Serve a visitor's read, if the share is active both before and after it.
+   * Serve a visitor's read, if the share is active both before and after it. An event stream ends with the share.
    * @param {string} shareId
    * @param {Share} share The result of `verify`.
    * @param {() => Promise<Response>} read
@@ -67,7 +69,9 @@ export class ShareAuthority {
       await response.body?.cancel();
       throw error;
     }
-    return response;
+    if (!response.body || response.headers.get("content-type") !== "text/event-stream") return response;
+    const body = forwardWhile(response.body, () => this.#isStillActive(shareId, share));
+    return new Response(body, { status: response.status, headers: response.headers });
   }
 
   /**
@@ -134,6 +138,23 @@ export class ShareAuthority {
   }
 
   /**
+   * Return whether a lookup that starts after this call finds the share. All of its visitors wait for the same lookup.
+   * @param {string} shareId
+   * @param {Share} share
+   */
+  async #isStillActive(shareId, share) {
+    try {
+      // The lookup in flight may have preceded a revocation.
+      await this.#admissions.get(shareId);
+      await this.#admit(shareId, share);
+      return true;
+    } catch {
+      // The page's next request reports the revocation or the outage.
+      return false;
+    }
+  }
+
+  /**
    * @param {string} shareId
    * @param {Share} share
    */
@@ -149,6 +170,30 @@ export class ShareAuthority {
       this.#revokedIds.delete(shareId);
     }
   }
+}
+
+/**
+ * Forward each piece of a body after a check that starts once the piece has been read. End at the first refusal.
+ * The checks overlap, so their latency does not accumulate.
+ * @param {ReadableStream<Uint8Array>} body
+ * @param {() => Promise<boolean>} isAllowed
+ */
+function forwardWhile(body, isAllowed) {
+  /** @typedef {{piece: Uint8Array, check: Promise<boolean>}} CheckedPiece */
+  /** @type {TransformStream<Uint8Array, CheckedPiece>} */
+  const startChecks = new TransformStream(
+    { transform: (piece, controller) => controller.enqueue({ piece, check: isAllowed() }) },
+    undefined,
+    { highWaterMark: READ_AHEAD_BYTES, size: ({ piece }) => piece.length },
+  );
+  /** @type {TransformStream<CheckedPiece, Uint8Array>} */
+  const awaitChecks = new TransformStream({
+    async transform({ piece, check }, controller) {
+      if (await check) controller.enqueue(piece);
+      else controller.terminate();
+    },
+  });
+  return body.pipeThrough(startChecks).pipeThrough(awaitChecks);
 }
 
 /**
