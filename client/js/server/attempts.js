@@ -14,6 +14,8 @@ const UNREADABLE_BACKOFF_MS = 60_000;
 const MAX_CAUSE_CHARS = 200;
 const WORKER_LOST = "WorkerLost: the worker crashed, hung or was disconnected during the attempt";
 const UNWRITABLE = "; cannot write the dead-letter stream (fix this, or skip the message): ";
+/** The errors that are not temporary, but are no fault of the message either. */
+const OUTAGE_CODES = ["quota_exceeded", "outcome_unknown"];
 const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", running: false, dead_letters: 0 };
 
 /**
@@ -178,7 +180,7 @@ export class StreamAttempts {
    * @param {unknown} error
    */
   #fail(error) {
-    const isOutage = error instanceof ClusterError && (error.isTemporary || error.code === "quota_exceeded");
+    const isOutage = error instanceof ClusterError && (error.isTemporary || OUTAGE_CODES.includes(error.code));
     const failures = this.#cursor.checkpoint.failures + (isOutage ? 0 : 1);
     const delayMs = failures < this.#claim.options.maxAttempts ? this.#backoffMs(failures) : 0;
     this.#record({ ...this.#cursor.checkpoint, failures, error: describe(error) }, delayMs);

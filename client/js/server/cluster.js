@@ -2,6 +2,7 @@
 import { sleep } from "../connection/abort.js";
 import { createConnection } from "../connection/connect.js";
 import { isPlainAppend, MISSING_ROUTE_TEXT, MissingRouteDetector } from "../connection/missing-route.js";
+import { ConnectError } from "./connection-pool.js";
 import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
@@ -13,6 +14,8 @@ const ATTEMPT_TIMEOUT_MS = 10_000;
 const LOGOUT_ATTEMPT_TIMEOUT_MS = 20_000;
 /** The statuses after which another node may succeed. 0 means that there was no response. */
 const FAILOVER_STATUSES = [0, 502, 503, 504];
+/** The server's codes for a 5xx status after which nothing was stored. A proxy's 5xx status proves nothing. */
+const NOT_STORED_CODES = ["unavailable", "storage_full"];
 const DEPLOYMENT = "stream-deployment";
 const MIN_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
@@ -52,7 +55,10 @@ export class ClusterError extends Error {
     this.name = "ClusterError";
     /** The HTTP status, or 0 if there was no response. */
     this.status = status;
-    /** The server's error code. It is `unreachable` without a response, and `http_error` for a proxy's response. */
+    /**
+     * The server's error code. It is `unreachable` without a response, `http_error` for a proxy's response, and
+     * `outcome_unknown` for an append that may have been stored and is not safe to repeat.
+     */
     this.code = code;
     /** The headers of the response. */
     this.headers = headers;
@@ -63,6 +69,20 @@ export class ClusterError extends Error {
   /** Whether the same request may succeed later. It may also have taken effect already. */
   get isTemporary() {
     return [0, 408, 429].includes(this.status) || this.status >= 500;
+  }
+}
+
+/** The failure of an append that may have been stored, and that a retry could store again. */
+class OutcomeUnknownError extends ClusterError {
+  /** @param {ClusterError} cause */
+  constructor(cause) {
+    const { status, headers, details } = cause;
+    const advice = "the append may or may not have been stored; send producer headers to make retries safe";
+    super(`${cause.message}; ${advice}`, { status, code: "outcome_unknown", headers, details, cause });
+  }
+
+  get isTemporary() {
+    return false;
   }
 }
 
@@ -107,9 +127,12 @@ export class Cluster {
   }
 
   /**
-   * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. An append can
-   * therefore be stored twice, unless it has producer headers. A proxy's 404 counts as a 502, but never causes an
-   * append to be stored twice.
+   * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. A proxy's 404
+   * counts as a 502.
+   *
+   * An append is never stored twice. Unless it has producer headers, has a condition or closes the stream, it is
+   * repeated only if nothing was stored, as after a refused connection or the server's own 503. After a lost response or
+   * a proxy's error, it throws with the code `outcome_unknown`.
    * @param {string} method
    * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
    * @param {RequestOptions} [options]
@@ -256,17 +279,23 @@ export class Cluster {
     const timer = setTimeout(abort, attemptTimeoutMs);
     signal?.addEventListener("abort", abort);
     const operation = `${method} ${url.origin}${url.pathname}`;
+    const isRepeatable = this.#isRepeatable(method, url, headers);
     let reply;
     try {
       reply = await exchange(url, { method, headers, body, signal: controller.signal }, this.#options.fetch);
-    } catch (cause) {
+    } catch (/** @type {any} */ failure) {
       signal?.throwIfAborted();
-      throw new ClusterError(`${operation} failed: ${describe(cause)}`, { status: 0, code: "unreachable", cause });
+      const isUnsent = failure instanceof ConnectError;
+      const cause = isUnsent ? failure.cause : failure;
+      const message = `${operation} failed: ${describe(cause)}`;
+      const error = new ClusterError(message, { status: 0, code: "unreachable", cause });
+      throw isRepeatable || isUnsent ? error : new OutcomeUnknownError(error);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", abort);
     }
-    if (this.#detectMissingRoute(method, url, reply) && this.#isRepeatable(method, url, headers)) {
+    const isRouteMissing = this.#detectMissingRoute(method, url, reply);
+    if (isRouteMissing && isRepeatable) {
       throw new ClusterError(`${operation} failed: ${MISSING_ROUTE_TEXT}`, { status: 502, code: "http_error" });
     }
     const { status } = reply;
@@ -274,7 +303,9 @@ export class Cluster {
     const details = parseErrorDetails(reply.body);
     const message = `${operation} failed with status ${status}${details?.message ? `: ${details.message}` : ""}`;
     const code = details?.code ?? "http_error";
-    throw new ClusterError(message, { status, code, headers: new Headers(reply.headers), details });
+    const error = new ClusterError(message, { status, code, headers: new Headers(reply.headers), details });
+    const mayBeStored = isRouteMissing || (status >= 500 && !NOT_STORED_CODES.includes(code));
+    throw mayBeStored && !isRepeatable ? new OutcomeUnknownError(error) : error;
   }
 
   /**
@@ -293,9 +324,9 @@ export class Cluster {
    * @param {Headers} headers
    */
   #isRepeatable(method, url, headers) {
+    if (!isPlainAppend(method, headers)) return true;
     // A POST to a reserved path, such as a worker's claim, is not an append.
-    const isReserved = this.#roots.some((root) => url.href.startsWith(`${root}__ds/`));
-    return isReserved || !isPlainAppend(method, headers);
+    return this.#roots.some((root) => url.href.startsWith(`${root}__ds/`));
   }
 }
 

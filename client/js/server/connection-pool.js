@@ -17,6 +17,14 @@ const IDLE_TIMEOUT_MS = 50_000;
 /** Other runtimes only emulate the module, without the events that the pool needs. */
 export const hasNodeHttp = Boolean(process?.getBuiltinModule && process.versions?.undici && !process.versions.deno);
 
+/** A failure before a request had a connection, so no server has received it. `cause` has the reason. */
+export class ConnectError extends Error {
+  /** @param {unknown} cause */
+  constructor(cause) {
+    super("cannot connect", { cause });
+  }
+}
+
 /** The connections to one origin. Idle ones do not keep the process alive. */
 export class ConnectionPool {
   #http;
@@ -42,10 +50,13 @@ export class ConnectionPool {
    */
   exchange(url, init) {
     return new Promise((resolve, reject) => {
-      const send = () => this.#send(url, init).then(resolve, reject);
+      let isConnected = false;
+      const onConnect = () => (isConnected = true);
+      const fail = (/** @type {unknown} */ error) => reject(isConnected ? error : new ConnectError(error));
+      const send = () => this.#send(url, init, onConnect).then(resolve, fail);
       init.signal.addEventListener("abort", () => {
         this.#waiting.delete(send);
-        reject(init.signal.reason);
+        fail(init.signal.reason);
       });
       this.#waiting.add(send);
       this.#sendWaiting();
@@ -64,13 +75,17 @@ export class ConnectionPool {
   /**
    * @param {URL} url
    * @param {ExchangeInit} init
+   * @param {() => void} onConnect Called when the request has a connection. From then on, the server may receive it.
    * @returns {Promise<Reply>}
    */
-  #send(url, { method, headers, body, signal }) {
+  #send(url, { method, headers, body, signal }, onConnect) {
     return new Promise((resolve, reject) => {
       const request = this.#http.request(url, { agent: this.#agent, method, headers: Object.fromEntries(headers) });
-      if (!request.reusedSocket) {
+      if (request.reusedSocket) {
+        onConnect();
+      } else {
         this.#countHandshake(request);
+        request.once("socket", (/** @type {any} */ socket) => socket.once(this.#connectedEvent, onConnect));
         // If an upload fails just after an early response, such as status 413, Node.js has already removed its own
         // listener from the socket. The unhandled error would end the process.
         request.once("socket", (/** @type {any} */ socket) => socket.on("error", ignoreError));

@@ -1,5 +1,5 @@
 // One HTTP request and its complete response.
-import { ConnectionPool, hasNodeHttp } from "./connection-pool.js";
+import { ConnectError, ConnectionPool, hasNodeHttp } from "./connection-pool.js";
 
 /**
  * @typedef {object} ExchangeInit
@@ -14,6 +14,11 @@ import { ConnectionPool, hasNodeHttp } from "./connection-pool.js";
  * @typedef {{status: number, headers: Record<string, string>, body: Uint8Array<ArrayBuffer>}} Reply
  */
 
+/** The system calls of Node.js that precede a connection. */
+const CONNECT_SYSCALLS = ["getaddrinfo", "connect"];
+/** The codes with which the `fetch` of Node.js and of Bun report that there was no connection. */
+const CONNECT_CODES = ["ECONNREFUSED", "UND_ERR_CONNECT_TIMEOUT", "ConnectionRefused"];
+
 /** @type {Map<string, ConnectionPool>} By origin. */
 const pools = new Map();
 
@@ -23,12 +28,24 @@ const pools = new Map();
  * @param {ExchangeInit} init
  * @param {typeof fetch} [customFetch]
  * @returns {Promise<Reply>}
+ * @throws {ConnectError} The request was not sent. After any other error, the server may have received it.
  */
 export async function exchange(url, init, customFetch) {
   if (!customFetch && hasNodeHttp) return getPool(url).exchange(url, init);
-  const response = await (customFetch ?? fetch)(url, { ...init, redirect: "manual" });
+  let response;
+  try {
+    response = await (customFetch ?? fetch)(url, { ...init, redirect: "manual" });
+  } catch (error) {
+    throw isConnectFailure(error) ? new ConnectError(error) : error;
+  }
   const body = new Uint8Array(await response.arrayBuffer());
   return { status: response.status, headers: Object.fromEntries(response.headers), body };
+}
+
+/** @param {any} error A failure of `fetch`. */
+function isConnectFailure(error) {
+  const reason = error?.cause ?? error;
+  return CONNECT_SYSCALLS.includes(reason?.syscall) || CONNECT_CODES.includes(reason?.code);
 }
 
 /** @param {URL} url */

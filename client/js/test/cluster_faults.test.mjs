@@ -1,8 +1,9 @@
-// Faults of real connections. `Cluster` gets no `fetch` option, because that would bypass the connection pool of Node.js.
+// Faults of real connections. The `fetch` option of `Cluster` bypasses the connection pool of Node.js.
 import assert from "node:assert/strict";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { once } from "node:events";
 import { createServer } from "node:http";
+import { createServer as createTcpServer } from "node:net";
 import { test } from "node:test";
 import { Cluster } from "durable-streams-cluster/server";
 import { hasNodeHttp, MAX_HANDSHAKES } from "../server/connection-pool.js";
@@ -115,4 +116,88 @@ test("closes the connection of an aborted request", { ...options, timeout: 30_00
   controller.abort();
   await assert.rejects(reading, { name: "AbortError" });
   await closed;
+});
+
+const PRODUCER = { "Producer-Id": "p", "Producer-Epoch": "0", "Producer-Seq": "0" };
+const UNKNOWN_OUTCOME = { name: "ClusterError", code: "outcome_unknown", isTemporary: false };
+
+function append(cluster, requestOptions) {
+  return cluster.request("POST", "s", { body: "1", ...requestOptions });
+}
+
+function respondWith(status, code) {
+  return (response) => response.writeHead(status).end(code && JSON.stringify({ error: { code } }));
+}
+
+/** The faults after which an append may have been stored. */
+const AMBIGUOUS_FAULTS = {
+  "a lost response": (response) => response.socket.destroy(),
+  "a truncated response": (response) => response.write("a part", () => response.socket.destroy()),
+  "a proxy's 502": respondWith(502),
+  "a proxy's 503": respondWith(503),
+  "a proxy's 504": respondWith(504),
+};
+const REJECTIONS = { body_timeout: 408, overloaded: 429, unavailable: 503, storage_full: 507 };
+
+for (const [sender, clusterOptions] of Object.entries({ "by default": {}, "with fetch": { fetch } })) {
+  async function startPair(t) {
+    const first = await new Node(t, "a").start();
+    const second = await new Node(t, "b").start();
+    return { first, second, cluster: new Cluster({ url: [first.url, second.url], ...clusterOptions }) };
+  }
+
+  for (const [name, fault] of Object.entries(AMBIGUOUS_FAULTS)) {
+    test(`does not repeat a plain append after ${name}, but fails over, ${sender}`, async (t) => {
+      const { first, second, cluster } = await startPair(t);
+      first.serve = fault;
+      await assert.rejects(append(cluster), UNKNOWN_OUTCOME);
+      assert.deepEqual([first.requestCount, second.requestCount], [1, 0]);
+      assert.equal(await (await append(cluster)).text(), "b");
+    });
+
+    test(`repeats a producer's append after ${name}, ${sender}`, async (t) => {
+      const { first, cluster } = await startPair(t);
+      first.serve = fault;
+      assert.equal(await (await append(cluster, { headers: PRODUCER })).text(), "b");
+    });
+  }
+
+  for (const [code, status] of Object.entries(REJECTIONS)) {
+    test(`repeats a plain append after the error ${code}, ${sender}`, async (t) => {
+      const node = await new Node(t, "a").start();
+      node.serve = (response) => (node.requestCount === 1 ? respondWith(status, code)(response) : response.end("a"));
+      assert.equal(await (await append(new Cluster({ url: node.url, ...clusterOptions }))).text(), "a");
+    });
+  }
+
+  test(`repeats a plain append after a refused connection, ${sender}`, async (t) => {
+    const { first, cluster } = await startPair(t);
+    await first.stop();
+    assert.equal(await (await append(cluster)).text(), "b");
+  });
+
+  test(`does not repeat a plain append whose reused connection breaks, ${sender}`, async (t) => {
+    const { first, second, cluster } = await startPair(t);
+    await append(cluster);
+    first.serve = AMBIGUOUS_FAULTS["a lost response"];
+    await assert.rejects(append(cluster), UNKNOWN_OUTCOME);
+    assert.equal(second.requestCount, 0);
+  });
+}
+
+test("reports a timeout of the TLS handshake as safe to repeat", options, async (t) => {
+  const silent = createTcpServer((socket) => socket.resume().on("error", () => {}));
+  await once(silent.listen(0, "127.0.0.1"), "listening");
+  t.after(() => silent.close());
+  const node = await new Node(t, "b").start();
+  const cluster = new Cluster({ url: [`https://127.0.0.1:${silent.address().port}`, node.url] });
+  const unsent = { code: "unreachable", isTemporary: true };
+  await assert.rejects(append(cluster, { ...NO_RETRY, attemptTimeoutMs: 50 }), unsent);
+  assert.equal(await (await append(cluster)).text(), "b");
+});
+
+test("does not repeat a plain append whose response times out", async () => {
+  const hang = (_, { signal }) => once(signal, "abort").then(() => signal.throwIfAborted());
+  const cluster = new Cluster({ url: "http://a", fetch: hang });
+  await assert.rejects(append(cluster, { attemptTimeoutMs: 1 }), UNKNOWN_OUTCOME);
 });

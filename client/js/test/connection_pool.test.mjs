@@ -38,12 +38,12 @@ test("refused and aborted handshakes do not block later requests", options, asyn
   const { server, url } = await listen(t);
   await once(server.close(), "close");
   const pool = new ConnectionPool("http:");
-  const refuse = () => assert.rejects(get(pool, url), { code: "ECONNREFUSED" });
+  const refuse = () => assert.rejects(get(pool, url), ({ cause }) => cause.code === "ECONNREFUSED");
   await Promise.all(Array.from({ length: REQUEST_COUNT }, refuse));
 
   await listen(t, (_, response) => response.end(), Number(url.port));
   const controller = new AbortController();
-  const abort = () => assert.rejects(get(pool, url, controller.signal), { name: "AbortError" });
+  const abort = () => assert.rejects(get(pool, url, controller.signal), ({ cause }) => cause.name === "AbortError");
   const aborted = Array.from({ length: REQUEST_COUNT }, abort);
   controller.abort();
   await Promise.all(aborted);

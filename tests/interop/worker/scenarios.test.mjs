@@ -146,6 +146,16 @@ test("an outage that outlasts the lease neither repeats a message nor counts aga
   assert.deepEqual(await work("outage", handle, options), ["one 1", "two 1"]);
 });
 
+test("a handler's append with an unknown outcome does not count against the message", async () => {
+  await subscribe("unknown");
+  await append("unknown/a", "one", "stop");
+  let appendCount = 0;
+  const proxy = async () => new Response(null, { status: appendCount++ === 0 ? 502 : 204 });
+  const results = new server.Cluster({ url, fetch: proxy });
+  const handle = () => results.request("POST", "results", { body: "1" });
+  assert.deepEqual(await work("unknown", handle, { maxAttempts: 1 }), ["one 1", "one 1"]);
+});
+
 test("lost responses repeat no message and no dead letter", async () => {
   await subscribe("lossy");
   await append("lossy/a", "one", "poison", "stop");

@@ -67,7 +67,10 @@ export type RequestOptions = {
 export declare class ClusterError extends Error {
     /** The HTTP status, or 0 if there was no response. */
     status: number;
-    /** The server's error code. It is `unreachable` without a response, and `http_error` for a proxy's response. */
+    /**
+     * The server's error code. It is `unreachable` without a response, `http_error` for a proxy's response, and
+     * `outcome_unknown` for an append that may have been stored and is not safe to repeat.
+     */
     code: string;
     /** The headers of the response. */
     headers: Headers;
@@ -107,9 +110,12 @@ export declare class Cluster {
      */
     get headers(): Record<string, () => Promise<string>>;
     /**
-     * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. An append can
-     * therefore be stored twice, unless it has producer headers. A proxy's 404 counts as a 502, but never causes an
-     * append to be stored twice.
+     * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. A proxy's 404
+     * counts as a 502.
+     *
+     * An append is never stored twice. Unless it has producer headers, has a condition or closes the stream, it is
+     * repeated only if nothing was stored, as after a refused connection or the server's own 503. After a lost response or
+     * a proxy's error, it throws with the code `outcome_unknown`.
      * @param {string} method
      * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
      * @param {RequestOptions} [options]
