@@ -18,6 +18,7 @@ import { ChatLog } from "./tanstack/log.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { findNewMessages, parseRequest, planRequest, planUpdate } from "./tanstack/requests.js";
 import { compactChat, endResponse, ResponseWriter, readAfterEnd } from "./tanstack/responses.js";
+import { failIfRunIsTruncated } from "./tanstack/truncation.js";
 import { toVisitorEvents, toVisitorHistory } from "./tanstack/visitors.js";
 
 /** @import { RunAgentResumeItem, StreamChunk, UIMessage } from "@tanstack/ai" */
@@ -88,6 +89,8 @@ const RELOAD_EVENTS = [customEvent(MESSAGES_REPLACED, {})];
  *   before anything is created, stopped or stored. A returned `Response` refuses the request, and goes to the page.
  * @property {(context: FinishContext) => unknown} [onFinish] Is called once, after an answer has ended in the store. It
  *   is not called if the process crashes or the chat is deleted. `onError` receives its exception.
+ * @property {boolean} [requireFinishReason] Whether a run that ends without `RUN_FINISHED` fails the answer, unless
+ *   `params.abortController` is aborted. The default is true. With false, such an answer counts as stopped.
  */
 
 /**
@@ -114,6 +117,7 @@ const RELOAD_EVENTS = [customEvent(MESSAGES_REPLACED, {})];
 export function createChatHandler(options) {
   const backend = new ChatBackend(options, "sessions");
   const { store, clientTools, fileOrigins } = backend;
+  const { requireFinishReason = true } = options;
   const tails = new LiveTails(store);
 
   /**
@@ -203,12 +207,13 @@ export function createChatHandler(options) {
     });
 
     const shutdown = new AbortController();
-    const writing = writer.write(shutdown.signal, (signal) => {
+    const writing = writer.write(shutdown.signal, async (signal) => {
       const abortController = new AbortController();
       signal.addEventListener("abort", () => abortController.abort());
       const continuation = resume.length > 0 ? { resume, parentRunId: previousResponseId } : {};
       const params = { messages, threadId: chat.id, runId, abortController, ...continuation };
-      return options.generate({ params, tenant, user, chatId: chat.id, body, request });
+      const events = await options.generate({ params, tenant, user, chatId: chat.id, body, request });
+      return requireFinishReason ? failIfRunIsTruncated(events, abortController.signal) : events;
     });
     meter.startAnswer(writing);
     const finalizing = writing.catch(backend.onError).then(async () => {

@@ -31,3 +31,8 @@ def test_handlers_control_access_to_chats() -> None:
 def test_backends_renew_leases_before_model_call() -> None:
     with running_server("--in-memory") as node:
         npm.run_script(Path(__file__).parent / "leases.test.mjs", [node.stream("")])
+
+
+def test_truncated_model_stream_fails_answer() -> None:
+    with running_server("--in-memory") as node:
+        npm.run_script(Path(__file__).parent / "truncation.test.mjs", [node.stream("")])

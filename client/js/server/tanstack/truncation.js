@@ -6,22 +6,20 @@ import { TERMINAL_TYPES } from "../../tanstack/events.js";
 const START_TYPES = ["RUN_STARTED", "TEXT_MESSAGE_START", "REASONING_START", "TOOL_CALL_START"];
 
 /**
- * Yield the events of an answer, and then throw if there was none, or if they have left a run unfinished.
+ * Yield the events of an answer, and then throw if they have started a run and left it unfinished.
  * @param {AsyncIterable<any>} events
  * @param {AbortSignal} signal The signal of the model call.
  */
 export async function* failIfRunIsTruncated(events, signal) {
-  let isEmpty = true;
   let hasRun = false;
   let isOpen = false;
   for await (const event of events) {
-    isEmpty = false;
     hasRun ||= event?.type === "RUN_STARTED";
     if (START_TYPES.includes(event?.type)) isOpen = true;
     if (TERMINAL_TYPES.includes(event?.type)) isOpen = false;
     yield event;
   }
-  const isTruncated = isEmpty || (hasRun && isOpen);
+  const isTruncated = hasRun && isOpen;
   if (!isTruncated || signal.aborted) return;
   throw new Error(
     "the provider's stream ended before the response was complete: it has no RUN_FINISHED; " +

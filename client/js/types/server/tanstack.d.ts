@@ -109,6 +109,11 @@ export type TanStackOptions = {
      * is not called if the process crashes or the chat is deleted. `onError` receives its exception.
      */
     onFinish?: (context: FinishContext) => unknown;
+    /**
+     * Whether a run that ends without `RUN_FINISHED` fails the answer, unless
+     * `params.abortController` is aborted. The default is true. With false, such an answer counts as stopped.
+     */
+    requireFinishReason?: boolean;
 };
 export type MessageMethods = {
     /**
@@ -189,6 +194,8 @@ export type ChatHandler = ((request: Request) => Promise<Response>) & ChatMethod
  *   before anything is created, stopped or stored. A returned `Response` refuses the request, and goes to the page.
  * @property {(context: FinishContext) => unknown} [onFinish] Is called once, after an answer has ended in the store. It
  *   is not called if the process crashes or the chat is deleted. `onError` receives its exception.
+ * @property {boolean} [requireFinishReason] Whether a run that ends without `RUN_FINISHED` fails the answer, unless
+ *   `params.abortController` is aborted. The default is true. With false, such an answer counts as stopped.
  */
 /**
  * The methods with which the backend's own code reads and changes a chat.
