@@ -20,7 +20,14 @@ export class DisplayLog {
   #views = [{ shownAtMs: 0, responseId: "", refusedIds: new Set() }];
   /** @type {Map<string, number>} The time since which the page has had each message, unless its user has removed it. */
   #shownAtMsById = new Map();
+  /** @type {Set<string>} The messages that a snapshot or a new subscription has taken off the page. */
+  #displacedIds;
   #snapshotAtMs = 0;
+
+  /** @param {DisplayLog} [previous] The log of the previous subscription. */
+  constructor(previous) {
+    this.#displacedIds = new Set(previous ? [...previous.#displacedIds, ...previous.#shownAtMsById.keys()] : []);
+  }
 
   get hasHistory() {
     return this.#snapshotAtMs > 0;
@@ -29,6 +36,11 @@ export class DisplayLog {
   /** @param {string} messageId */
   has(messageId) {
     return this.#shownAtMsById.has(messageId);
+  }
+
+  /** @param {string} messageId */
+  wasShown(messageId) {
+    return this.has(messageId) || this.#displacedIds.has(messageId);
   }
 
   /** @param {string} responseId */
@@ -43,7 +55,11 @@ export class DisplayLog {
   prepare({ type, messages = [] }) {
     if (type !== "MESSAGES_SNAPSHOT") return;
     const ids = new Set(listShown(messages).map(({ id }) => id));
-    this.#shownAtMsById = new Map([...this.#shownAtMsById].filter(([id]) => ids.has(id)));
+    for (const id of this.#shownAtMsById.keys()) {
+      if (ids.has(id)) continue;
+      this.#shownAtMsById.delete(id);
+      this.#displacedIds.add(id);
+    }
   }
 
   /** @param {ChatEvent} event An event that the page has applied. */

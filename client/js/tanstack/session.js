@@ -103,7 +103,7 @@ export class Session {
   /** @param {AbortSignal} signal */
   async *subscribe(signal) {
     // The subscriber can be a new client, which has shown nothing and executed no tool.
-    this.#display = new DisplayLog();
+    this.#display = new DisplayLog(this.#display);
     this.#answeredId = "";
     this.#isInherited = true;
     if (this.#client.error.kind === "request") this.#client.error = { kind: "none" };
@@ -177,7 +177,8 @@ export class Session {
   async #submit(messages, data, run, wait) {
     const last = messages[messages.length - 1];
     const isQuestion = last?.role === "user" && !run.resume;
-    const newQuestion = isQuestion && !this.#display.has(last.id) ? last : undefined;
+    const isNew = isQuestion && !this.#display.has(last.id);
+    const newQuestions = isNew ? this.#findNewQuestions(messages) : [];
     const proof = this.#display.addRequest(messages, run.runId);
     const { view } = proof;
     const [previous, loadError] = await Promise.all([this.#request, this.#firstLoad?.wait()]);
@@ -186,8 +187,8 @@ export class Session {
       view.responseId = previous.history.responseId;
     }
     if (this.#foreignStep?.hasDecisions) return this.#replayStep();
-    if (newQuestion) messages = this.#unsent.restore(messages, proof.removedIds);
-    const isUnsent = isQuestion && (newQuestion !== undefined || this.#unsent.has(last.id));
+    if (isNew) messages = this.#unsent.restore(messages, newQuestions, proof.removedIds);
+    const isUnsent = isQuestion && (isNew || this.#unsent.has(last.id));
     const changesStored = this.#changesStored(messages, proof.removedIds);
     const removesAnswer = changesStored && proof.truncates;
     if (isQuestion && !isUnsent && !removesAnswer && followsToolCall(messages)) {
@@ -195,20 +196,30 @@ export class Session {
       if (skipped) return skipped;
     }
     const heldError = this.#queue.release(run.runId);
-    const queueError = newQuestion && !changesStored ? heldError : undefined;
+    const queueError = isNew && !changesStored ? heldError : undefined;
     if (queueError) wait.start(messages);
     const error = queueError ?? loadError;
+    const arranged = this.#unsent.arrange(messages, isQuestion, newQuestions);
     /** @type {Outcome} */
     const outcome = error
       ? { state: "withheld", error }
-      : await this.#post(this.#unsent.arrange(messages, isQuestion), data, run, proof, isUnsent ? wait : undefined);
+      : await this.#post(arranged, data, run, proof, isUnsent ? wait : undefined);
     if (!isQuestion) return "error" in outcome ? outcome : { ...outcome, decisions: run.resume };
     if ("error" in outcome && isTemporary(outcome.error)) {
-      this.#unsent.keep(run.runId, messages, newQuestion, outcome.error);
+      this.#unsent.keep(run.runId, messages, newQuestions, outcome.error);
     } else {
       this.#unsent.clear();
     }
     return outcome;
+  }
+
+  /**
+   * Return a request's new question, after those that it has interrupted before they reached the connection.
+   * @param {Message[]} messages They end with a new question.
+   */
+  #findNewQuestions(messages) {
+    const areNew = messages.slice(0, -1).map(({ id, role }) => role === "user" && !this.#display.wasShown(id));
+    return messages.slice(areNew.lastIndexOf(false) + 1);
   }
 
   /**

@@ -28,37 +28,40 @@ export class UnsentQuestions {
 
   /**
    * Insert the questions that a request lacks although its user has not removed them. The page did not show them yet.
-   * @param {Message[]} messages They end with a new question.
+   * @param {Message[]} messages
+   * @param {Message[]} newQuestions The last one or more of these messages.
    * @param {string[]} removedIds
    */
-  restore(messages, removedIds) {
+  restore(messages, newQuestions, removedIds) {
     const knownIds = new Set([...messages.map(({ id }) => id), ...removedIds]);
     const omitted = this.#questions.filter(({ id }) => !knownIds.has(id));
-    return [...messages.slice(0, -1), ...omitted, ...messages.slice(-1)];
+    return [...messages.slice(0, -newQuestions.length), ...omitted, ...newQuestions];
   }
 
   /**
    * Return the messages to send. The questions go with the page's next question, but not with tool answers.
    * @param {Message[]} messages
    * @param {boolean} isQuestion
+   * @param {Message[]} newQuestions
    */
-  arrange(messages, isQuestion) {
+  arrange(messages, isQuestion, newQuestions) {
     if (!isQuestion) return messages.filter((message) => !this.has(message.id));
-    const earlier = messages.slice(0, -1);
+    const lastCount = Math.max(newQuestions.length, 1);
+    const earlier = messages.slice(0, -lastCount);
     const stored = earlier.filter((message) => !this.has(message.id));
     const unsent = earlier.filter((message) => this.has(message.id));
-    return [...stored, ...unsent, ...messages.slice(-1)];
+    return [...stored, ...unsent, ...messages.slice(-lastCount)];
   }
 
   /**
    * Keep the questions of a request that has failed.
    * @param {string} requestId
    * @param {Message[]} messages
-   * @param {Message | undefined} newQuestion
+   * @param {Message[]} newQuestions
    * @param {unknown} error
    */
-  keep(requestId, messages, newQuestion, error) {
-    this.#questions = messages.filter((message) => message === newQuestion || this.has(message.id));
+  keep(requestId, messages, newQuestions, error) {
+    this.#questions = messages.filter((message) => newQuestions.includes(message) || this.has(message.id));
     this.#requestId = requestId;
     this.#error = error instanceof Error && error.name !== "AbortError" ? error : undefined;
   }

@@ -1,5 +1,5 @@
 "use client"
-// All tabs share one cookie, so a login in another tab must not change the user for whom this page acts.
+// All tabs share one cookie, but a login in another tab must not change this page's user.
 import { createContext, type ReactNode, useCallback, useContext, useEffect } from "react"
 
 const UserContext = createContext("")
