@@ -30,6 +30,8 @@ class Team {
   user = "bob";
   /** The latest result of the hook. */
   chat;
+  /** Settles when the question of `startWait` has been sent or dropped. */
+  sending;
   /** The statuses of the tab's POST requests. */
   statuses = [];
   /** The tab's requests to the chat that are in flight. */
@@ -145,14 +147,20 @@ class Team {
   }
 }
 
-/** Let Bob ask during Ann's answer, and switch to another chat. */
-async function leaveDuringWait(t, wrapper, text = "my text") {
+/** Let Bob ask during Ann's answer. */
+async function startWait(t, wrapper, text = "my text") {
   const team = new Team(t, wrapper);
   await team.askAsAnn("text-hangs");
   await team.visit();
   await eventually(() => assert.deepEqual(textOf(team.chat.messages), ANNS_TURN));
-  team.chat.sendMessage(text);
+  team.sending = team.chat.sendMessage(text);
   await eventually(() => assert.deepEqual(team.statuses, [423]));
+  return team;
+}
+
+/** Let Bob ask during Ann's answer, and switch to another chat. */
+async function leaveDuringWait(t, wrapper, text) {
+  const team = await startWait(t, wrapper, text);
   await team.visit("other");
   await team.waitUntilIdle([]);
   return team;
@@ -232,6 +240,48 @@ for (const [mode, wrapper] of Object.entries({ "with StrictMode": StrictMode, "w
     await eventually(() => assert.deepEqual(textOf(team.chat.messages).slice(-2), ["my text", "more text"]));
     await team.stopAsAnn();
     await team.waitUntilIdle([...ANNS_TURN, "my text", "more text", "An answer"]);
+  });
+
+  test(`a waiting question is not sent under the next login, ${mode}`, async (t) => {
+    const team = await leaveDuringWait(t, wrapper);
+    team.user = "carl";
+    await team.visit("other");
+    await team.stopAsAnn();
+    await team.sending;
+    assert.deepEqual(team.statuses, [423]);
+    await team.visit();
+    await team.waitUntilIdle(ANNS_TURN);
+  });
+
+  test(`further questions wait with the first one, also after a switch of chats, ${mode}`, async (t) => {
+    const team = await startWait(t, wrapper);
+    team.chat.sendMessage("second text");
+    team.chat.sendMessage("third text");
+    const questions = ["my text", "second text", "third text"];
+    await eventually(() => assert.deepEqual(textOf(team.chat.messages), [...ANNS_TURN, ...questions]));
+    await team.visit("other");
+    assert.equal((await team.requestAsAnn("GET")).answerState, "running");
+    await team.stopAsAnn();
+    await team.visit();
+    await team.waitUntilIdle([...ANNS_TURN, ...questions, "An answer"]);
+  });
+
+  test(`further questions stay unsent with the first one, ${mode}`, async (t) => {
+    const team = await startWait(t, wrapper);
+    team.chat.sendMessage("second text");
+    team.chat.sendMessage("third text");
+    await eventually(() => assert.deepEqual(team.statuses, [423, 423]));
+    await team.failWait();
+    await team.waitUntilIdle([...ANNS_TURN, "server_approval", "my text", "second text", "third text"], NOT_SENT);
+  });
+
+  test(`a question replaces the user's running answer, ${mode}`, async (t) => {
+    const team = new Team(t, wrapper);
+    await team.visit();
+    team.chat.sendMessage("text-hangs");
+    await eventually(() => assert.deepEqual(textOf(team.chat.messages), ["text-hangs", "An "]));
+    team.chat.sendMessage("text");
+    await team.waitUntilIdle(["text-hangs", "An ", "text", "An answer"]);
   });
 
   test(`the next user sees no unsent question, ${mode}`, async (t) => {

@@ -69,6 +69,18 @@ for (const [mode, wrapper] of Object.entries({ "with StrictMode": StrictMode, "w
     assert.equal(page.mountCount, wrapper === StrictMode ? 2 : 1);
   });
 
+  test(`a question during an answer is stored at once, ${mode}`, async (t) => {
+    const app = startApplication(t);
+    const page = mount(t, wrapper);
+    await eventually(() => assert.ok(page.isLoaded));
+    page.sendMessage("text-hangs");
+    await eventually(() => assert.deepEqual(textOf(page.messages), ["text-hangs", "An "]));
+    page.sendMessage("text");
+    const texts = ["text-hangs", "An ", "text", "An answer"];
+    await waitForAnswer(page, texts);
+    assert.deepEqual(textOf(await app.messages()), texts);
+  });
+
   test(`a page shows a stored failure until another tab continues, ${mode}`, async (t) => {
     const other = await startApplication(t).open();
     await other.sendMessage("failure");

@@ -56,6 +56,8 @@ class Team {
   root = create(null);
   /** The hook's results in the committed renders of the visible chat. */
   renders = [];
+  /** Settles when Bob's question has been answered or dropped. */
+  sending;
 
   /** With `remounts`, each chat gets a new component, as with most routers. */
   constructor(mode, { remounts }) {
@@ -95,7 +97,7 @@ class Team {
     this.open(this.id);
     await this.waitFor(ANN_TURN, "streaming");
     const poll = networks.get(this.id).holdRequests("history");
-    this.chat.sendMessage({ text: BOB_QUESTION });
+    this.sending = this.chat.sendMessage({ text: BOB_QUESTION });
     await poll.reached;
     this.open(this.otherId);
     await this.waitFor(turns(1));
@@ -186,6 +188,15 @@ const scenarios = {
     await team.waitFor([BOB_QUESTION], "error");
     assert.equal(team.chat.error.message, "The chat was deleted.");
     await assertStored(team.id, []);
+  },
+
+  async "does not send the question under the next login"(team) {
+    team.logIn("carol");
+    team.open(team.otherId);
+    await team.waitFor(turns(1));
+    await team.ann.stop();
+    await team.sending;
+    await assertStored(team.id, ANN_TURN);
   },
 
   async "shows no unsent question to the next user"(team) {
