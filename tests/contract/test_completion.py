@@ -36,6 +36,17 @@ def store_failure(page: Page, script: list[Json] = STEP) -> None:
     page.complete("c", [page.question("Pay", "q")], script=[*script, THROW], answerId="a")
 
 
+def test_truncated_answer_fails_and_can_be_completed(page: Page) -> None:
+    script = [START, *page.text_chunks("Half"), {"type": "finish", "finishReason": "interrupted"}]
+    assert page.complete("c", [page.question("Pay", "q")], script=script)["status"] == "failed"
+    assert "ended before the response was complete" in page.wait_for_errors()[0]
+    page.set_script([START, *page.text_chunks(" done"), {"type": "finish", "finishReason": "stop"}])
+    complete_answer(page)
+    message = page.call("messages", "c")[-1]
+    assert message["metadata"]["responseStatus"] == "finished"
+    assert [part["text"] for part in message["parts"] if part["type"] == "text"] == ["Half", " done"]
+
+
 @pytest.mark.parametrize("caller", ["page", "backend"])
 @pytest.mark.parametrize(
     ("last_step", "last_role"),

@@ -60,6 +60,10 @@ NEW_WORK_TYPES = ("start-step", "tool-input-start", "tool-input-available")
 """The chunks with which a source begins a step or a tool call."""
 RESERVED_METADATA = ("responseId", "responseStatus")
 DONE_EVENT = b"data: [DONE]\n\n"
+_TRUNCATION_ERROR = (
+    'the provider\'s stream ended before the response was complete: the finish reason is "interrupted"; '
+    'if your server never sends one, remove "finishReason" from the finish chunk'
+)
 
 
 async def create_response(
@@ -186,8 +190,13 @@ class UIMessageSink:
             await self._writer.write({"type": "message-metadata", "messageMetadata": metadata})
 
     async def finish(self) -> None:
-        """End a response whose source is exhausted."""
-        await self._close([self._terminal] if self._is_copy else end_chunks(self._terminal))
+        """End a response whose source is exhausted. It fails if the AI SDK has reported a truncated model stream."""
+        if self._is_copy:
+            await self._close([self._terminal])
+        elif self._terminal.get("finishReason") == "interrupted":
+            await self.fail(self._report_failure(ModelError(_TRUNCATION_ERROR)))
+        else:
+            await self._close(end_chunks(self._terminal))
 
     async def fail(self, text: str) -> None:
         """End the response with an error message."""
