@@ -99,15 +99,10 @@ def _create_command_group() -> Iterator[int]:
     if not _can_list_processes():
         yield os.getpgrp()
         return
-    leader = os.fork()
-    if leader == 0:
-        os.setpgid(0, 0)
-        os._exit(0)
-    os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)  # The group exists until its leader is reaped.
-    try:
-        yield leader
-    finally:
-        os.waitpid(leader, 0)
+    # Any program can lead the group. Starting and killing one costs much less than a fork of this process.
+    with subprocess.Popen(["/proc/self/exe", "-ISc", ""], process_group=0) as leader:
+        os.kill(leader.pid, signal.SIGKILL)  # The group exists until its leader is reaped, which Popen.kill may do.
+        yield leader.pid
 
 
 def _terminate(command: subprocess.Popen[bytes]) -> None:
