@@ -193,10 +193,15 @@ def _run_job(requests: int, worker: int) -> None:
         os.killpg(os.getpid(), signal.SIGKILL)
 
 
-def _supervise_with_input(command: subprocess.Popen[bytes], data: bytes, send: Callable[[object], None]) -> None:
+def _write_input(command: subprocess.Popen[bytes], data: bytes) -> None:
     assert command.stdin is not None
     with contextlib.suppress(BrokenPipeError), command.stdin:  # The command need not read its input.
         command.stdin.write(data)
+
+
+def _supervise_with_input(command: subprocess.Popen[bytes], data: bytes, send: Callable[[object], None]) -> None:
+    # A background process that inherits the pipe can block the write after the command has exited.
+    threading.Thread(target=_write_input, args=[command, data]).start()
     _reap_children(command, send)
     with contextlib.suppress(ConnectionError):  # The worker has died.
         send(IDLE)

@@ -38,6 +38,16 @@ async def test_command_need_not_read_its_input(runner: ProcessRunner) -> None:
     assert await run(runner, "exit 3", bytes(1024 * 1024)) == 3
 
 
+async def test_ends_a_background_process_that_holds_unread_input(
+    runner: ProcessRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process_runner, "GRACE_PERIOD_S", 0.01)
+    script = "exec 3<&0; sleep 600 & echo $! >pid; exit 3"
+    assert await asyncio.wait_for(run(runner, script, bytes(4 * 1024 * 1024)), 20) == 3
+    with pytest.raises(ProcessLookupError):
+        os.kill(int((tmp_path / "pid").read_text()), 0)
+
+
 async def test_continues_after_a_command_that_cannot_start(runner: ProcessRunner) -> None:
     with pytest.raises(FileNotFoundError):
         await runner.run(["./missing"], {}, b"")
