@@ -127,9 +127,32 @@ def _check_call(code: int, call: Any) -> bool:
     members = vars(sys.modules[module])  # getattr would run the module's __getattr__, which can import other modules.
     if name not in members and "__getattr__" not in members:
         return False  # The class is nested, local or removed. A Pydantic model that contains it converts the data.
-    if not _is_data_class(members.get(name), code):
-        raise _refuse(f"{target!r:.200} is not a data class", remedy)
-    return True
+    if _is_data_class(members.get(name), code):
+        return True
+    if _is_shadowed_nested_class(module, name):
+        return False
+    raise _refuse(f"{target!r:.200} is not a data class", remedy)
+
+
+def _is_shadowed_nested_class(module: str, name: str) -> bool:
+    """Return whether ``name`` is a nested class of the module, whose top level has no data class of that name.
+
+    LangGraph stores only the last part of a name, so the enum ``Event.Type`` looks like an imported ``typing.Type``.
+    """
+    members = vars(sys.modules[module])
+    if _is_data_class(members.get(name), jsonplus.EXT_CONSTRUCTOR_KW_ARGS):
+        return False  # Another object in the payload could get the name allowed for every kind of call.
+    seen: set[int] = set()
+    candidates = list(members.values())
+    while candidates:
+        cls = candidates.pop()
+        if not issubclass(type(cls), type) or cls.__module__ != module or id(cls) in seen:
+            continue
+        if cls.__qualname__.endswith(f".{name}"):
+            return True
+        seen.add(id(cls))
+        candidates.extend(vars(cls).values())
+    return False
 
 
 def _is_data_class(cls: object, code: int) -> bool:

@@ -48,6 +48,22 @@ class Customer(BaseModel):
     tier: Tier
 
 
+class Ticket(BaseModel):
+    """A model whose nested classes have the names of other objects in this module."""
+
+    class Launcher(enum.Enum):
+        LOW = "low"
+
+    class Detail(BaseModel):
+        class Forger(enum.Enum):
+            NONE = "none"
+
+        forger: Forger
+
+    launcher: Launcher
+    detail: Detail
+
+
 @dataclass
 class Order:
     content: Any
@@ -60,6 +76,10 @@ class Order:
 class Plain:
     def __init__(self, path: str) -> None:
         Path(path).mkdir()
+
+
+class Launcher(Plain):
+    pass
 
 
 class Forger(jsonplus.JsonPlusSerializer):
@@ -98,6 +118,17 @@ def test_loads_data_with_its_types(serde: Any) -> None:
         assert serde.dumps_typed(value) == encoded
         loaded = serde.loads_typed(encoded)
         assert (type(loaded), loaded) == (type(value), value)
+
+
+def test_loads_a_nested_class_whose_name_is_also_in_its_module(serde: Any) -> None:
+    ticket = Ticket(launcher=Ticket.Launcher.LOW, detail=Ticket.Detail(forger=Ticket.Detail.Forger.NONE))
+    assert serde.loads_typed(jsonplus.JsonPlusSerializer().dumps_typed(ticket)) == ticket
+
+
+def test_does_not_call_the_namesake_of_a_nested_class(serde: Any, tmp_path: Path) -> None:
+    path = str(tmp_path / "created")
+    assert serde.loads_typed(pack(jsonplus.EXT_CONSTRUCTOR_SINGLE_ARG, [__name__, "Launcher", path])) == path
+    assert not Path(path).exists()
 
 
 def test_refuses_every_encoding_of_a_call(serde: Any, tmp_path: Path) -> None:
