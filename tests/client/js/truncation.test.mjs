@@ -123,6 +123,13 @@ describe("TanStack AI", { concurrency: true }, () => {
     "an open text": [started, ...text],
     "an open call": [started, { type: "TOOL_CALL_START", toolCallId: "c", toolCallName: "pay" }],
     "an open second step": [started, { ...finished, finishReason: "tool_calls" }, ...text],
+    "an empty second step": [
+      started,
+      { type: "TOOL_CALL_START", toolCallId: "c", toolCallName: "pay" },
+      { type: "TOOL_CALL_END", toolCallId: "c" },
+      { ...finished, finishReason: "tool_calls" },
+      { type: "TOOL_CALL_RESULT", messageId: "r", toolCallId: "c", content: "paid" },
+    ],
   };
 
   for (const [name, events] of Object.entries(TRUNCATED)) {

@@ -2,8 +2,8 @@
 // then ends without `RUN_FINISHED`, as it does after an abort.
 import { TERMINAL_TYPES } from "../../tanstack/events.js";
 
-/** The events with which a model call can begin. `chat()` sends `RUN_STARTED` only for the first. */
-const START_TYPES = ["RUN_STARTED", "TEXT_MESSAGE_START", "REASONING_START", "TOOL_CALL_START"];
+/** The events that a `RUN_FINISHED` must follow. `chat()` sends `RUN_STARTED` only for its first model call. */
+const OPENING_TYPES = ["RUN_STARTED", "TEXT_MESSAGE_START", "REASONING_START", "TOOL_CALL_START", "TOOL_CALL_RESULT"];
 
 /**
  * Yield the events of an answer, and then throw if they have started a run and left it unfinished.
@@ -15,7 +15,7 @@ export async function* failIfRunIsTruncated(events, signal) {
   let isOpen = false;
   for await (const event of events) {
     hasRun ||= event?.type === "RUN_STARTED";
-    if (START_TYPES.includes(event?.type)) isOpen = true;
+    if (OPENING_TYPES.includes(event?.type)) isOpen = true;
     if (TERMINAL_TYPES.includes(event?.type)) isOpen = false;
     yield event;
   }
