@@ -162,7 +162,10 @@ async def test_only_local_pages_can_embed_a_stream_but_any_page_can_link_to_it(t
         async with running_browser(tmp_path, RESOLVER_RULES) as browser:
             for host, is_loaded in (("localhost", True), ("evil.test", False)):
                 tab = await open_page(browser, f"{local_origin.replace(LOOPBACK, host)}/blank.html")
-                assert await tab.evaluate(f"{load_image}({server.stream('image')!r})") == is_loaded
+                # Chromium sends Sec-Fetch-Site only to the first of these hosts.
+                for target in (LOOPBACK, "node.internal"):
+                    url = server.stream("image").replace(LOOPBACK, target)
+                    assert await tab.evaluate(f"{load_image}({url!r})") == is_loaded, (host, target)
             await tab.evaluate(f"location.href = {server.stream('text')!r}")
             # A stream's document is sandboxed, so it cannot run the timers of ``wait_until``.
             async with asyncio.timeout(TIMEOUT_S):

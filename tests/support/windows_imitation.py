@@ -12,7 +12,9 @@ import signal
 import sys
 from types import SimpleNamespace
 
-PLATFORM_DEPENDENT_MODULES = "concurrent.futures.thread grpc importlib.metadata multiprocessing ssl tarfile tempfile uuid"
+PLATFORM_DEPENDENT_MODULES = (
+    "concurrent.futures.thread grpc importlib.metadata multiprocessing ssl tarfile tempfile uuid"
+)
 MISSING_MODULES = "fcntl pwd resource rocksdict uvloop"
 MISSING_NAMES = {os: "fork register_at_fork getpriority setpriority", signal: "SIGHUP"}
 

@@ -229,6 +229,8 @@ class HttpApp:
             return
         if any(name == h.DEPLOYMENT and value != self._deployment().encode() for name, value in scope["headers"]):
             send = partial(self._send_with_deployment, send)
+        if not self.auth.is_enabled and self._page_guard.may_be_embedding(dict(scope["headers"])):
+            send = partial(_send_with_embedding_restricted, send)
         meter = RequestMeter(self._metrics, scope, send)
         response = await self._serve(scope, receive, meter)
         if response is not None:
@@ -350,7 +352,8 @@ class HttpApp:
         origin = truncate(request.headers.get(b"origin", b"not sent").decode("latin-1"))
         message = (
             f"without authentication, this server rejects pages of other websites (origin: {origin}). Next step: serve "
-            "the page from localhost, add its origin to cors-origins, or set auth-file"
+            "the page from localhost, add its origin to cors-origins, set public-url if the origin is this server's, "
+            "or set auth-file"
         )
         is_producer = _is_producer_append(request.scope)
         raise RequestRejected(responses.forbidden(message, (), is_producer=is_producer, field="Origin"))
@@ -701,6 +704,12 @@ def _is_listing(raw_path: bytes, method: str) -> bool:
 
 def _is_multiplexed(raw_path: bytes, method: str, query: bytes) -> bool:
     return raw_path in paths.LIST_PATHS and method == "POST" and b"live=sse" in query.split(b"&")
+
+
+async def _send_with_embedding_restricted(send: Send, message: Message) -> None:
+    if message["type"] == "http.response.start":
+        message = {**message, "headers": cors.restrict_embedding(message["headers"])}
+    await send(message)
 
 
 def _is_producer_append(scope: Mapping[str, Any]) -> bool:

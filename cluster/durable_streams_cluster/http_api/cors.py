@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.http_api.caching import add_vary
-from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
+from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, RESOURCE_POLICY, Headers
 from durable_streams_cluster.http_api.responses import Header
 
 _PRIVATE_NAME = re.compile(
@@ -37,6 +37,11 @@ def restrict_origin(headers: Iterable[Header], origins: frozenset[bytes], origin
     if origin is not None and origin in origins:
         restricted += [(b"access-control-allow-origin", origin), (b"access-control-allow-credentials", b"true")]
     return restricted
+
+
+def restrict_embedding(headers: Iterable[Header]) -> list[Header]:
+    """Return the response headers with a policy by which the browser withholds the body from other websites."""
+    return [(name, b"same-site" if name == RESOURCE_POLICY else value) for name, value in headers]
 
 
 def is_forbidden_write(method: str, headers: Headers, origins: frozenset[bytes]) -> bool:
@@ -94,6 +99,17 @@ class ForeignPageGuard:
         # After DNS rebinding, the attacker's page has the server's origin. That needs plain HTTP and a public name, to
         # which browsers do not send Sec-Fetch-Site.
         return headers.get(b"sec-fetch-site") != b"same-origin"
+
+    def may_be_embedding(self, headers: Headers) -> bool:
+        """Return whether a request could come from an image or a script of a foreign page that it does not identify.
+
+        Over plain HTTP, browsers send no ``Sec-Fetch-*`` headers to most addresses, including ``0.0.0.0``, which
+        reaches a loopback listener. They always send ``Accept-Language``. The response needs ``restrict_embedding``.
+        """
+        if self._opens_streams or b"accept-language" not in headers:
+            return False
+        is_identified = b"origin" in headers or b"sec-fetch-mode" in headers
+        return not is_identified and not self._is_trusted(_referring_origin(headers))
 
     def _is_trusted(self, origin: bytes) -> bool:
         return origin in self._trusted_origins or _LOCAL_ORIGIN.fullmatch(origin) is not None

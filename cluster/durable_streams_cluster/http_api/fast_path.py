@@ -139,6 +139,9 @@ class FastPath:
     def _allows_page(self, request: FastRequest) -> bool:
         return self._auth.is_enabled or self._page_guard.allows_stream_request(request.method, request.headers)
 
+    def _may_be_embedding(self, request: FastRequest) -> bool:
+        return not self._auth.is_enabled and self._page_guard.may_be_embedding(request.headers)
+
     def _start_task(self, serving: Awaitable[None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(serving)
         self._tasks.add(task)
@@ -229,6 +232,8 @@ class FastPath:
             return False  # Almost certainly a live read, which would be decoded twice.
         if h.USER in request.headers:
             return False
+        if b"accept-language" in request.headers and self._may_be_embedding(request):
+            return False  # The ASGI path restricts the response.
         started_ns = self._metrics.monotonic_ns()
         try:
             path = self._paths[request.raw_path]

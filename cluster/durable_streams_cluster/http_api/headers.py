@@ -72,11 +72,12 @@ ALLOWED = (
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
+RESOURCE_POLICY = b"cross-origin-resource-policy"
 COMMON: tuple[tuple[bytes, bytes], ...] = (
     ALLOW_ANY_ORIGIN,
     (b"access-control-expose-headers", EXPOSED),
     (b"x-content-type-options", b"nosniff"),
-    (b"cross-origin-resource-policy", b"cross-origin"),
+    (RESOURCE_POLICY, b"cross-origin"),
 )
 """The CORS and security headers of every response (PROTOCOL 12.7)."""
 SANDBOX = (b"content-security-policy", b"sandbox; default-src 'none'")

@@ -84,6 +84,24 @@ def test_fast_path_rejects_foreign_page(servers: list[Server], page) -> None:
             assert client.get(stream, headers={"origin": "http://localhost:3000"}).text == "secret"
 
 
+@pytest.mark.parametrize(
+    ("headers", "policy"),
+    [
+        ({"accept-language": "en"}, "same-site"),
+        ({"accept-language": "en", "referer": "http://evil.test/"}, "same-site"),
+        ({"accept-language": "en", "referer": "http://localhost:3000/"}, "cross-origin"),
+        ({"accept-language": "*", "sec-fetch-mode": "cors"}, "cross-origin"),
+        ({}, "cross-origin"),
+    ],
+)
+def test_unidentified_page_cannot_embed_a_stream(servers, wildcard_servers, headers, policy) -> None:
+    for group, expected in ((servers, policy), (wildcard_servers, "cross-origin")):
+        for server in group:
+            httpx.put(server.stream("image"), content="x").raise_for_status()
+            response = httpx.get(server.stream("image"), headers=headers)
+            assert response.headers.get_list("cross-origin-resource-policy") == [expected]
+
+
 def test_wildcard_lets_foreign_page_follow_a_stream_but_not_a_prefix(wildcard_servers: list[Server]) -> None:
     for server in wildcard_servers:
         with httpx.Client(base_url=server.stream(""), headers=FOREIGN) as client:

@@ -37,9 +37,20 @@ NOT_DESCRIBED = {
     *("cross-origin-resource-policy", "x-accel-buffering", "x-content-type-options", "x-request-id"),
     "content-security-policy",
     # The server only rejects these, or notes their presence.
-    *("content-range", "cookie", "referer", "sec-fetch-dest", "sec-fetch-site"),
+    *("content-range", "cookie", "accept-language", "referer", "sec-fetch-mode", "sec-fetch-dest", "sec-fetch-site"),
     # Header values and SSE fields that look like header names.
-    *("100-continue", "cross-origin", "no-cache", "no-store", "same-origin", "x-gzip", "event", "data", "id"),
+    *(
+        "100-continue",
+        "cross-origin",
+        "no-cache",
+        "no-store",
+        "same-origin",
+        "same-site",
+        "x-gzip",
+        "event",
+        "data",
+        "id",
+    ),
     # It applies to every route, so docs/reference/http.md describes it once.
     "stream-deployment",
     # The parts of a request that an error can name.

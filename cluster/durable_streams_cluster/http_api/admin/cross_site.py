@@ -1,7 +1,7 @@
 """Protection of the admin API against pages of other websites. Pure.
 
-The stream API allows every origin by default, as the protocol intends. The admin API allows none, whatever
-``cors-origins`` says. Otherwise, any page that an operator opens could administer a node without authentication.
+The admin API allows no other origin, whatever ``cors-origins`` says. Otherwise, any page that an operator opens
+could administer a node without authentication.
 """
 
 from collections.abc import Iterable
@@ -9,10 +9,8 @@ from urllib.parse import urlsplit
 
 from durable_streams_cluster.http_api import cors, responses
 from durable_streams_cluster.http_api.extensions import RequestRejected
-from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
+from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, RESOURCE_POLICY, Headers
 from durable_streams_cluster.http_api.responses import Header
-
-_RESOURCE_POLICY = b"cross-origin-resource-policy"
 
 
 class CrossSiteGuard:
@@ -47,8 +45,8 @@ class CrossSiteGuard:
 
 def restrict_to_same_origin(headers: Iterable[Header]) -> list[Header]:
     """Return the response headers without those that let other origins read or embed the response."""
-    kept = [header for header in headers if header != ALLOW_ANY_ORIGIN and header[0] != _RESOURCE_POLICY]
-    return [*kept, (_RESOURCE_POLICY, b"same-origin")]
+    kept = [header for header in headers if header != ALLOW_ANY_ORIGIN and header[0] != RESOURCE_POLICY]
+    return [*kept, (RESOURCE_POLICY, b"same-origin")]
 
 
 def _reject(field: str, message: str) -> RequestRejected:
