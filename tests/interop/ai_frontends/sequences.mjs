@@ -268,7 +268,7 @@ class Tab {
   #unsentIds = new Set();
   /** The ID of a question that a history has taken off the page during `onResponse`, until the page shows it again. */
   #displacedId;
-  /** The run IDs of the requests that were collected meanwhile. They lack that question without removing it. */
+  /** The run IDs of the requests that lack that question or that history, without removing it. */
   #incompleteRunIds = new Set();
   #isClosed = false;
   /** The functions that let the running client tools return. */
@@ -326,6 +326,8 @@ class Tab {
 
   async #waitUntilDisplaced() {
     const { id } = this.client.getMessages().at(-1);
+    // The request names the history's response if that history arrives within the same millisecond.
+    this.#incompleteRunIds.add(this.client.getCurrentRunId());
     await eventually(() => assert.ok(this.isLoaded));
     this.#displacedId = id;
   }
@@ -615,7 +617,8 @@ function change(chat, messages, action, index, parts, pick) {
 
 /**
  * Block until the clock advances, so that no event reaches a page meanwhile. A user cannot remove a message within the
- * millisecond in which it appears, and the connection keeps such a message.
+ * millisecond in which it appears, and the connection keeps such a message. It also keeps a question that is sent in
+ * the millisecond of a snapshot and removed before its reply, because that snapshot may have taken it off the page.
  */
 function spendReactionTime() {
   const startedAtMs = Date.now();
@@ -643,6 +646,7 @@ async function act(tab, action, text, pick) {
     if (approval.canResolve) return approval.resolveInterrupt(approved);
     return client.resumeInterruptsUnsafe([{ interruptId: approval.id, status: "resolved", payload: { approved } }]);
   }
+  spendReactionTime();
   if (action === "queue") {
     count("queued question");
     return Promise.all([client.sendMessage(`first ${text} text`), send("queue")]);
@@ -655,7 +659,6 @@ async function act(tab, action, text, pick) {
   } else if (PLAIN_CHANGES.includes(action)) {
     chat.plainEditIds.add(messages[index].id);
   }
-  spendReactionTime();
   client.setMessagesManually(changed);
   return action === "edit" || action === "regenerate" ? tab.reload() : send("interrupt");
 }
