@@ -433,6 +433,26 @@ test("a refused return to a branch does not give its call's result to a stopped 
   assert.doesNotMatch(JSON.stringify(page.getMessages()), /Visited/);
 });
 
+test("a return to a branch ends the call of a missed answer, although the branch has a call with that ID", async (t) => {
+  const app = new Application(t);
+  const page = await app.open("reuse");
+  const readStored = () => app.chats.messages("reuse", app);
+  await page.sendMessage("client_tool");
+  await waitForText([page], ["client_tool", "An answer"]);
+  const branch = await readStored();
+  app.toolGate = new Promise(() => {});
+  page.reload();
+  await eventually(() => assert.equal(app.executed.length, 2));
+  // This request comes from a page that has read the start of that response, but not its call.
+  const { responseId } = await (await app.request("GET", "/reuse")).json();
+  const messages = [...branch, question("next", "text")];
+  await app.request("POST", "/reuse", { messages, lastResponseId: responseId, removedIds: [] });
+  const other = await app.open("reuse");
+  await waitForText([other], ["client_tool", "An answer", "text", "An answer"]);
+  assert.deepEqual(callStatesOf(other.getMessages()), callStatesOf(await readStored()));
+  assert.deepEqual(callStatesOf(other.getMessages()), ["error", "complete"]);
+});
+
 /** Open pages for Ann and Bob. One response waits for `release`, and Bob's requests wait for `beforePost`. */
 async function openTeam(t, heldResponseNumber = 1) {
   const team = { users: [], statuses: [] };

@@ -149,7 +149,8 @@ def plan_request(
         files.validate_question(question)
     validate_output_files(files, result_events, get_objects(body, "resume"))
     interrupted_ids = [call_id for call_id in find_unanswered_calls(messages) if call_id not in pending]
-    events = _encode_change(transcript, stored, messages, body)
+    events = list(_encode_interruptions(_find_shadowed_call_ids(stored, messages)))
+    events += _encode_change(transcript, stored, messages, body)
     events += [*result_events, *_encode_interruptions(interrupted_ids)]
     # The response can store a payload as the result of a tool.
     payload_count = sum(count_output_values(entry.get("payload")) for entry in get_objects(body, "resume"))
@@ -457,6 +458,18 @@ def _encode_text(message: Message) -> Iterator[Chunk]:
     yield {"type": "TEXT_MESSAGE_START", "messageId": message["id"], **fields}
     yield {"type": "TEXT_MESSAGE_CONTENT", "messageId": message["id"], "delta": message["parts"][0]["content"]}
     yield {"type": "TEXT_MESSAGE_END", "messageId": message["id"]}
+
+
+def _find_shadowed_call_ids(stored: Sequence[Message], messages: Sequence[Message]) -> list[str]:
+    """Return the IDs of the unanswered calls that a change puts before another call with the same ID.
+
+    A result belongs to the last call with its ID, so these calls must end before the change.
+    """
+    unanswered = find_unanswered_calls(stored)
+    calls = list(iter_parts(messages, "tool-call"))
+    last_calls = {call["id"]: call for call in calls}
+    shadowed = [call for call in calls if last_calls[call["id"]] != call]
+    return [call["id"] for call in shadowed if unanswered.get(call["id"]) == call]
 
 
 def _encode_interruptions(call_ids: Iterable[str]) -> Iterator[Chunk]:

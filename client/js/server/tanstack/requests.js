@@ -146,7 +146,11 @@ function encodeRequest(transcript, request, clientTools) {
     // The backend has removed the question.
     if (messages.at(-1)?.id !== last.id) throw new RequestError(CONFLICT_TEXT, 409);
     requireCapacity(messages, allVersions);
-    return [...encodeChange(transcript, messages, []), ...encodeInterruptions(messages, new Map())];
+    return [
+      ...findShadowedCallIds(transcript.messages, messages).map(encodeInterruption),
+      ...encodeChange(transcript, messages, []),
+      ...encodeInterruptions(messages, new Map()),
+    ];
   }
   const messages = isProven ? followPage(transcript, request) : transcript.messages;
   const results = acceptResults(transcript, messages, request, clientTools);
@@ -394,7 +398,27 @@ function encodeReplacement({ messages: stored, versions }, messages, fields) {
  */
 function encodeInterruptions(messages, pendingCalls) {
   const callIds = [...findUnansweredCalls(messages).keys()].filter((id) => !pendingCalls.has(id));
-  return callIds.map((toolCallId) => encodeResult({ toolCallId, state: "error", error: UNANSWERED_CALL_ERROR }));
+  return callIds.map(encodeInterruption);
+}
+
+/** @param {string} toolCallId */
+function encodeInterruption(toolCallId) {
+  return encodeResult({ toolCallId, state: "error", error: UNANSWERED_CALL_ERROR });
+}
+
+/**
+ * Return the IDs of the unanswered calls that a change puts before another call with the same ID. A result belongs to
+ * the last call with its ID, so these calls must end before the change.
+ * @param {Message[]} stored
+ * @param {Message[]} messages
+ */
+function findShadowedCallIds(stored, messages) {
+  const unanswered = findUnansweredCalls(stored);
+  const calls = findParts(messages, "tool-call");
+  const lastCalls = indexById(calls);
+  return calls
+    .filter((call) => unanswered.get(call.id) === call && lastCalls.get(call.id) !== call)
+    .map(({ id }) => id);
 }
 
 /**

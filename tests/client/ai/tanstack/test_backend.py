@@ -701,3 +701,16 @@ async def test_open_page_does_not_restore_deleted_chat(server: Server) -> None:
         await dispatch(chat.sessions, "DELETE", chat.id, user=chat.id)
         await chat.start([*shown, question("next")], **fields)
         assert await chat.messages() == [question("next")]
+
+
+async def test_return_to_branch_ends_missed_call_with_reused_id(server: Server) -> None:
+    call = {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look"}
+    result = {"type": "TOOL_CALL_RESULT", "toolCallId": "c", "content": "1"}
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], {**call, "parentMessageId": "first"}, result)
+        branch = await chat.messages()
+        regeneration = await chat.page_fields([USER_MESSAGE])
+        await chat.respond([USER_MESSAGE], {**call, "parentMessageId": "missed"}, **regeneration)
+        await chat.respond([*branch, question("next")], **await chat.page_fields())
+        calls = [(message["id"], message["parts"][0]["state"]) for message in (await chat.messages())[1:3]]
+        assert calls == [("missed", "error"), ("first", "complete")]
