@@ -9,4 +9,5 @@
 - ``s3``: the settings of an S3-compatible store. It needs boto3; the other modules use only the standard library.
 - ``s3_advice``: the next step after a failed request to such a store.
 - ``signals``: the signals that stop a long-running command gracefully.
+- ``text_files``: decoding of the text files that users write.
 """
