@@ -183,7 +183,7 @@ def is_listening(port: int) -> bool:
 
 def start_nextjs(stack: contextlib.ExitStack, port: int) -> "subprocess.Popen[str]":
     """Start the production server of Next.js, with the cluster's signing key."""
-    key = tomllib.loads(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]).read_text())["signing"]["keys"][0]
+    key = tomllib.loads(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]).read_text("utf-8-sig"))["signing"]["keys"][0]
     # A derived secret keeps the users logged in across restarts.
     session_secret = hmac.new(key.encode(), b"sessions", "sha256").hexdigest()
     env = {"SESSION_SECRET": session_secret, **os.environ, "DURABLE_STREAMS_SIGNING_KEY": key}

@@ -21,6 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
+from durable_streams_common.text_files import read_text
 from durable_streams_proto.scopes import ALL, PATHLESS_SCOPES, WILDCARD, parse_path_scope
 
 ISSUER = "durable-streams"
@@ -121,8 +122,9 @@ def signing_key(auth_file: Path) -> str:
         OSError: The file cannot be read.
         ValueError: The file is invalid or has no signing key.
     """
+    text = read_text(auth_file)
     try:
-        return str(tomllib.loads(auth_file.read_text(encoding="utf-8"))["signing"]["keys"][0])
+        return str(tomllib.loads(text)["signing"]["keys"][0])
     except (ValueError, LookupError, TypeError):
         raise ValueError(f"{auth_file} has no signing key: [signing] keys = [...]") from None
 

@@ -17,6 +17,8 @@ from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
+from durable_streams_common.text_files import read_pem
+
 _AMAZON_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn")
 _VIRTUAL_HOSTED_DOMAINS = (".aliyuncs.com", ".myqcloud.com", ".myhuaweicloud.com", ".volces.com")
 """The stores that reject path-style requests: Alibaba OSS, Tencent COS, Huawei OBS and Volcengine TOS."""
@@ -85,6 +87,7 @@ class S3Settings:
         self.encryption = environ.get("AWS_SERVER_SIDE_ENCRYPTION") or ("aws:kms" if self.kms_key_id else None)
         if self.ca_bundle is not None:
             try:
+                read_pem(self.ca_bundle)  # Unlike ``ssl``, this explains a wrong encoding.
                 ssl.create_default_context(cafile=self.ca_bundle)
             except OSError as error:
                 raise ValueError(f"cannot load CA certificates from {self.ca_bundle}: {error.strerror}") from None

@@ -1,5 +1,8 @@
 """Decoding of the text files that users write: UTF-8, with or without the byte order mark that Windows tools add."""
 
+import codecs
+import errno
+import io
 import os
 from pathlib import Path
 
@@ -21,10 +24,28 @@ def decode_text(content: bytes, name: str | os.PathLike[str]) -> str:
 
 
 def read_text(path: str | os.PathLike[str]) -> str:
-    """Read a file, and decode it with ``decode_text``.
+    """Read a file, decode it with ``decode_text``, and translate its line endings as ``open`` does.
 
     Raises:
         OSError: The file cannot be read.
         NotUtf8Error: The file is not UTF-8.
     """
-    return decode_text(Path(path).read_bytes(), path)
+    text = decode_text(Path(path).read_bytes(), path)
+    return io.StringIO(text, newline=None).read()
+
+
+def read_pem(path: str | os.PathLike[str]) -> bytes:
+    """Read a PEM file, and remove its byte order marks, which OpenSSL accepts but gRPC does not.
+
+    A bundle can have a mark before each block. Comments between the blocks may have any encoding (RFC 7468).
+
+    Raises:
+        OSError: The file cannot be read, or is binary or UTF-16.
+    """
+    content = Path(path).read_bytes()
+    if b"-----BEGIN" not in content:
+        try:
+            decode_text(content, path)
+        except NotUtf8Error:
+            raise OSError(errno.EILSEQ, "not PEM text; save it as UTF-8 in PEM format", os.fspath(path)) from None
+    return content.replace(codecs.BOM_UTF8, b"")

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Mapping
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from durable_streams_client.cli import argtypes, common
@@ -15,6 +14,7 @@ from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import PostgresSyncError
 from durable_streams_common.parsing import split_address
 from durable_streams_common.platforms import describe_linux_requirement
+from durable_streams_common.text_files import read_text
 
 if TYPE_CHECKING:
     from durable_streams_client.postgres import SyncConfig
@@ -180,12 +180,13 @@ def _load_settings(options: argparse.Namespace, environ: Mapping[str, str]) -> d
 
     settings: dict[str, Any] = {}
     if options.config:
+        text = read_text(options.config)
         try:
-            settings = config_file.parse_config(Path(options.config).read_text(encoding="utf-8"))
+            settings = config_file.parse_config(text)
         except ValueError as error:
             raise ValueError(f"{options.config}: {error}") from None
     if options.dsn_file:
-        options.dsn = Path(options.dsn_file).read_text(encoding="utf-8", errors="replace").strip()
+        options.dsn = read_text(options.dsn_file).strip()
         if not options.dsn:
             raise ValueError(f"{options.dsn_file}: the file is empty; expected a DSN")
     overrides = {"dsn": options.dsn or environ.get(DSN_ENV, "").strip(), "stream": options.stream, "slot": options.slot}

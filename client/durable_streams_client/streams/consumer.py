@@ -16,6 +16,7 @@ from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
 from durable_streams_common.fsync import replace_file
+from durable_streams_common.text_files import read_text
 
 T = TypeVar("T")
 
@@ -116,7 +117,7 @@ class FileOffsetStore:
 
     def _read(self) -> dict[str, Offset]:
         try:
-            offsets = json.loads(self._path.read_text(encoding="utf-8"))
+            offsets = json.loads(read_text(self._path))
         except FileNotFoundError:
             return {}
         if not isinstance(offsets, dict) or not all(isinstance(offset, str) for offset in offsets.values()):

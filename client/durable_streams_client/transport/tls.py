@@ -2,8 +2,9 @@
 
 import ssl
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
+
+from durable_streams_common.text_files import read_pem
 
 if TYPE_CHECKING:
     import grpc
@@ -40,7 +41,7 @@ class Tls:
             OSError: A file cannot be read.
         """
         ca = self.ca or ssl.get_default_verify_paths().cafile
-        contents = [None if path is None else Path(path).read_bytes() for path in (ca, self.key, self.certificate)]
+        contents = [None if path is None else read_pem(path) for path in (ca, self.key, self.certificate)]
         return contents[0], contents[1], contents[2]
 
     def for_grpc(self) -> "grpc.ChannelCredentials":

@@ -14,6 +14,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_common.text_files import decode_text
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 MAX_JWKS_BYTES = 1024 * 1024
@@ -91,25 +92,26 @@ class AuthFileReloader:
         if is_url(location):
             return await self._jwks_loads.run_for(location, partial(_fetch, location, self._clock))
         path = self._path.parent / location
-        return await self._jwks_loads.read_files([path], partial(_read, path, MAX_JWKS_BYTES))
+        text = await self._jwks_loads.read_files([path], partial(_read, path, MAX_JWKS_BYTES))
+        return text.encode()
 
 
-def _parse(text: bytes) -> Policy:
+def _parse(text: str) -> Policy:
     """Parse the file's contents, or raise ValueError.
 
     An empty file is an error: editors truncate a file before they write it, which would briefly deny all access.
     """
     if not text.strip():
         raise ValueError("file is empty; to deny all access, write [anonymous] with allow = []")
-    return parse(text.decode())
+    return parse(text)
 
 
-def _read(path: Path, max_bytes: int) -> bytes:
+def _read(path: Path, max_bytes: int) -> str:
     with path.open("rb") as file:
-        text = file.read(max_bytes + 1)
-    if len(text) > max_bytes:
+        content = file.read(max_bytes + 1)
+    if len(content) > max_bytes:
         raise ValueError(f"{path} is larger than {max_bytes} bytes")
-    return text
+    return decode_text(content, path)
 
 
 def _fetch(url: str, clock: Clock) -> bytes:

@@ -22,6 +22,7 @@ from durable_streams_cluster.net.pki import (
     subject_alt_names,
 )
 from durable_streams_common.parsing import parse_host
+from durable_streams_common.text_files import read_pem
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 NODE_COMMON_NAME = "durable-streams node"
@@ -204,7 +205,7 @@ def _add_ca(directory: Path, old_cas: Sequence[bytes], now: datetime) -> None:
 
 def _remove_old_cas(directory: Path) -> None:
     newest = _read_cas(directory)[0]
-    if not is_issued_by((directory / "node.crt").read_bytes(), newest):
+    if not is_issued_by(read_pem(directory / "node.crt"), newest):
         raise ConfigError(
             "cannot remove the old CAs, because one of them has issued node.crt. Next step: run this command with "
             "--renew, and copy node.crt and node.key to every node and gateway"
@@ -221,18 +222,18 @@ def _issue_node_certificate(directory: Path, new_hosts: Sequence[str], now: date
 
 
 def _existing_hosts(certificate: Path) -> list[str]:
-    return subject_alt_names(certificate.read_bytes()) if certificate.exists() else []
+    return subject_alt_names(read_pem(certificate)) if certificate.exists() else []
 
 
 def _read_cas(directory: Path) -> list[bytes]:
     """Return the trusted CA certificates, newest first."""
-    return split_bundle((directory / "ca.crt").read_bytes())
+    return split_bundle(read_pem(directory / "ca.crt"))
 
 
 def _load_ca(directory: Path) -> CertKeyPair:
     certificate = _read_cas(directory)[0]
     try:
-        key = (directory / "ca.key").read_bytes()
+        key = read_pem(directory / "ca.key")
     except FileNotFoundError:
         raise ConfigError(
             "cannot renew the certificate: ca.key is missing. Next step: put it back into the directory. If it is "

@@ -3,7 +3,6 @@
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import NoReturn
 
 from durable_streams_cluster.cli.process import ConfigT
@@ -13,6 +12,7 @@ from durable_streams_cluster.config.node import move_listeners
 from durable_streams_cluster.config.schema import ENV_PREFIX, Setting, reject_unknown_key
 from durable_streams_cluster.config.server import ServerConfig
 from durable_streams_cluster.config.sources import resolve
+from durable_streams_common.text_files import NotUtf8Error, read_text
 
 EPILOG = """\
 Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
@@ -67,7 +67,9 @@ def load_config(
         path = environ.get(ENV_PREFIX + "CONFIG") or None
         source = f"environment {ENV_PREFIX}CONFIG"
     try:
-        text = None if path is None else Path(path).read_text(encoding="utf-8")
+        text = None if path is None else read_text(path)
+    except NotUtf8Error as error:
+        raise ConfigError(f"{source}: {error}") from None
     except (OSError, ValueError) as error:
         raise ConfigError(f"{source}: cannot read {path}: {error}") from error
     values = resolve(settings, flags, environ, text, path or "")

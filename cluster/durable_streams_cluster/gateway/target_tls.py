@@ -5,7 +5,8 @@ from collections.abc import Callable
 
 from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
-from durable_streams_cluster.net.tls import TlsReloader, read_pem
+from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_common.text_files import read_pem
 
 log = logging.getLogger(__name__)
 

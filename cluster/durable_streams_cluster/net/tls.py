@@ -4,14 +4,12 @@ A connection keeps the context with which it started, so certificates can be rot
 failed requests.
 """
 
-import codecs
 import logging
 import ssl
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
-from pathlib import Path
 
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import ConfigError
@@ -19,6 +17,7 @@ from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.net.certificates import Certificate
 from durable_streams_cluster.net.tls_contexts import PemBundle, TlsContexts, check_self_handshake
+from durable_streams_common.text_files import read_pem
 
 log = logging.getLogger(__name__)
 
@@ -151,11 +150,6 @@ class TlsReloader:
                 extra={"fields": {"path": self._files.certificate, "error": error}},
             )
         self.last_error = error
-
-
-def read_pem(path: str) -> bytes:
-    """Read a PEM file, and remove its byte order marks, which OpenSSL accepts but gRPC does not."""
-    return Path(path).read_bytes().replace(codecs.BOM_UTF8, b"")
 
 
 def _read(files: TlsFiles) -> PemBundle:

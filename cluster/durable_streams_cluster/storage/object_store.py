@@ -27,6 +27,7 @@ from durable_streams_cluster.storage.bucket import BucketRefused
 from durable_streams_cluster.telemetry.metrics import Metric, counter
 from durable_streams_common.fsync import fsync_directory, full_fsync
 from durable_streams_common.s3_advice import add_advice
+from durable_streams_common.text_files import read_pem
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
@@ -241,7 +242,7 @@ def _open_s3(url: str, environ: Mapping[str, str]) -> S3Store:
     # Only an explicit endpoint can have the scheme http. ``_request`` sets the time limits.
     client_options: ClientConfig = {"allow_http": True, "timeout": timedelta(hours=1)}
     if settings.ca_bundle is not None:
-        client_options["root_certificate"] = Path(settings.ca_bundle).read_bytes()
+        client_options["root_certificate"] = read_pem(settings.ca_bundle)
     return S3Store.from_url(
         url,
         config=config,
