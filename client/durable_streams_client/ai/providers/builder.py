@@ -52,6 +52,7 @@ class ResponseBuilder:
         self._call_ids: set[str] = set()
         self._source_ids: set[str] = set()
         self._usage: dict[str, int] = {}
+        self._total_tokens = 0
 
     def take_events(self) -> list[Event]:
         """Remove and return the events produced since the last call."""
@@ -176,11 +177,13 @@ class ResponseBuilder:
             media_type, _ = mimetypes.guess_type(url[: url.find(",") + 1] if url.startswith("data:") else url)
             self._events.append(File(url, media_type or default_media_type))
 
-    def set_usage(self, input_tokens: int | None, output_tokens: int | None) -> None:
+    def set_usage(self, input_tokens: int | None, output_tokens: int | None, total_tokens: int | None = None) -> None:
         """Update the token counts. None keeps the previous count."""
         for name, count in (("inputTokens", input_tokens), ("outputTokens", output_tokens)):
             if count is not None:
                 self._usage[name] = count
+        if total_tokens is not None:
+            self._total_tokens = total_tokens
 
     def finish(self) -> None:
         """End the response after the provider's last event.
@@ -202,7 +205,9 @@ class ResponseBuilder:
             is_unverifiable = call.has_text_input or not call.arguments.strip()
             is_incomplete = reason == "content-filter" or (may_be_cut_off and is_unverifiable)
             self.end_call(call, INCOMPLETE_CALL_ERROR if is_incomplete else "")
-        usage = {**self._usage, "totalTokens": sum(self._usage.values())} if self._usage else {}
+        # Gemini and xAI count reasoning tokens only in their total. Anthropic reports no total.
+        total_tokens = self._total_tokens or sum(self._usage.values())
+        usage = {**self._usage, "totalTokens": total_tokens} if self._usage or total_tokens else {}
         self._events.append(Finish(reason, usage))
 
     def abort(self) -> None:

@@ -30,9 +30,17 @@ _FINISH_REASONS: Mapping[str, FinishReason] = {
     "tool_use": "tool-calls",
     "content_filter": "content-filter",
     "refusal": "content-filter",
+    # Gemini's own reasons, which some gateways relay unchanged.
     "safety": "content-filter",
+    "recitation": "content-filter",
+    "blocklist": "content-filter",
+    "prohibited_content": "content-filter",
+    "spii": "content-filter",
+    "image_safety": "content-filter",
+    "image_prohibited_content": "content-filter",
+    "image_recitation": "content-filter",
 }
-_FAILURE_REASONS = ("error", "abort", "insufficient_system_resource")
+_FAILURE_REASONS = ("error", "abort", "insufficient_system_resource", "function_call_filter", "malformed_function_call")
 
 
 class ChatCompletionsParser:
@@ -55,7 +63,9 @@ class ChatCompletionsParser:
         """
         self._parse_citations(chunk)
         usage = get_object(chunk, "usage") or get_object(chunk, "x_groq", "usage")
-        self._builder.set_usage(get_int(usage, "prompt_tokens"), get_int(usage, "completion_tokens"))
+        self._builder.set_usage(
+            get_int(usage, "prompt_tokens"), get_int(usage, "completion_tokens"), get_int(usage, "total_tokens")
+        )
         choice = next((choice for choice in get_objects(chunk, "choices") if not get_int(choice, "index")), {})
         # Some servers send a whole message instead of deltas. Perplexity sends both.
         delta = get_object(choice, "delta") or ({} if self._has_content else get_object(choice, "message"))
@@ -65,10 +75,8 @@ class ChatCompletionsParser:
         error = chunk.get("error") or choice.get("error") or get_object(chunk, "x_groq").get("error")
         if any(error.values()) if isinstance(error, Mapping) else error:  # An object of empty fields is no error.
             raise ModelError(describe_error(error))
-        if reason := get_text(choice, "finish_reason").lower():
-            if reason in _FAILURE_REASONS:
-                raise ModelError(f"the provider ended the response with finish reason {reason!r}")
-            self._builder.finish_reason = _FINISH_REASONS.get(reason, "other")
+        if reason := get_text(choice, "finish_reason"):
+            self._builder.finish_reason = _parse_finish_reason(reason)
 
     def _parse_delta(self, delta: Fields) -> None:
         self._parse_reasoning(delta)
@@ -206,6 +214,15 @@ class ChatCompletionsParser:
         if call is known_call and call.has_placeholder:
             return call
         return None if arguments.lstrip().startswith("{") and _is_complete(call) else call
+
+
+def _parse_finish_reason(reason: str) -> FinishReason:
+    """Translate a provider's finish reason. Raises ``ModelError`` if it reports a failure."""
+    # Gemini appends a detail, as in "content_filter: PROHIBITED_CONTENT".
+    name = reason.partition(":")[0].lower()
+    if name in _FAILURE_REASONS:
+        raise ModelError(f"the provider ended the response with finish reason {reason!r}")
+    return _FINISH_REASONS.get(name, "other")
 
 
 def _is_complete(call: ToolCall) -> bool:

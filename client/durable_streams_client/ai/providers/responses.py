@@ -234,7 +234,9 @@ class ResponsesParser:
             if self._is_known(get_text(fields, "id")) or get_text(fields, "type") not in streamed_types:
                 self._finish_item(fields, None)
         usage = get_object(response, "usage")
-        self._builder.set_usage(get_int(usage, "input_tokens"), get_int(usage, "output_tokens"))
+        self._builder.set_usage(
+            get_int(usage, "input_tokens"), get_int(usage, "output_tokens"), get_int(usage, "total_tokens")
+        )
         reason = get_text(get_object(response, "incomplete_details"), "reason")
         self._builder.finish_reason = "stop" if is_complete else _INCOMPLETE_REASONS.get(reason, "other")
 

@@ -206,6 +206,41 @@ async def test_accepts_any_finish_reason_without_warning(
     assert not caplog.records
 
 
+@each_converter
+@pytest.mark.parametrize("reason", ["function_call_filter: MALFORMED_FUNCTION_CALL", "MALFORMED_FUNCTION_CALL"])
+async def test_fails_after_malformed_function_call(convert: Any, reason: str) -> None:
+    chunks, error = await collect(convert(iterate([{"choices": [{"delta": {}, "finish_reason": reason}]}])))
+    assert reason in (error or "")
+    assert chunks[-1]["type"] not in FINISH_TYPES
+
+
+@each_converter
+@pytest.mark.parametrize("reason", ["content_filter: PROHIBITED_CONTENT", "PROHIBITED_CONTENT", "RECITATION"])
+async def test_filtered_response_runs_no_tool(convert: Any, reason: str) -> None:
+    call = {"index": 0, "id": "call", "function": {"name": "send_mail", "arguments": "{}"}}
+    item = {"choices": [{"delta": {"tool_calls": [call]}, "finish_reason": reason}]}
+    chunks, _ = await collect(convert(iterate([item])))
+    assert chunks[-1]["type"] in FINISH_TYPES
+    assert "tool-input-available" not in json.dumps(chunks)
+
+
+@pytest.mark.parametrize(("reported", "expected"), [(1016, 1016), (None, 444), (0, 444)])
+@pytest.mark.parametrize("api", ["chat_completions", "responses"])
+async def test_keeps_total_tokens_of_provider(api: str, reported: int | None, expected: int) -> None:
+    items: list[Any]
+    if api == "responses":
+        usage = {"input_tokens": 20, "output_tokens": 424, "total_tokens": reported}
+        items = [{"type": "response.completed", "response": {"status": "completed", "usage": usage}}]
+    else:
+        usage = {"prompt_tokens": 20, "completion_tokens": 424, "total_tokens": reported}
+        items = [{"choices": [], "usage": usage}, {"choices": [{"finish_reason": "stop"}]}]
+    chunks, _ = await collect(ui_message_chunks(iterate(items)))
+    events, _ = await collect(ag_ui_events(iterate(items), "thread"))
+    stored = {"inputTokens": 20, "outputTokens": 424, "totalTokens": expected}
+    assert chunks[-1]["messageMetadata"] == {"usage": stored}
+    assert events[-1]["usage"] == [stored]
+
+
 async def test_truncated_stream_keeps_text_and_runs_no_tool() -> None:
     call = {"id": "c", "function": {"name": "pay", "arguments": '{"amount": 1}'}}
     source = [{"choices": [{"delta": {"content": "Paying", "tool_calls": [call]}}]}]
