@@ -9,5 +9,6 @@
 - ``s3``: the settings of an S3-compatible store. It needs boto3; the other modules use only the standard library.
 - ``s3_advice``: the next step after a failed request to such a store.
 - ``signals``: the signals that stop a long-running command gracefully.
+- ``user_agent``: the ``User-Agent`` of outgoing requests.
 - ``text_files``: decoding of the text files that users write.
 """

@@ -18,6 +18,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
 from durable_streams_common.text_files import read_pem
+from durable_streams_common.user_agent import USER_AGENT
 
 _AMAZON_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn")
 _VIRTUAL_HOSTED_DOMAINS = (".aliyuncs.com", ".myqcloud.com", ".myhuaweicloud.com", ".volces.com")
@@ -50,6 +51,7 @@ class S3Settings:
         """
         self._bucket = bucket
         self._session = botocore.session.get_session()
+        self._session.user_agent_extra = USER_AGENT
         overrides = overrides or {}
         environ = {**environ, **overrides}
         if key_id := overrides.get("AWS_ACCESS_KEY_ID"):

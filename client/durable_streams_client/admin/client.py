@@ -24,6 +24,7 @@ from durable_streams_client.transport.grpc.transport import create_metadata_prov
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
 from durable_streams_common.grpc_wakeups import install_wakeup_drain
+from durable_streams_common.user_agent import USER_AGENT
 from durable_streams_proto.v1.admin_pb2 import (
     CheckpointManifest,
     CheckpointRequest,
@@ -578,7 +579,11 @@ class Admin:
         writer.close()
         # Ignore HTTP_PROXY and related variables, which are meant for external traffic.
         # The manifest of a checkpoint takes 80 bytes per object in the bucket, so it can exceed the default of 4 MiB.
-        options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", -1)]
+        options = [
+            ("grpc.enable_http_proxy", 0),
+            ("grpc.max_receive_message_length", -1),
+            ("grpc.primary_user_agent", USER_AGENT),
+        ]
         if self._tls is not None:
             with contextlib.suppress(OSError):  # Keep the previous files while they are replaced.
                 self._credentials = self._tls.for_grpc()

@@ -42,6 +42,7 @@ from durable_streams_client.subscriptions.scheduler import Handler, StreamSchedu
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
 from durable_streams_client.types import SubscriptionLeaseGrant
+from durable_streams_common.user_agent import USER_AGENT
 
 __all__ = ["Wake", "WebhookReceiver", "WebhookVerificationError"]
 
@@ -230,7 +231,7 @@ class WebhookReceiver:
 
     async def _fetch_keys(self) -> dict[str, Ed25519PublicKey]:
         if isinstance(self._key_source, str):
-            async with httpx.AsyncClient() as client:
+            async with httpx.AsyncClient(headers={"user-agent": USER_AGENT}) as client:
                 keys = decode_jwks((await client.get(self._key_source)).raise_for_status().content)
         else:
             session = self._key_source.session

@@ -15,6 +15,7 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_common.text_files import decode_text
+from durable_streams_common.user_agent import USER_AGENT
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 MAX_JWKS_BYTES = 1024 * 1024
@@ -115,7 +116,8 @@ def _read(path: Path, max_bytes: int) -> str:
 
 
 def _fetch(url: str, clock: Clock) -> bytes:
-    request = urllib.request.Request(url, headers={"accept": "application/json"})  # noqa: S310  # policy.parse checks it
+    headers = {"accept": "application/json", "user-agent": USER_AGENT}
+    request = urllib.request.Request(url, headers=headers)  # noqa: S310  # policy.parse checks it
     try:
         with urllib.request.urlopen(request, timeout=JWKS_FETCH_TIMEOUT_S) as response:  # noqa: S310
             body = b""

@@ -20,6 +20,7 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.egress.allowlist import Target, is_public
 from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout, UpstreamUnreachable
 from durable_streams_cluster.egress.headers import RawHeaders
+from durable_streams_common.user_agent import USER_AGENT
 
 CONNECT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 600.0
@@ -122,7 +123,8 @@ class HttpUpstreamClient:
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=READ_TIMEOUT_S),
-            skip_auto_headers=("User-Agent", "Accept", "Content-Type"),
+            headers={"User-Agent": USER_AGENT},
+            skip_auto_headers=("Accept", "Content-Type"),
             read_bufsize=READ_BUFFER_BYTES,
             max_field_size=MAX_HEADER_BYTES,
             max_headers=MAX_HEADER_COUNT,

@@ -28,6 +28,7 @@ from durable_streams_cluster.telemetry.metrics import Metric, counter
 from durable_streams_common.fsync import fsync_directory, full_fsync
 from durable_streams_common.s3_advice import add_advice
 from durable_streams_common.text_files import read_pem
+from durable_streams_common.user_agent import USER_AGENT
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
@@ -240,7 +241,7 @@ def _open_s3(url: str, environ: Mapping[str, str]) -> S3Store:
     if settings.kms_key_id is not None:
         config["sse_kms_key_id"] = settings.kms_key_id
     # Only an explicit endpoint can have the scheme http. ``_request`` sets the time limits.
-    client_options: ClientConfig = {"allow_http": True, "timeout": timedelta(hours=1)}
+    client_options: ClientConfig = {"allow_http": True, "timeout": timedelta(hours=1), "user_agent": USER_AGENT}
     if settings.ca_bundle is not None:
         client_options["root_certificate"] = read_pem(settings.ca_bundle)
     return S3Store.from_url(

@@ -86,7 +86,7 @@ async def test_sends_no_extra_headers_or_cookies() -> None:
     lines = heads[0].decode().split("\r\n")
     assert lines[0] == "POST /a%2Fb?c=%20 HTTP/1.1"
     names = sorted(line.partition(":")[0].lower() for line in lines[1:] if line)
-    assert names == ["accept-encoding", "content-length", "host", "x-a", "x-a"]
+    assert names == ["accept-encoding", "content-length", "host", "user-agent", "x-a", "x-a"]
     assert heads[1] == heads[0], "cookies must not be stored"
 
 

@@ -14,6 +14,7 @@ from durable_streams_client.ai.chats.remote_calls import REMOTE_CALLS, RemoteCal
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.http import bodies
 from durable_streams_client.transport.http.missing_route import is_bare_not_found
+from durable_streams_common.user_agent import USER_AGENT
 from durable_streams_proto.proxy_headers import REQUEST_NAME, restore_headers
 
 if TYPE_CHECKING:
@@ -127,6 +128,7 @@ class DurableTransport(_Transport):
     def _create_client(self, http: Any) -> Any:
         return http.AsyncClient(
             transport=self._transport,
+            headers={"user-agent": USER_AGENT},
             timeout=http.Timeout(10.0, read=READ_TIMEOUT_S),
             limits=http.Limits(max_connections=None, max_keepalive_connections=100),
         )
@@ -173,7 +175,7 @@ class DurableTransport(_Transport):
         return bool(response.is_success)
 
     async def _build_proxy_request(self, http: Any, request: Any) -> Any:
-        """Wrap a request for the proxy. Unlike ``AsyncClient.post``, this adds no default headers."""
+        """Wrap a request for the proxy. The only default header that this adds is ``User-Agent``."""
         headers = [
             (b"upstream-authorization" if name.lower() == b"authorization" else name, value)
             for name, value in request.headers.raw
@@ -185,6 +187,8 @@ class DurableTransport(_Transport):
             (b"upstream-url", str(request.url.copy_with(userinfo=b"", fragment=None)).encode()),
             (b"upstream-method", request.method.encode()),
         ]
+        if "user-agent" not in request.headers:
+            headers.append((b"user-agent", USER_AGENT.encode()))
         timeout = http.Timeout(10.0, read=request.extensions.get("timeout", {}).get("read", RESPONSE_TIMEOUT_S))
         content = await request.aread()
         return http.Request(

@@ -37,6 +37,7 @@ from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.http.tls_reloader import TlsReloader
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
+from durable_streams_common.user_agent import USER_AGENT
 
 log = logging.getLogger(__name__)
 
@@ -276,6 +277,7 @@ class ReadProxy:
             UnavailableError: No node responded, or the proxy has no valid token.
         """
         client = self._client = self._client or httpx.AsyncClient(
+            headers={"user-agent": USER_AGENT},
             verify=self._tls_reloader.context if self._tls_reloader is not None else True,
             event_hooks={"request": [self._tls_reloader] if self._tls_reloader is not None else []},
             timeout=httpx.Timeout(10.0, read=READ_TIMEOUT_S),

@@ -58,6 +58,7 @@ from durable_streams_client.types import (
     TrimRequest,
 )
 from durable_streams_common.grpc_wakeups import install_wakeup_drain
+from durable_streams_common.user_agent import USER_AGENT
 from durable_streams_proto.topology import pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
@@ -81,6 +82,7 @@ MAX_WATCHES_PER_CHANNEL = 100
 """The lowest limit on the concurrent streams of a connection that is common in proxies (RFC 9113, section 6.5.2)."""
 
 CHANNEL_OPTIONS = [
+    ("grpc.primary_user_agent", USER_AGENT),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_metadata_size", 16 * 1024),

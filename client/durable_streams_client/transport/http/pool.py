@@ -10,6 +10,7 @@ from typing import Any
 import httpx
 
 from durable_streams_client.transport.clock import loop_time
+from durable_streams_common.user_agent import USER_AGENT
 
 MAX_IDLE_S = 5.0
 """The time after which an idle connection is closed, as in httpx."""
@@ -23,7 +24,7 @@ class PooledClient(httpx.AsyncClient):
     """
 
     def __init__(self, ssl_context: ssl.SSLContext, timeout: httpx.Timeout, max_connections: int | None) -> None:
-        super().__init__(verify=ssl_context, timeout=timeout)
+        super().__init__(verify=ssl_context, timeout=timeout, headers={"user-agent": USER_AGENT})
         self._ssl_context = ssl_context
         self._permits = asyncio.Semaphore(max_connections) if max_connections is not None else None
         self._clients: set[httpx.AsyncClient] = set()
