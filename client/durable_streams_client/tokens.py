@@ -21,6 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
+from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import read_text
 from durable_streams_proto.scopes import ALL, PATHLESS_SCOPES, WILDCARD, parse_path_scope
 
@@ -122,7 +123,7 @@ def signing_key(auth_file: Path) -> str:
         OSError: The file cannot be read.
         ValueError: The file is invalid or has no signing key.
     """
-    text = read_text(auth_file)
+    text = read_text(Path(expand_home(auth_file)))
     try:
         return str(tomllib.loads(text)["signing"]["keys"][0])
     except (ValueError, LookupError, TypeError):

@@ -2,6 +2,7 @@
 
 - ``fsync``: a portable fsync, and atomic replacement of small files.
 - ``grpc_wakeups``: a workaround for a stall of ``grpc.aio`` on a busy event loop.
+- ``home``: expansion of ``~`` in paths.
 - ``log_format``: the text and JSON log formatters.
 - ``output``: standard output and standard error that never block the writer.
 - ``parsing``: parsers for addresses, durations and sizes.

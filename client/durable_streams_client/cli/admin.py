@@ -122,7 +122,10 @@ def configure(parser: CommandParser) -> None:
     )
     add.add_argument("--learner", action="store_true", help="do not promote the node to voter automatically")
     add_action("doctor", "write a support bundle", _DOCTOR).add_argument(
-        "--file", metavar="FILE", help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout"
+        "--file",
+        metavar="FILE",
+        type=argtypes.local_path,
+        help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout",
     )
     add_change("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
     add_change("remove", "remove a member permanently", _REMOVE).add_argument("node", metavar="NODE", help="a member")

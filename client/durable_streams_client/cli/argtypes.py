@@ -5,9 +5,32 @@ import contextlib
 import re
 from collections.abc import Callable
 from datetime import datetime
+from pathlib import Path
 from urllib.parse import unquote
 
+from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import parse_seconds, parse_size, split_address
+
+
+def from_parser(parse: Callable[[str], str]) -> Callable[[str], str]:
+    """Adapt a parser that raises ValueError, whose message argparse would discard."""
+
+    def convert(text: str) -> str:
+        try:
+            return parse(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return convert
+
+
+local_path = from_parser(expand_home)
+"""Parses the path of a file or directory. Shells do not expand the ``~`` in ``--flag=~/file``."""
+
+
+def local_file(text: str) -> Path:
+    """Like :func:`local_path`, but return a ``Path``."""
+    return Path(local_path(text))
 
 
 def targets(text: str) -> list[str]:

@@ -19,6 +19,7 @@ from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.tls import Tls
+from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import split_address
 from durable_streams_proto.scopes import OPERATOR_SUBJECT
 
@@ -134,8 +135,9 @@ def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
     """
     if not auth_file:
         return None
+    path = Path(expand_home(auth_file))  # Outside the try block, which ignores a ValueError.
     try:
-        key = tokens.signing_key(Path(auth_file))
+        key = tokens.signing_key(path)
     except OSError as error:
         raise ValueError(f"environment {AUTH_FILE_ENV}: {auth_file}: {error.strerror}") from None
     except ValueError:

@@ -110,14 +110,16 @@ def _add_action(group: CommandParser, name: str, summary: str, description: str)
         "--dsn",
         help=f"PostgreSQL URL or connection string (default {DSN_ENV}); ps can show a password in this flag",
     )
-    source.add_argument("--dsn-file", metavar="FILE", help="read the DSN from this file")
+    source.add_argument("--dsn-file", metavar="FILE", type=argtypes.local_path, help="read the DSN from this file")
     parser.add_argument("--stream", metavar="PATH", type=argtypes.stream_path, help="the main stream's path")
     parser.add_argument(
         "--slot",
         metavar="NAME",
         help="name of the replication slot and the publication (default: derived from --stream)",
     )
-    parser.add_argument("--config", metavar="FILE", help="TOML file with the settings; flags override it")
+    parser.add_argument(
+        "--config", metavar="FILE", type=argtypes.local_path, help="TOML file with the settings; flags override it"
+    )
     return parser
 
 

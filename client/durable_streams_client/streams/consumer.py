@@ -16,6 +16,7 @@ from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
 from durable_streams_common.fsync import replace_file
+from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import read_text
 
 T = TypeVar("T")
@@ -77,9 +78,12 @@ class FileOffsetStore:
         """Configure the store without opening the file.
 
         Args:
-            path: The file, which is created on the first save. Its directory must exist.
+            path: The file, which is created on the first save. Its directory must exist. ``~`` is expanded.
+
+        Raises:
+            ValueError: ``path`` starts with ``~/``, and the file exists in a directory that is named ``~``.
         """
-        self._path = Path(path)
+        self._path = Path(expand_home(path))
 
     async def load(self, name: str) -> Offset | None:
         """Load a consumer's committed offset.

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from durable_streams_client.streams import process_guard
+from durable_streams_common.home import expand_home
 
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_S = 0.05
@@ -61,7 +62,7 @@ class ProcessGroup:
         self._args = args
         self._report = b""
         self._result: int | Exception | None = None
-        directory = None if cwd is None else _to_plain_str(cwd)
+        directory = None if cwd is None else _to_plain_str(expand_home(cwd))
         # The command cannot inherit the environment from the guard, because Python may set LC_CTYPE there.
         environment = os.environ if env is None else env  # noqa: TID251
         variables = {_to_plain_str(name): _to_plain_str(value) for name, value in environment.items()}

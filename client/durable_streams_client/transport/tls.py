@@ -4,6 +4,7 @@ import ssl
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import read_pem
 
 if TYPE_CHECKING:
@@ -30,6 +31,9 @@ class Tls:
     def __post_init__(self) -> None:
         if (self.certificate is None) is not (self.key is None):
             raise ValueError("certificate and key must be set together")
+        for name in ("ca", "certificate", "key"):
+            if path := getattr(self, name):
+                object.__setattr__(self, name, expand_home(path))
 
     def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
         """Read the PEM files.

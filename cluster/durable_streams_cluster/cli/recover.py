@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from random import SystemRandom
 
+from durable_streams_client.cli import argtypes
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.output import format_table_lines
 from durable_streams_client.cli.parser import CommandParser
@@ -48,9 +49,17 @@ exit codes: 0 success, 1 rejected, 2 usage error, wrong user, or a directory tha
 def configure(parser: CommandParser) -> None:
     """Define ``admin recover``."""
     parser.define(_run, _DESCRIPTION, _EPILOG)
-    parser.add_argument("directories", metavar="DIR", nargs="+", help="the data directory of a stopped member")
+    parser.add_argument(
+        "directories", metavar="DIR", type=argtypes.local_path, nargs="+", help="the data directory of a stopped member"
+    )
     parser.add_argument("--unsafe", action="store_true", help="perform the recovery (default: dry run)")
-    parser.add_argument("--from", metavar="DIR", dest="source", help="use this directory, not the most up-to-date one")
+    parser.add_argument(
+        "--from",
+        metavar="DIR",
+        type=argtypes.local_path,
+        dest="source",
+        help="use this directory, not the most up-to-date one",
+    )
     parser.add_argument("--yes", metavar="CLUSTER", help="confirm with the old cluster's ID instead of at a prompt")
     add_output_option(parser)
 

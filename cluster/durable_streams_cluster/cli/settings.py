@@ -12,6 +12,7 @@ from durable_streams_cluster.config.node import move_listeners
 from durable_streams_cluster.config.schema import ENV_PREFIX, Setting, reject_unknown_key
 from durable_streams_cluster.config.server import ServerConfig
 from durable_streams_cluster.config.sources import resolve
+from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import NotUtf8Error, read_text
 
 EPILOG = """\
@@ -67,6 +68,7 @@ def load_config(
         path = environ.get(ENV_PREFIX + "CONFIG") or None
         source = f"environment {ENV_PREFIX}CONFIG"
     try:
+        path = path and expand_home(path)
         text = None if path is None else read_text(path)
     except NotUtf8Error as error:
         raise ConfigError(f"{source}: {error}") from None

@@ -34,6 +34,7 @@ from durable_streams_cluster.config.value_types import (
     parse_duration,
     split_list,
 )
+from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import as_ip, parse_host, parse_size
 
 _PUBLIC_HTTPS = "https://*:*"
@@ -71,7 +72,7 @@ def parse_bucket(text: str) -> str:
             "must be a directory or s3://BUCKET/PREFIX, with only letters, digits, '.', '_', '=' and '-' in each part; "
             "put the endpoint into AWS_ENDPOINT_URL"
         )
-    return text.rstrip("/") or text
+    return expand_home(text.rstrip("/") or text)
 
 
 def _parse_machine(text: str) -> str:
@@ -151,7 +152,7 @@ class Config(ServerConfig):
     """A node's configuration. Components receive only the section that they need."""
 
     data_dir: str = GENERAL.flag(
-        "data-dir", ValueType("DIR", str), "./data", "data directory; only one process can use it at a time"
+        "data-dir", ValueType("DIR", expand_home), "./data", "data directory; only one process can use it at a time"
     )
     in_memory: bool = GENERAL.flag(
         "in-memory", SWITCH, "false", "keep data in memory and lose it at exit (single node only)"

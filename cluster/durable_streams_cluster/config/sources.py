@@ -2,8 +2,7 @@
 
 In order of precedence, a value comes from a flag (``--long-poll-timeout``), the environment
 (``DURABLE_STREAMS_LONG_POLL_TIMEOUT``), the TOML file (``long-poll-timeout``) or the default. A TOML value is checked
-for its type and converted to text, so that one parser serves every source. This module does no I/O; the caller passes
-in all three sources.
+for its type and converted to text, so that one parser serves every source. The caller passes in all three sources.
 """
 
 import json

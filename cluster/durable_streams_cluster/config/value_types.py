@@ -6,6 +6,7 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from durable_streams_cluster.config.schema import ValueType, parse_address
+from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import DAY_S, parse_host, parse_seconds, parse_size
 
 T = TypeVar("T")
@@ -77,4 +78,4 @@ SWITCH = ValueType("true|false", parse_switch, "switch")
 DURATION = ValueType("TIME", parse_duration, "duration")
 SIZE = ValueType("SIZE", parse_size, "size")
 ADDRESS = ValueType("HOST:PORT", parse_address)
-FILE = optional("FILE", str)
+FILE = optional("FILE", expand_home)

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from durable_streams_client.errors import RepositoryError
 from durable_streams_common.fsync import fsync_directory, full_fsync
+from durable_streams_common.home import expand_home
 from durable_streams_common.s3_advice import add_advice
 
 CHUNK_BYTES = 1024 * 1024
@@ -142,7 +143,10 @@ def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
         return S3Repository(url.netloc, url.path.strip("/"), environ)
     if "://" in location or _MISTYPED_S3_URL.match(location):
         raise RepositoryError(f"{location} is neither a directory nor s3://BUCKET/PREFIX")
-    return FileRepository(Path(location))
+    try:
+        return FileRepository(Path(expand_home(location)))
+    except ValueError as error:
+        raise RepositoryError(f"REPOSITORY: {error}") from None
 
 
 def shares_settings(location: str, bucket_url: str, environ: Mapping[str, str]) -> bool:

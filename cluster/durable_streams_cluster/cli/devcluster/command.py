@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from durable_streams_client.cli import argtypes
 from durable_streams_client.cli.main import build_parser
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
@@ -23,6 +24,7 @@ from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
 from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_data_dir, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile
+from durable_streams_common.home import expand_home
 from durable_streams_common.output import queued_stdio
 from durable_streams_common.signals import termination_signals
 
@@ -52,7 +54,9 @@ def configure(parser: CommandParser) -> None:
     parser.define(_up, _DESCRIPTION, _EPILOG)
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes: 1, 3 or 5 (default 3)")
     parser.add_argument("--shards", type=int, metavar="N", help="number of shards of a new cluster (default 1)")
-    parser.add_argument("--data-dir", metavar="DIR", help="parent of the data directories (default ./data)")
+    parser.add_argument(
+        "--data-dir", metavar="DIR", type=argtypes.local_path, help="parent of the data directories (default ./data)"
+    )
     parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="the first port (default 4437)")
 
 
@@ -60,7 +64,10 @@ def configure(parser: CommandParser) -> None:
 def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     parser.set_defaults(shards=environ.get(f"{ENV_PREFIX}SHARDS") or 1)
     options = parser.parse_args(argv)
-    data_dir = options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data"
+    try:
+        data_dir = options.data_dir or expand_home(environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data")
+    except ValueError as error:
+        raise ConfigError(f"environment {ENV_PREFIX}DATA_DIR: {error}") from None
     plan = plan_cluster(options.nodes, data_dir, options.base_port, options.shards)
     plan = _detect_tls(plan, environ)
     _check_data_dirs(plan)
