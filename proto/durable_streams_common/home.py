@@ -5,19 +5,23 @@ import shlex
 from pathlib import Path
 
 
-def expand_home(path: str | os.PathLike[str]) -> str:
+def expand_home(path: str | os.PathLike[str], relative_to: Path = Path()) -> str:
     """Replace a leading ``~`` or ``~USER`` with the home directory, as a shell does.
 
     ``./~/data`` names a directory that is called ``~``. It is made absolute, because ``pathlib`` drops the ``./`` and a
     second expansion would then change its meaning. Other paths are returned unchanged.
 
+    Args:
+        path: The user's path.
+        relative_to: The directory against which the caller resolves a relative path.
+
     Raises:
         ValueError: The home directory is unknown, or the unexpanded path holds data that expansion would abandon.
     """
     text = os.fspath(path)
-    literal = Path(text)
-    if not str(literal).startswith("~"):
+    if not str(Path(text)).startswith("~"):
         return text
+    literal = relative_to / text
     expanded = os.path.expanduser(text)  # Path.expanduser also expands ./~
     if expanded == text:
         if text.partition("/")[0] == "~":

@@ -14,6 +14,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import decode_text
 from durable_streams_common.user_agent import USER_AGENT
 
@@ -92,7 +93,8 @@ class AuthFileReloader:
         """Load a JWKS from a URL, or from a path relative to the auth file."""
         if is_url(location):
             return await self._jwks_loads.run_for(location, partial(_fetch, location, self._clock))
-        path = self._path.parent / location
+        directory = self._path.parent
+        path = directory / await self._jwks_loads.run_for(location, partial(expand_home, location, directory))
         text = await self._jwks_loads.read_files([path], partial(_read, path, MAX_JWKS_BYTES))
         return text.encode()
 

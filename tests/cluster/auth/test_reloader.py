@@ -86,6 +86,13 @@ async def test_reloads_jwks_file(path: Path) -> None:
         await auth.authenticator.authenticate(Credentials(external_token()))
 
 
+async def test_expands_home_in_jwks_path(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(path.parent))
+    path.write_text(path.read_text().replace("keys.json", "~/keys.json"))
+    auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
+    await auth.authenticator.authenticate(Credentials(external_token()))
+
+
 class _JwksHandler(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200 if self.path == "/keys" else 404)

@@ -128,3 +128,10 @@ def test_command_refuses_to_abandon_data(
     assert status != 0
     assert REFUSAL in capsys.readouterr().err
     assert not any(home.iterdir())
+
+
+def test_looks_for_literal_directory_where_the_path_is_resolved() -> None:
+    Path("etc/~").mkdir(parents=True)
+    Path("etc/~/keys.json").touch()
+    with pytest.raises(ValueError, match=REFUSAL):
+        expand_home("~/keys.json", Path("etc"))
