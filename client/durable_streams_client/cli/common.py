@@ -21,6 +21,7 @@ from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.tls import Tls
 from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import split_address
+from durable_streams_common.text_files import NotUtf8Error
 from durable_streams_proto.scopes import OPERATOR_SUBJECT
 
 TARGET_ENV = "DURABLE_STREAMS_TARGET"
@@ -140,6 +141,8 @@ def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
         key = tokens.signing_key(path)
     except OSError as error:
         raise ValueError(f"environment {AUTH_FILE_ENV}: {auth_file}: {error.strerror}") from None
+    except NotUtf8Error as error:
+        raise ValueError(f"environment {AUTH_FILE_ENV}: {error}") from None
     except ValueError:
         return None  # The file has no signing key: this cluster uses an external token issuer.
     return lambda: tokens.mint(key, all="*", allow=["admin", "proxy"], subject=OPERATOR_SUBJECT)
