@@ -1,10 +1,14 @@
-"""A portable fsync, and atomic replacement of small files."""
+"""A portable fsync, and atomic replacement of files."""
 
 import errno
 import os
+import stat
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from uuid import uuid4
+from typing import BinaryIO
 
 if sys.platform != "win32":
     import fcntl
@@ -43,15 +47,62 @@ def fsync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def replace_file(path: Path, content: bytes) -> None:
-    """Create or replace a small file atomically and durably, even with concurrent writers. Raises OSError."""
-    temporary = path.with_name(f".{uuid4().hex}.tmp")
+@contextmanager
+def open_atomic(
+    path: Path, *, mode: int = 0o666, keeps_access: bool = True, suffix: str = ".tmp"
+) -> Iterator[BinaryIO]:
+    """Yield a temporary file that durably replaces ``path`` if the block succeeds, and is deleted otherwise.
+
+    Root may call this in a directory where another user can create links. A link at ``path`` is therefore replaced and
+    not followed, and the temporary file is created exclusively and changed only through its descriptor.
+
+    Args:
+        path: The file to create or replace.
+        mode: The permissions of a new file, before the umask applies.
+        keeps_access: Whether a replaced regular file keeps its permissions and, if possible, its owner and group.
+        suffix: The suffix of the temporary file. Concurrent writers of one path need different suffixes.
+
+    Raises:
+        OSError: The file cannot be written, synced or renamed.
+    """
+    previous = _stat_regular_file(path) if keeps_access else None
+    temporary = path.with_name(path.name + suffix)
+    temporary.unlink(missing_ok=True)  # A writer that crashed may have left it.
+    initial_mode = mode if previous is None else 0o600
     try:
-        with temporary.open("xb") as file:
-            file.write(content)
+        with open(temporary, "xb", opener=partial(os.open, mode=initial_mode)) as file:
+            if previous is not None:
+                _copy_access(previous, file.fileno())
+            yield file
             file.flush()
             full_fsync(file.fileno())
         temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    except BaseException:
+        with suppress(OSError):
+            temporary.unlink()
+        raise
     fsync_directory(path.parent)
+
+
+def _stat_regular_file(path: Path) -> os.stat_result | None:
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return None
+    return status if stat.S_ISREG(status.st_mode) else None
+
+
+def _copy_access(previous: os.stat_result, descriptor: int) -> None:
+    """Give an open file the owner, group and permissions of ``previous``, as far as this user may."""
+    if sys.platform == "win32":  # The file inherits the access control list of its directory.
+        return
+    with suppress(OSError):  # The group is set separately, because its members may set it.
+        os.fchown(descriptor, -1, previous.st_gid)
+    mode = previous.st_mode & 0o777
+    if os.fstat(descriptor).st_gid != previous.st_gid:
+        # Another group gets only what all other users have.
+        mode = (mode & ~stat.S_IRWXG) | ((mode & stat.S_IRWXO) << 3)
+    with suppress(OSError):  # File systems such as FAT have no permissions.
+        os.fchmod(descriptor, mode)
+    with suppress(OSError):  # Only root may set the owner.
+        os.fchown(descriptor, previous.st_uid, -1)

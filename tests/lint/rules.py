@@ -375,7 +375,7 @@ def server_closes_async_generators(source: Source) -> Iterator[Finding]:
 
 SHARED_POOL = re.compile("to_thread|run_in_executor|ThreadPoolExecutor|getaddrinfo|getnameinfo|gethostby.*|getfqdn")
 BLOCKING_CALL = re.compile(
-    r"open|urlopen|shutil\.\w+|subprocess\.\w+|os\.(f?stat(vfs)?|f(data)?sync|listdir|replace)|write_file_atomic"
+    r"open(_atomic)?|urlopen|shutil\.\w+|subprocess\.\w+|os\.(f?stat(vfs)?|f(data)?sync|listdir|replace)|write_file_atomic"
     r"|.*\.((read|write)_(text|bytes)|r?glob|iterdir|mkdir|load_cert_chain)"
 )
 

@@ -16,6 +16,7 @@ from durable_streams_client.admin.client import Admin
 from durable_streams_client.admin.purge import PurgeProgress
 from durable_streams_client.cli import admin_output, argtypes, backup, common, membership
 from durable_streams_client.cli.output import printable
+from durable_streams_client.cli.output_file import is_standard_output, open_output
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import AdminError, LeftoversError
 from durable_streams_proto.slots import MAX_SHARDS
@@ -268,12 +269,12 @@ async def _doctor(admin: Admin, path: str | None, *, as_json: bool) -> str:
     file = path or f"durable-streams-doctor-{now:%Y%m%dT%H%M%SZ}.tar.gz"
     format_summary = admin_output.doctor_json if as_json else admin_output.doctor_text
     summary = format_summary(diagnostics.files, diagnostics.failures, file)
-    if file == "-":
+    if is_standard_output(file):
         sys.stdout.buffer.write(content)
         sys.stderr.write(summary)
         return ""
     try:
-        with open(file, "xb") as output:  # noqa: ASYNC230  # blocking is harmless: no other task is running
+        with open_output(file, overwrite=False) as output:
             output.write(content)
     except OSError as error:
         raise AdminError(

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -15,7 +16,7 @@ from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
-from durable_streams_common.fsync import replace_file
+from durable_streams_common.fsync import open_atomic
 from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import read_text
 
@@ -129,9 +130,12 @@ class FileOffsetStore:
         return offsets
 
     def _write(self, name: str, offset: Offset) -> None:
+        path = Path(os.path.realpath(self._path))  # All links to one file share its lock.
         # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
-        with _lock_file(self._path):
-            replace_file(self._path, json.dumps({**self._read(), name: offset}, indent=1).encode())
+        with _lock_file(path):
+            offsets = {**self._read(), name: offset}
+            with open_atomic(path) as file:
+                file.write(json.dumps(offsets, indent=1).encode())
 
 
 class Consumer:

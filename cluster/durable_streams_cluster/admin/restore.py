@@ -70,7 +70,7 @@ from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
-from durable_streams_common.fsync import full_fsync
+from durable_streams_common.fsync import open_atomic
 from durable_streams_proto.slots import SlotMap
 
 _DONE_FILE = "done"
@@ -486,18 +486,17 @@ def _download(repository: Repository, file: StoredFile, path: Path, on_progress:
         on_progress(file.size)
         return
     path.parent.mkdir(parents=True, exist_ok=True)
-    partial_path = path.with_name(f"{path.name}.part")
-    try:
-        with repository.open(f"{FILES}/{file.sha256}") as content, partial_path.open("wb") as target:
-            shutil.copyfileobj(content, target, CHUNK_BYTES)
-            target.flush()
-            full_fsync(target.fileno())
-    except FileNotFoundError:
-        raise DamagedBackupError(f"{file.path} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
-    with partial_path.open("rb") as written:
-        if compute_sha256(written, on_progress) != file.sha256:
+    with open_atomic(path, suffix=".part") as target:
+        try:
+            with repository.open(f"{FILES}/{file.sha256}") as content:
+                shutil.copyfileobj(content, target, CHUNK_BYTES)
+        except FileNotFoundError:
+            raise DamagedBackupError(f"{file.path} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
+        target.flush()
+        with Path(target.name).open("rb") as written:
+            checksum = compute_sha256(written, on_progress)
+        if checksum != file.sha256:
             raise DamagedBackupError(f"{file.path} is corrupt in this backup: checksum mismatch. {_BAD_BACKUP_ADVICE}")
-    partial_path.rename(path)
 
 
 def _move_into_place(directory: Path) -> StoredIdentity:

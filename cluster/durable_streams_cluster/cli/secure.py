@@ -22,6 +22,7 @@ from durable_streams_cluster.net.pki import (
     split_bundle,
     subject_alt_names,
 )
+from durable_streams_common.fsync import open_atomic
 from durable_streams_common.parsing import parse_host
 from durable_streams_common.text_files import read_pem
 
@@ -252,29 +253,20 @@ def _load_ca(directory: Path) -> CertKeyPair:
 def _write_atomically(path: Path, content: bytes, *, secret: bool = False, keeps_access: bool = True) -> None:
     """Replace the file atomically, because a running node may reload it at any time.
 
-    Root may run this in a directory where a service user can create links. The temporary file is therefore created
-    exclusively, and changed only through its descriptor.
-
     Args:
         path: The file to create or replace.
         content: The new content.
         secret: Whether to hide the file from other users.
         keeps_access: Whether a replaced file keeps its owner, its group and the group's read permission.
     """
-    temporary = path.with_name(path.name + ".new")
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with open(descriptor, "wb") as file:
-            mode = 0o600 if secret else 0o644
-            if keeps_access and path.exists():
-                _copy_access(path, descriptor, mode)
-            else:
-                os.fchmod(descriptor, mode)
-            file.write(content)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    mode = 0o600 if secret else 0o644
+    # The permissions depend on neither the umask nor, except for the group's, the replaced file.
+    with open_atomic(path, mode=0o600, keeps_access=False, suffix=".new") as file:
+        if keeps_access and path.exists():
+            _copy_access(path, file.fileno(), mode)
+        else:
+            os.fchmod(file.fileno(), mode)
+        file.write(content)
 
 
 def _copy_access(path: Path, descriptor: int, mode: int) -> None:

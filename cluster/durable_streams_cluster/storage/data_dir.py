@@ -32,7 +32,7 @@ from typing import Final, Self
 from durable_streams_cluster.common.errors import SPLIT_ADVICE, ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
-from durable_streams_common.fsync import full_fsync
+from durable_streams_common.fsync import fsync_directory, open_atomic
 
 SUPPORTED_FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 """The data formats that this build can read. A directory's format is the highest feature level applied in it."""
@@ -298,12 +298,8 @@ def sync_directory(path: Path) -> None:
     Raises:
         OSError: The directory cannot be opened or synced.
     """
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        with annotate_errors(path):
-            full_fsync(fd)
-    finally:
-        os.close(fd)
+    with annotate_errors(path):
+        fsync_directory(path)
 
 
 def write_file_atomic(path: Path, content: bytes) -> None:
@@ -312,14 +308,8 @@ def write_file_atomic(path: Path, content: bytes) -> None:
     Raises:
         OSError: The file cannot be written, synced or renamed.
     """
-    temp_path = path.with_name(path.name + ".tmp")
-    # Closing the file retries a failed write, so it can raise too.
-    with annotate_errors(temp_path), temp_path.open("wb") as file:
+    with annotate_errors(path), open_atomic(path) as file:
         file.write(content)
-        file.flush()
-        full_fsync(file.fileno())
-    temp_path.replace(path)
-    sync_directory(path.parent)
 
 
 def _check_not_symlink(path: Path) -> None:

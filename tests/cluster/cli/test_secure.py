@@ -147,6 +147,13 @@ def test_renewal_does_not_write_through_symlink(folder: Path, tmp_path: Path, na
     assert victim.read_text() == "unchanged"
 
 
+def test_renewal_syncs_key_and_directory(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced = set()
+    monkeypatch.setattr("durable_streams_common.fsync.full_fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
+    assert main.main(["secure", str(folder), "--renew"]) == 0
+    assert synced >= {folder.stat().st_ino, (folder / "node.key").stat().st_ino}
+
+
 def test_renewal_changes_nothing_if_group_would_lose_key(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

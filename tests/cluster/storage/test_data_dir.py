@@ -1,11 +1,13 @@
 """Creation, locking and format versioning of the data directory."""
 
+import errno
 import json
 import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -212,10 +214,20 @@ def test_atomic_write_syncs_before_rename(tmp_path: Path, monkeypatch: pytest.Mo
     assert (tmp_path / "x").read_bytes() == b"content"
 
 
-def test_disk_full_error_names_file(tmp_path: Path) -> None:
-    (tmp_path / "x.tmp").symlink_to("/dev/full")
-    with pytest.raises(OSError, match=r"No space left on device: '.*/x\.tmp'"):
+def test_disk_full_error_names_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(OSError, match=r"No space left on device: '.*/x'"):
         write_file_atomic(tmp_path / "x", b"content")
+
+
+@pytest.mark.parametrize("name", ["x", "x.tmp"])
+def test_atomic_write_does_not_follow_symlink(tmp_path: Path, name: str) -> None:
+    other = tmp_path / "other"
+    other.write_text("unchanged")
+    (tmp_path / name).symlink_to(other)
+    write_file_atomic(tmp_path / "x", b"content")
+    assert other.read_text() == "unchanged"
+    assert (tmp_path / "x").read_bytes() == b"content"
 
 
 def test_new_store_does_not_inherit_completed_purges(tmp_path: Path) -> None:
