@@ -4,6 +4,8 @@ import codecs
 import errno
 import io
 import os
+import re
+import unicodedata
 from pathlib import Path
 
 
@@ -49,3 +51,21 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
         except NotUtf8Error:
             raise OSError(errno.EILSEQ, "not PEM text; save it as UTF-8 in PEM format", os.fspath(path)) from None
     return content.replace(codecs.BOM_UTF8, b"")
+
+
+def describe_toml_error(error: Exception, text: str) -> str:
+    """Return the parser's message, and name the character at its position if it is typical of pasted text.
+
+    A no-break space or a curly quote looks correct in an editor. The line is not quoted, because it may hold a secret.
+    """
+    position = re.search(r"\(at line (\d+), column (\d+)\)$", str(error))
+    if position is None:
+        return str(error)
+    line = text.split("\n")[int(position[1]) - 1]
+    rest = line[int(position[2]) - 1 :]
+    if rest.startswith("```"):
+        return f"{error}: found a Markdown code fence; remove it"
+    if not rest[:1].isascii():
+        name = unicodedata.name(rest[0], "a control character")
+        return f"{error}: found {name} (U+{ord(rest[0]):04X}); use ASCII spaces and quotes"
+    return str(error)

@@ -7,6 +7,7 @@ from typing import Any
 
 from durable_streams_client.postgres.config import TableConfig
 from durable_streams_common.parsing import parse_seconds, parse_size
+from durable_streams_common.text_files import describe_toml_error
 
 _Rule = tuple[str, type, Callable[[Any], object]]
 """The name of the dataclass field, the TOML type, and the conversion."""
@@ -20,7 +21,11 @@ def parse_config(text: str) -> dict[str, Any]:
     Raises:
         ValueError: The document is invalid. The message names the key or the line, and never quotes the DSN.
     """
-    return _convert(tomllib.loads(text), _SETTINGS)
+    try:
+        document = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(describe_toml_error(error, text)) from None
+    return _convert(document, _SETTINGS)
 
 
 def _convert(values: Mapping[str, Any], rules: Mapping[str, _Rule]) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.prefix_policies import format_policies
 from durable_streams_cluster.config.schema import Setting, reject_unknown_key
 from durable_streams_cluster.config.value_types import split_list
+from durable_streams_common.text_files import describe_toml_error
 
 T = TypeVar("T")
 
@@ -159,7 +160,7 @@ def _read_toml(text: str, source: str, settings: Mapping[str, Setting]) -> dict[
     try:
         document = tomllib.loads(text)
     except ValueError as error:  # Covers TOMLDecodeError, and integers with thousands of digits.
-        raise ConfigError(f"{source}: invalid TOML: {error}") from error
+        raise ConfigError(f"{source}: invalid TOML: {describe_toml_error(error, text)}") from error
     except RecursionError as error:
         raise ConfigError(f"{source}: invalid TOML: nested too deeply") from error
     flat: dict[str, object] = {}

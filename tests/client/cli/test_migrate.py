@@ -227,7 +227,7 @@ def test_copies_paged_source_with_token_and_metadata(
     arguments = ["migrate", node.stream("old"), path, *migration.arguments[2:]]
     assert main.main(arguments, {}) == 1
     assert "cannot read the source" in capsys.readouterr().err
-    (tmp_path / "token").write_text(tokens.mint(KEY, read="old/"))
+    (tmp_path / "token").write_text(tokens.mint(KEY, read="old/"), encoding="utf-8-sig")
     for _ in range(2):
         assert main.main([*arguments, "--source-token-file", str(tmp_path / "token")], {}) == 0
         assert migration.target.stream(path).read_all().data == source.read_all().data

@@ -134,3 +134,16 @@ def test_client_explains_utf16_pem_file() -> None:
     Path("ca.crt").write_text("-----BEGIN CERTIFICATE-----", encoding="utf-16")
     with pytest.raises(OSError, match=r"save it as UTF-8.*ca\.crt"):
         Tls("ca.crt").read()
+
+
+@pytest.mark.parametrize("name", ["settings", "auth", "connector"])
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [("a =\u00a01", "NO-BREAK SPACE"), ("a = \u201cb\u201d", "QUOTATION MARK"), ("```toml", "Markdown code fence")],
+)
+def test_toml_error_names_pasted_character(
+    name: str, text: str, cause: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("input").write_text(f"# Comment\n{text}\n", encoding="utf-8")
+    assert main([*COMMANDS[name][1], "input"], {}) == 2
+    assert cause in capsys.readouterr().err
