@@ -15,7 +15,7 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.threads import FILE_READ_TIMEOUT_S, MAX_READ_THREADS, BlockingRunner
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_common.home import expand_home
-from durable_streams_common.text_files import decode_text
+from durable_streams_common.text_files import decode_text, describe_toml_error
 from durable_streams_common.user_agent import USER_AGENT
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
@@ -106,7 +106,10 @@ def _parse(text: str) -> Policy:
     """
     if not text.strip():
         raise ValueError("file is empty; to deny all access, write [anonymous] with allow = []")
-    return parse(text)
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise ValueError(describe_toml_error(error, text)) from None
 
 
 def _read(path: Path, max_bytes: int) -> str:
