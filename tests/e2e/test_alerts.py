@@ -171,6 +171,9 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     "DurableStreamsSubscriptionFailing": faulty_series(
         series("subscriptions", constant(1), pod="s-1", state="failing")
     ),
+    "DurableStreamsSubscriptionSuspended": faulty_series(
+        series("subscriptions", constant(1), pod="s-1", state="suspended")
+    ),
     "DurableStreamsMessagesDeadLettered": faulty_series(
         series("subscription_dead_letters_total", counter(1), pod="s-1")
     ),

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jwt
 
 from durable_streams_cluster.auth.credential_ref import fingerprint
-from durable_streams_cluster.auth.policy import SYMMETRIC_ALGORITHM, Issuer
+from durable_streams_cluster.auth.policy import STANDARD_AUDIENCE_CLAIM, SYMMETRIC_ALGORITHM, Issuer
 from durable_streams_cluster.auth.scopes import Scopes, filter_valid_scopes
 
 MAX_TOKEN_BYTES = 8 * 1024
@@ -130,10 +130,12 @@ def verify(token: str, issuer: Issuer, keys: Sequence[PublicKey], now_ms: int) -
     expires_at_s = _check_validity_period(claims, now_ms / 1000)
     subject = claims.get("sub", "")
     claimed = tuple(_claimed_scopes(claims, issuer))
-    audience = claims.get("aud")
+    audience = claims.get(issuer.audience_claim)
     audiences = tuple(
         name for name in issuer.audience if name in (audience if isinstance(audience, list) else [audience])
     )
+    if issuer.audience and not audiences:
+        raise InvalidTokenError(f"token audience ({issuer.audience_claim}) is missing or does not match")
     try:
         scopes = issuer.scopes_for(subject, claimed)
     except ValueError as error:
@@ -152,7 +154,7 @@ def _unverified_header(token: str) -> dict[str, Any]:
 def _verify_signature(
     token: str, issuer: Issuer, keys: Sequence[PublicKey], header: dict[str, Any]
 ) -> tuple[dict[str, Any], str]:
-    """Verify the signature, issuer and audience. Return the claims and the fingerprint of the signing key."""
+    """Verify the signature, issuer and ``aud``. Return the claims and the fingerprint of the signing key."""
     candidates: list[tuple[Any, str]] = [(secret, fingerprint(secret)) for secret in issuer.secrets]
     if not candidates:
         kid = header.get("kid")
@@ -160,19 +162,24 @@ def _verify_signature(
         if not matching:
             raise UnknownKeyError("token is signed with a key that is not in the issuer's JWKS")
         candidates = [(jwk.key, jwk.fingerprint) for jwk in matching]
+    options = {**_OPTIONS, "verify_aud": issuer.audience_claim == STANDARD_AUDIENCE_CLAIM}
     for key, key_fingerprint in candidates:
         try:
             return jwt.decode(
                 token,
                 key,
                 [SYMMETRIC_ALGORITHM] if issuer.secrets else [header["alg"]],
-                _OPTIONS,  # type: ignore[arg-type]
+                options,  # type: ignore[arg-type]
                 audience=issuer.audience or None,
                 issuer=issuer.name,
             ), key_fingerprint
         except jwt.InvalidSignatureError:
             continue
-        except (jwt.InvalidAudienceError, jwt.MissingRequiredClaimError):
+        except jwt.MissingRequiredClaimError:
+            raise InvalidTokenError(
+                "token audience (aud) is missing; if the issuer uses another claim, set audience-claim in the auth file"
+            ) from None
+        except jwt.InvalidAudienceError:
             raise InvalidTokenError("token audience (aud) is missing or does not match") from None
         except (jwt.PyJWTError, ValueError):
             raise InvalidTokenError("token has an invalid claim") from None

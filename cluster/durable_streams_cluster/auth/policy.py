@@ -58,6 +58,7 @@ AsymmetricAlgorithm = Literal["RS256", "ES256", "EdDSA"]
 An issuer has either ``jwks`` or ``secret``, never both, so that a public key cannot be used as an HMAC secret (RFC
 8725, section 2.1).
 """
+STANDARD_AUDIENCE_CLAIM = "aud"
 SYMMETRIC_ALGORITHM = "HS256"
 MIN_KEY_BYTES = 32
 """Minimum length of an HMAC secret (RFC 7518, section 3.2)."""
@@ -123,6 +124,7 @@ class _Certificate(_Anonymous, frozen=True, kw_only=True):
 class _Issuer(_Table, frozen=True, kw_only=True):
     issuer: Annotated[str, Meta(min_length=1, max_length=1000)]
     audience: str | Annotated[tuple[str, ...], Meta(min_length=1)]
+    audience_claim: Annotated[str, Meta(min_length=1)] = STANDARD_AUDIENCE_CLAIM
     algorithms: Annotated[tuple[AsymmetricAlgorithm, ...], Meta(min_length=1)] | None = None
     jwks: str | None = None
     secret: str | None = None
@@ -169,6 +171,8 @@ class Issuer:
     allow: tuple[str, ...]
     """Scopes granted to every token. ``{sub}`` is replaced by the token's subject."""
     limits: PrincipalLimits
+    audience_claim: str = STANDARD_AUDIENCE_CLAIM
+    """The claim that must name one of ``audience``."""
 
     def scopes_for(self, subject: str, claimed: Iterable[str]) -> Scopes:
         """Return a token's scopes: ``allow`` with the subject substituted, plus the claimed scopes.
@@ -314,6 +318,7 @@ def _parse_issuer(table: _Issuer, default_limits: PrincipalLimits) -> Issuer:
         table.claim,
         table.allow,
         default_limits if table.limits is None else _parse_limits(table.limits),
+        table.audience_claim,
     )
 
 

@@ -279,6 +279,13 @@ groups:
         annotations:
           summary: "{{ $value }} subscriptions cannot deliver a wake or process a message."
           description: Find them with `durable-streams sub list`, and the cause with `durable-streams sub show ID`.
+      - alert: DurableStreamsSubscriptionSuspended
+        expr: max by (namespace, job, shard) (durable_streams_subscriptions{state="suspended"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} subscriptions deliver nothing, because their credential was revoked or lost a scope."
+          description: Find them with `durable-streams sub list`, and repeat their create requests with a valid token.
       - alert: DurableStreamsMessagesDeadLettered
         expr: sum by (namespace, job, shard) (increase(durable_streams_subscription_dead_letters_total[1h])) > 0
         for: 1m

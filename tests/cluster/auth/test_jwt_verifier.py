@@ -72,6 +72,21 @@ def test_verifies_external_issuer_token(key: Any, algorithm: str, kid: str) -> N
     )
 
 
+def test_audience_claim_replaces_aud() -> None:
+    issuer = parse(POLICY.replace("[[issuer]]", '[[issuer]]\naudience-claim = "client_id"')).issuers[ISSUER]
+    for aud in (None, "https://api.test/"):
+        token = external_token(aud=aud, client_id="streams")
+        assert verify(token, issuer, KEYS, 1000 * NOW_S).audiences == ("streams",)
+    for client_id in (None, "", "other", "streams-2", ["other"], {"streams": 1}, 7):
+        with pytest.raises(InvalidTokenError, match=r"audience \(client_id\)"):
+            verify(external_token(client_id=client_id), issuer, KEYS, 1000 * NOW_S)
+
+
+def test_rejects_client_id_by_default_and_names_the_setting() -> None:
+    with pytest.raises(InvalidTokenError, match="set audience-claim"):
+        verify_token(external_token(aud=None, client_id="streams"))
+
+
 CLAIMS = {"iss": BUILTIN_ISSUER, "scope": "all:*", "exp": NOW_S + 60}
 PUBLIC_KEY_PEM = RSA.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 UNTRUSTED_KEY = rsa.generate_private_key(65537, 2048)

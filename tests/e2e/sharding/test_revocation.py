@@ -15,6 +15,7 @@ import pytest
 
 from durable_streams_client import Client, errors, tokens
 from durable_streams_client.admin import Admin
+from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
 from tests.support.cluster_process import LocalCluster, kill, running_interactively
 from tests.support.gateway_process import GatewayServer
 from tests.support.multiplex import URL as MULTIPLEX_URL
@@ -185,3 +186,21 @@ async def test_revokes_while_read_only_but_not_while_sealed(deployment: Deployme
             for url in (cluster.urls[0], gateway.url):
                 response = await http.post(f"{url}/v1/stream/__ds/revoke-tokens", json={"subject": "ann"})
                 assert (response.status_code, "sealed" in response.text) == (503, True)
+
+
+async def test_worker_of_the_owner_resumes_subscriptions_through_the_gateway(deployment: Deployment) -> None:
+    target = deployment.gateway_target
+    names = [deployment.cluster.path_on(shard, LOG_PREFIX + "jobs").removeprefix(LOG_PREFIX) for shard in (0, 1)]
+    async with Client(target, token=tokens.mint(KEY, all="*", subject="ann")) as ann:
+        for name in names:
+            await ann.subscription(name).create("orders/*")
+    async with Client(target, token=tokens.mint(KEY, all="*", allow=["revoke"])) as backend:
+        await backend.revoke_tokens("ann")
+        while {info.status for info in await backend.subscriptions()} != {"suspended"}:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        await backend.stream("orders/1").create(content_type="application/json", body={"total": 1})
+    for name, address in zip(names, (target, deployment.gateway.url), strict=True):
+        async with Client(address, token=tokens.mint(KEY, all="*", subject="ann")) as ann:
+            async with ann.subscription(name).worker() as worker:
+                assert (await anext(worker)).path == "orders/1"
+            assert (await ann.subscription(name).read()).status == "active"

@@ -11,6 +11,7 @@ Each subscription is stored as a log of changes in a reserved stream.
 - ``dispatcher``, ``limiter``, ``webhooks``, ``signing``: the leader's delivery of wakes.
 - ``wake_trimmer``: the removal of old events from wake streams.
 - ``authorization``: the scopes that callers need, and suspension after revocation.
+- ``suspensions``: the log message and the count of suspended subscriptions.
 - ``namespaces``: the separation of the subscription IDs of tenants.
 - ``interface``: the typed API. ``handlers`` implements it for one shard, and ``forwarding`` for all shards and
   on a gateway.

@@ -35,6 +35,7 @@ from durable_streams_cluster.features.subscriptions.next_action import Action, W
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import JSON, MAX_STREAMS_PER_WAKE, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
+from durable_streams_cluster.features.subscriptions.suspensions import SuspensionMonitor
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome, StreamFull
 from durable_streams_cluster.telemetry.metrics import EXTERNAL_BUCKETS_S, Histogram, Metric, Metrics, counter, gauge
@@ -147,6 +148,7 @@ class WakeDispatcher:
         streams: StreamService,
         service: SubscriptionService,
         authorizer: SubscriptionAuthorizer,
+        suspensions: SuspensionMonitor,
         pacer: Pacer,
         keys: Keyring,
         sender: WebhookSender,
@@ -159,6 +161,7 @@ class WakeDispatcher:
         self._service = service
         self._index = service.index
         self._authorizer = authorizer
+        self._suspensions = suspensions
         self._pacer = pacer
         self._keys = keys
         self._sender = sender
@@ -247,8 +250,11 @@ class WakeDispatcher:
             "pending": sum(bool(subscription.pending) for subscription in subscriptions),
             "leased": sum(wake is not None and wake.holder is not None for wake in wakes),
             "failing": sum(subscription.last_error is not None for subscription in subscriptions),
+            "suspended": self._suspensions.count(),
         }
-        states_help = "Subscriptions: all, with pending work, leased by a worker, and with a failing wake or message."
+        states_help = (
+            "Subscriptions: all, with pending work, leased by a worker, with a failing wake or message, and suspended."
+        )
         yield gauge("subscriptions", states_help, counts, "state")
         backlog = sum(len(subscription.pending) + len(subscription.delayed) for subscription in subscriptions)
         yield gauge(

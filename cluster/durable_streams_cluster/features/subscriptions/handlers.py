@@ -15,6 +15,7 @@ from durable_streams_client.types import (
     SubscriptionLeaseRef,
     SubscriptionSpec,
 )
+from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.text import quote_value
@@ -90,7 +91,9 @@ class LocalSubscriptions:
             await self._replace_credential(caller, subscription)
         return await self._describe(caller, subscription), False
 
-    async def _replace_credential(self, caller: Subscriber, subscription: IndexedSubscription) -> None:
+    async def _replace_credential(
+        self, caller: Subscriber, subscription: IndexedSubscription, expected: CredentialRef | None = None
+    ) -> None:
         """Replace the subscription's credential with the caller's. Fail if it was deleted and recreated meanwhile."""
 
         async def authorize(current: IndexedSubscription) -> None:
@@ -99,7 +102,7 @@ class LocalSubscriptions:
             await self._authorizer.check_may_modify(caller, current)
 
         if subscription.definition is not None and subscription.definition.credential != caller.credential:
-            await self._service.set_credential(subscription.id, caller.credential, authorize)
+            await self._service.set_credential(subscription.id, caller.credential, authorize, expected)
 
     async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
         """Return a subscription with its streams."""
@@ -236,7 +239,7 @@ class LocalSubscriptions:
     async def claim(
         self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
     ) -> SubscriptionLeaseGrant:
-        """Acquire the lease and issue a worker token for it."""
+        """Acquire the lease and issue a worker token for it. The owner's claim resumes a suspended subscription."""
         caller = self._admit(principal, name)
         validation.check_size("idempotency_key", len(idempotency_key), validation.MAX_OPAQUE_BYTES)
         validation.check_worker(worker)
@@ -246,7 +249,10 @@ class LocalSubscriptions:
             await self._check_not_suspended(subscription)
 
         # Check once before queueing for the subscription, so that other tenants cannot delay its workers.
-        await authorize(await self._service.get(name))
+        subscription = await self._service.get(name)
+        if await self._resume_for_owner(caller, subscription):
+            subscription = await self._service.get(name)
+        await authorize(subscription)
         await self._authorizer.check_credential_resolves(caller)
         key = await self._keys.current()  # This can fail, and nothing may fail once the lease is granted.
         lease, work, ttl_ms = await self._service.claim(name, worker, idempotency_key, caller.credential, authorize)
@@ -257,6 +263,20 @@ class LocalSubscriptions:
         return SubscriptionLeaseGrant(
             SubscriptionLeaseRef(name, lease.wake.id, lease.generation, token), streams, ttl_ms / 1000
         )
+
+    async def _resume_for_owner(self, caller: Subscriber, subscription: IndexedSubscription) -> bool:
+        """Move a suspended pull-wake subscription to its owner's credential. Return False if that does not apply.
+
+        An admin's claim does not qualify: a worker that serves many owners would undo their revocation.
+        """
+        definition = subscription.checked_definition
+        is_owner = caller.name is not None and caller.name == definition.creator
+        if not is_owner or definition.spec.type != "pull-wake" or not await self._authorizer.is_suspended(subscription):
+            return False
+        await self._authorizer.check_may_access(caller, subscription)
+        await self._authorizer.check_credential_resolves(caller)
+        await self._replace_credential(caller, subscription, expected=definition.credential)
+        return True
 
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool

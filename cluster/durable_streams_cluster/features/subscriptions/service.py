@@ -197,10 +197,17 @@ class SubscriptionService:
             offset = outcome.next_offset
         return True
 
-    async def set_credential(self, name: str, credential: CredentialRef, authorize: Authorize) -> None:
-        """Make a subscription act on the authority of another credential."""
+    async def set_credential(
+        self, name: str, credential: CredentialRef, authorize: Authorize, expected: CredentialRef | None = None
+    ) -> None:
+        """Make a subscription act on the authority of another credential.
+
+        If ``expected`` is given, do nothing unless it is still the subscription's credential.
+        """
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
+            if expected is not None and subscription.checked_definition.credential != expected:
+                return None, None
             definition = replace(subscription.checked_definition, credential=credential)
             return Change(definition=definition) if definition != subscription.definition else None, None
 

@@ -24,6 +24,7 @@ from durable_streams_cluster.features.subscriptions.service import SubscriptionS
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
 from durable_streams_cluster.features.subscriptions.shard_calls import path_on_shard
 from durable_streams_cluster.features.subscriptions.signing import Keyring
+from durable_streams_cluster.features.subscriptions.suspensions import SUSPENSION_TASK, SuspensionMonitor
 from durable_streams_cluster.features.subscriptions.wake_trimmer import TRIM_TASK, WakeStreamTrimmer
 from durable_streams_cluster.features.subscriptions.watch_client import WATCH_TASK, WatchClient
 from durable_streams_cluster.features.subscriptions.watch_server import WatchServer
@@ -63,11 +64,13 @@ class SubscriptionComponents:
         copy_path = path_on_shard(shards.slots, shards.shard, "signing-key-copies") if shards.shard != 0 else None
         keys = Keyring(context.streams, clock.wall_ms, rng.randbytes, copy_path)
         authorizer = SubscriptionAuthorizer(context.authenticator, pacer)
+        suspensions = SuspensionMonitor(index, authorizer, pacer)
         wake_dispatcher = dispatcher.WakeDispatcher(
             group=group,
             streams=context.streams,
             service=service,
             authorizer=authorizer,
+            suspensions=suspensions,
             pacer=pacer,
             keys=keys,
             sender=sender,
@@ -98,6 +101,10 @@ class SubscriptionComponents:
             "signing-key-refresh": keys.run,
         }
         """Background tasks that run from node startup until they are cancelled."""
+        if context.authenticator is not None:
+            context.authenticator.on_change.append(suspensions.request_scan)
+            context.authenticator.revocation_list.on_change.append(lambda _: suspensions.request_scan())
+            self.tasks[SUSPENSION_TASK] = suspensions.run
         if shards.slots.shard_count > 1:
             self.api = ShardedSubscriptions(self.api, shards, config.limits.max_path_bytes)
             index.on_target.append(watches.on_target)
