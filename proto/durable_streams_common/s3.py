@@ -17,6 +17,7 @@ from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
+from durable_streams_common.s3_credentials import reload_credentials_on_change
 from durable_streams_common.text_files import read_pem
 from durable_streams_common.user_agent import USER_AGENT
 
@@ -52,6 +53,7 @@ class S3Settings:
         self._bucket = bucket
         self._session = botocore.session.get_session()
         self._session.user_agent_extra = USER_AGENT
+        reload_credentials_on_change(self._session)
         overrides = overrides or {}
         environ = {**environ, **overrides}
         if key_id := overrides.get("AWS_ACCESS_KEY_ID"):

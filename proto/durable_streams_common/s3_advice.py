@@ -3,6 +3,7 @@
 import re
 
 _ADVICE = {
+    "Unable to parse config file": "correct the file, and save it as UTF-8 without a byte order mark",
     "CaUsedAsEndEntity": "give the store a certificate that is not itself a CA certificate",
     "(?i)certificate": "set AWS_CA_BUNDLE to the PEM file of the store's CA, and check the name in its certificate",
     "(?i)virtual.host|PathStyle": "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true",

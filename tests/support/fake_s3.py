@@ -26,6 +26,11 @@ class FakeS3:
         required_headers: The headers without which an upload is denied.
         requires_checksum: Whether uploads need a checksum, as with Object Lock. Flexible checksums then work.
         failure: The status and the content of the ``Error`` element with which every request fails.
+        unrouted_requests: The number of further requests that a proxy in front of the store answers with its own 404.
+        has_error_bodies: Whether an error response has an S3 error code.
+        whole_range_status: The status for a range that covers the whole object.
+        is_versioned: Whether versioning was enabled after the uploads. Only then may a client delete versions.
+        noncurrent: The objects that a delete marker hides.
     """
 
     endpoint: str = ""
@@ -38,6 +43,12 @@ class FakeS3:
     requires_checksum: bool = False
     required_headers: dict[str, str] = field(default_factory=dict)
     failure: tuple[int, str] | None = None
+    unrouted_requests: int = 0
+    has_error_bodies: bool = True
+    whole_range_status: int = 206
+    ignores_ranges: bool = False
+    is_versioned: bool = False
+    noncurrent: dict[str, bytes] = field(default_factory=dict)
     objects: dict[str, bytes] = field(default_factory=dict)
 
 
@@ -61,7 +72,10 @@ class _Handler(BaseHTTPRequestHandler):
         header_names = [name.lower() for name in self.headers]
         has_checksum = any(name.startswith(("content-md5", "x-amz-checksum-")) for name in header_names)
         unsupported = ("if-",) if store.requires_checksum else ("if-", *_CHECKSUM_HEADERS)
-        if store.failure is not None:
+        if store.unrouted_requests:
+            store.unrouted_requests -= 1
+            self._reply(404, b"404 page not found\n")
+        elif store.failure is not None:
             self._reply(store.failure[0], f"<Error>{store.failure[1]}</Error>".encode())
         elif is_virtual_hosted != store.is_virtual_hosted:
             self._fail(403, "SecondLevelDomainForbidden", "<Message>Please use virtual hosted style.</Message>")
@@ -79,16 +93,16 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(400, "MissingContentMD5")
         elif not (key or query.get("prefix", "")).startswith(PREFIX):
             self._fail(403, "AccessDenied")
+        elif "versions" in query:
+            self._list_versions(query["prefix"])
         elif not key:
             self._list(query["prefix"], query.get("start-after", ""))
         elif self.command in ("PUT", "POST"):
             self._upload(key, query, body)
         elif self.command == "GET":
             self._get(key)
-        elif store.objects.pop(key, None) is None:
-            self._fail(404, "NoSuchKey")
         else:
-            self._reply(204)
+            self._delete(key, query.get("versionId"))
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve  # noqa: N815
 
@@ -97,6 +111,25 @@ class _Handler(BaseHTTPRequestHandler):
         fields = "<Size>1</Size><LastModified>2026-01-01T00:00:00.000Z</LastModified>"
         rows = "".join(f"<Contents><Key>{key}</Key>{fields}</Contents>" for key in keys)
         self._reply(200, f"<ListBucketResult>{rows}</ListBucketResult>".encode())
+
+    def _list_versions(self, prefix: str) -> None:
+        keys = sorted(key for key in self.store.objects if key.startswith(prefix))
+        fields = "<VersionId>null</VersionId><IsLatest>true</IsLatest>"
+        rows = "".join(f"<Version><Key>{key}</Key>{fields}</Version>" for key in keys)
+        self._reply(200, f"<ListVersionsResult>{rows}</ListVersionsResult>".encode())
+
+    def _delete(self, key: str, version_id: str | None) -> None:
+        store = self.store
+        if version_id is not None and not store.is_versioned:
+            self._fail(403, "AccessDenied")
+        elif version_id is None and store.is_versioned:
+            if key in store.objects:
+                store.noncurrent[key] = store.objects.pop(key)
+            self._reply(204, headers={"x-amz-delete-marker": "true"})
+        elif store.objects.pop(key, None) is None:
+            self._fail(404, "NoSuchKey")
+        else:
+            self._reply(204)
 
     def _upload(self, key: str, query: dict[str, str], body: bytes) -> None:
         digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
@@ -118,16 +151,19 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(403, "AccessDenied")
         elif content is None:
             self._fail(404, "NoSuchKey")
-        elif "range" in self.headers:
+        elif "range" in self.headers and not self.store.ignores_ranges:
             first, _, last = self.headers["range"].removeprefix("bytes=").partition("-")
             start = int(first)
             part = content[start : int(last) + 1 if last else None]
-            self._reply(206, part, {"content-range": f"bytes {start}-{start + len(part) - 1}/{len(content)}"})
+            status = self.store.whole_range_status if part == content else 206
+            self._reply(status, part, {"content-range": f"bytes {start}-{start + len(part) - 1}/{len(content)}"})
         else:
             self._reply(200, content)
 
     def _fail(self, status: int, code: str, elements: str = "") -> None:
-        body = f'<?xml version="1.0"?><Error><Code>{code}</Code>{elements}</Error>'
+        body = (
+            f'<?xml version="1.0"?><Error><Code>{code}</Code>{elements}</Error>' if self.store.has_error_bodies else ""
+        )
         self._reply(status, body.encode(), {"x-amz-bucket-region": self.store.region} if status == 301 else None)
 
     def _reply(self, status: int, body: bytes = b"", headers: dict[str, str] | None = None) -> None:

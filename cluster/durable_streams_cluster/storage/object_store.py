@@ -53,9 +53,12 @@ _EXIT_POLL_S = 0.01
 
 # obstore reports most responses as a generic error, so only the message tells them apart.
 _REFUSED = re.compile(
-    r"status code: (301|400|401|403|404)|Received redirect|rust future panicked"
+    r"status code: (301|400|401|403)|Received redirect|rust future panicked"
     r"|An error occurred \((AccessDenied|InvalidIdentityToken)\)"  # boto3 could not assume a role.
 )
+_STORE_NOT_FOUND = re.compile(r"status code: 404.*?<Code>(?P<code>[^<]*)<", re.DOTALL)
+"""A 404 from the store itself. A proxy that has no route to the store sends a 404 without an S3 error code."""
+_NOT_PARTIAL = "Received non-partial response"
 _BEYOND_END = re.compile(r"status code: 416|Requested range was invalid")
 _WRONG_REGION = re.compile(r"Received redirect without LOCATION|<Region>(?P<region>[\w-]+)</Region>")
 _CHECKSUM_REQUIRED = re.compile(r"status code: 400.*(checksum|content-?md5)", re.IGNORECASE)
@@ -155,16 +158,39 @@ class ObjectStoreBucket:
 
     async def _get(self, path: str, start: int, end: int) -> bytes:
         try:
-            return bytes(await obstore.get_range_async(self._store, path, start=start, end=end))
+            return await self._get_range(path, start, end)
         except PermissionDeniedError:
             # A policy that limits listings to a prefix can make the store deny the read of a missing object.
             if await self._is_listed(path):
                 raise
             return b""
         except (FileNotFoundError, BaseError) as error:
-            if _is_missing_object(error) or _BEYOND_END.search(str(error)):
+            if _BEYOND_END.search(str(error)) or await self._is_missing(path, error):
                 return b""
             raise
+
+    async def _get_range(self, path: str, start: int, end: int) -> bytes:
+        try:
+            return bytes(await obstore.get_range_async(self._store, path, start=start, end=end))
+        except BaseError as error:
+            if start > 0 or _NOT_PARTIAL not in str(error):
+                raise
+            # Some stores answer 200 if the range covers the whole object. obstore discards that response.
+            response = await obstore.get_async(self._store, path)
+            if response.meta["size"] > end:
+                raise
+            return bytes(await response.bytes_async())
+
+    async def _is_missing(self, path: str, error: Exception) -> bool:
+        """Return whether a request failed because its object does not exist. A listing confirms an ambiguous 404."""
+        if not isinstance(error, FileNotFoundError):
+            return False
+        if isinstance(self._store, LocalStore):
+            return True
+        match = _STORE_NOT_FOUND.search(str(error))
+        if match is not None and match["code"] == "NoSuchKey":
+            return True
+        return not await self._is_listed(path)
 
     async def _is_listed(self, path: str) -> bool:
         # A listing is sorted, and starts after its offset. obstore cannot list a prefix that is not a directory.
@@ -178,7 +204,7 @@ class ObjectStoreBucket:
         try:
             await obstore.delete_async(self._store, path)
         except FileNotFoundError as error:
-            if not _is_missing_object(error):
+            if not await self._is_missing(path, error):
                 raise
 
     async def _request(self, operation: str, request: Awaitable[T], size: int) -> T:
@@ -189,7 +215,11 @@ class ObjectStoreBucket:
         except Exception as error:  # obstore raises an unnamed class if the endpoint is malformed.
             self._requests[operation, "error"] += 1
             cause = _summarize(error) or f"no response within {timeout_s:.0f} s"
-            is_refused = isinstance(error, PermissionDeniedError) or _REFUSED.search(cause)
+            is_refused = (
+                isinstance(error, PermissionDeniedError)
+                or _REFUSED.search(cause)
+                or _STORE_NOT_FOUND.search(str(error))
+            )
             error_type = BucketRefused if is_refused else Unavailable
             if isinstance(self._store, LocalStore):
                 cause += ". Next step: check the directory's mount, permissions and free space"
@@ -265,10 +295,6 @@ def _load_credentials(settings: "S3Settings") -> "S3Credential":
     key_id, secret_key, token = settings.load_credentials()
     expires_at = datetime.fromtimestamp(SystemClock().wall_ms() / 1000 + _CREDENTIALS_LIFETIME_S, UTC)
     return {"access_key_id": key_id, "secret_access_key": secret_key, "token": token, "expires_at": expires_at}
-
-
-def _is_missing_object(error: Exception) -> bool:
-    return isinstance(error, FileNotFoundError) and "NoSuchBucket" not in str(error)
 
 
 async def _next_page(pages: AsyncIterator[Sequence[T]]) -> Sequence[T]:

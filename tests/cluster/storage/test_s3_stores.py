@@ -12,6 +12,8 @@ import pytest
 from durable_streams_client.admin.backup.repository import open_repository
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.storage import object_store
+from durable_streams_cluster.storage.bucket import BucketRefused, check_access
 from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 from tests.support.certificates import CertificateAuthority
 from tests.support.fake_s3 import PREFIX, URL, FakeS3, running_fake_s3
@@ -154,6 +156,81 @@ def test_missing_bucket_is_not_a_missing_object(open_client: OpenClient, store: 
     for operation in (client.get, client.delete):
         with pytest.raises(ERRORS, match=r"NoSuchBucket.*Next step: create the bucket"):
             operation(NAME)
+
+
+def test_missing_bucket_is_a_refusal(store: FakeS3) -> None:
+    store.failure = 404, "<Code>NoSuchBucket</Code>"
+    with pytest.raises(BucketRefused):
+        asyncio.run(check_access(ObjectStoreBucket(URL)))
+
+
+@pytest.mark.parametrize("requests", [1, 100])
+def test_404_of_proxy_is_an_outage(open_client: OpenClient, store: FakeS3, requests: int) -> None:
+    client = open_client()
+    client.put(NAME)
+    for operation in (client.get, client.delete, client.put, lambda _: client.count_files()):
+        store.unrouted_requests = requests
+        with pytest.raises(ERRORS, match="404") as failure:
+            operation(NAME)
+        assert not isinstance(failure.value, BucketRefused)
+
+
+def test_listing_confirms_404_without_error_code(store: FakeS3) -> None:
+    store.has_error_bodies = False
+    check_operations(BucketClient())
+
+
+def test_accepts_200_for_range_that_covers_object(store: FakeS3) -> None:
+    store.whole_range_status = 200
+    check_operations(BucketClient())
+    store.objects[PREFIX + NAME] = CONTENT
+    assert asyncio.run(ObjectStoreBucket(URL).get(NAME, 0, 100)) == CONTENT
+
+
+@pytest.mark.parametrize(("start", "end"), [(0, 1), (1, 100)])
+def test_rejects_200_for_part_of_object(store: FakeS3, start: int, end: int) -> None:
+    store.ignores_ranges = True
+    store.objects[PREFIX + NAME] = CONTENT
+    with pytest.raises(Unavailable, match="non-partial response"):
+        asyncio.run(ObjectStoreBucket(URL).get(NAME, start, end))
+
+
+@pytest.mark.parametrize("name", ["credentials", "config"])
+def test_uses_renewed_keys(
+    open_client: OpenClient, store: FakeS3, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str
+) -> None:
+    monkeypatch.setattr(object_store, "_CREDENTIALS_LIFETIME_S", -1)
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    path = tmp_path / ".aws" / name
+    path.parent.mkdir()
+    template = "[default]\naws_access_key_id={}\naws_secret_access_key=secret\n"
+    path.write_text(template.format(store.key_id))
+    client = open_client()
+    client.put(NAME)
+    for incomplete in ("", "[defa", "[default]\naws_access_key_id=renewed\n"):
+        path.write_text(incomplete)
+        assert client.get(NAME) == CONTENT
+    store.key_id = "renewed"
+    path.write_text(template.format(store.key_id))
+    assert client.get(NAME) == CONTENT
+
+
+def test_error_explains_byte_order_mark_in_credentials_file(open_client: OpenClient, tmp_path: Path) -> None:
+    (tmp_path / ".aws").mkdir()
+    (tmp_path / ".aws" / "credentials").write_text("[default]\n", encoding="utf-8-sig")
+    with pytest.raises(ERRORS, match=r"credentials.*without a byte order mark"):
+        open_client()
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_destroys_object_with_null_version(store: FakeS3, is_versioned: bool) -> None:
+    repository = open_repository(URL, os.environ)
+    repository.put(NAME, io.BytesIO(CONTENT))
+    store.is_versioned = is_versioned
+    repository.destroy(NAME)
+    assert store.objects == {}
+    assert store.noncurrent == {}
 
 
 @pytest.mark.nightly(part="bucket")

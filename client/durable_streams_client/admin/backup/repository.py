@@ -282,6 +282,7 @@ class S3Repository:
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
         self._overrides = _read_overrides(environ)
+        self._has_created_delete_marker = False
         try:
             self._client: Any = S3Settings(bucket, environ, self._overrides).create_client()
         except (ValueError, *self._errors) as error:
@@ -323,7 +324,9 @@ class S3Repository:
         """Delete an object, if it exists."""
         # Unlike Amazon S3, Google Cloud Storage reports a missing object.
         with suppress(FileNotFoundError), self._translate_errors():
-            self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+            response = self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+            if response.get("DeleteMarker"):
+                self._has_created_delete_marker = True
 
     def delete_partial_writes(self, folder: str, is_selected: Callable[[str], bool]) -> bool:
         """Abort the multipart uploads of the selected names in ``folder``. Return False if they cannot be listed."""
@@ -354,7 +357,8 @@ class S3Repository:
         key = self._prefix + name
         versions, delete_markers = self._list_versions(key)
         entries = [entry for entry in (*versions, *delete_markers) if entry["Key"] == key]
-        if all(entry.get("VersionId", "null") == "null" for entry in entries):
+        # An object that predates the bucket's versioning has the version ID "null" too.
+        if all(entry.get("VersionId", "null") == "null" for entry in entries) and not self._is_versioned():
             self.delete(name)  # Without versioning, the permission to delete versions is not needed.
             return
         # Delete the latest entry last. Otherwise, a failure would make an older version current.
@@ -383,10 +387,9 @@ class S3Repository:
 
     def _is_versioned(self) -> bool:
         """Return whether a deletion creates a delete marker. Unlike GetBucketVersioning, this needs no permission."""
-        with suppress(FileNotFoundError), self._translate_errors():
-            response = self._client.delete_object(Bucket=self._bucket, Key=f"{self._prefix}versioning-probe")
-            return bool(response.get("DeleteMarker"))
-        return False
+        if not self._has_created_delete_marker:  # A versioned bucket never becomes unversioned.
+            self.delete("versioning-probe")
+        return self._has_created_delete_marker
 
     def _list_pages(self, operation: str, prefix: str) -> list[Any]:
         with self._translate_errors():
