@@ -4,25 +4,16 @@ import json
 import re
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, NoReturn
+from typing import Any
 
+from durable_streams_client._internal import json_text
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.types import Metadata, Page, Token, is_json
 
 MAX_METADATA_BYTES = 4096
 
-
-def _reject_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not a JSON value")
-
-
-# This decoder only validates and finds boundaries. It leaves integers as text, because `int` limits their digits.
-_DECODER = json.JSONDecoder(parse_int=str, parse_constant=_reject_constant)
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 _CHARSET = re.compile(r';\s*charset="?([^";\s]+)', re.IGNORECASE)
-_SEPARATORS = re.compile(r"[ \t\r\n,]*")
-_STRING_OR_WHITESPACE = re.compile(r'("[^"\\]*(?:\\.[^"\\]*)*")|[ \t\r\n]+')
-"""A JSON string (group 1), or whitespace outside strings."""
 _NOT_PRINTABLE_ASCII = re.compile("[^ -~]+")
 
 
@@ -88,7 +79,7 @@ def encode_metadata(metadata: Metadata) -> str:
     """
     if isinstance(metadata, bytes):
         check_json(metadata, "metadata")
-        text = _STRING_OR_WHITESPACE.sub(r"\1", metadata.decode())
+        text = json_text.minify(metadata.decode())
     elif isinstance(metadata, Mapping):
         text = encode_json(dict(metadata)).decode()
     else:
@@ -99,10 +90,13 @@ def encode_metadata(metadata: Metadata) -> str:
     return text
 
 
-def check_json(data: bytes, name: str) -> None:
-    """Raise ValueError unless ``data`` is exactly one JSON value in UTF-8. The message calls the data ``name``."""
+def check_json(data: bytes, name: str, *, any_depth: bool = False) -> None:
+    """Raise ValueError unless ``data`` is exactly one JSON value in UTF-8. The message calls the data ``name``.
+
+    With ``any_depth``, only the server limits the nesting.
+    """
     try:
-        _DECODER.decode(data.decode())
+        json_text.validate(data.decode(), any_depth=any_depth)
     except RecursionError:
         raise ValueError(f"{name} is not JSON: nested too deeply") from None
     except ValueError as error:
@@ -148,7 +142,7 @@ def resolve_token(token: Token) -> str:
 
 
 class SerializedJson(bytes):
-    """Bytes that the SDK has serialized itself, so that they are known to be exactly one JSON value."""
+    """Bytes that the SDK has serialized or checked, so that they are known to be exactly one JSON value."""
 
     __slots__ = ()
 
@@ -175,13 +169,7 @@ def encode_record(record: Any, content_type: str) -> bytes:
 
 def split_messages(page: Page) -> list[bytes]:
     """Split a JSON page into its messages, byte for byte, except that multi-line messages are minified."""
-    text = page.data.decode()
-    messages: list[bytes] = []
-    position = 1
-    while (position := _SEPARATORS.match(text, position).end()) < len(text) - 1:  # type: ignore[union-attr]
-        _, end = _DECODER.raw_decode(text, position)
-        raw = text[position:end]
-        # Slice the text rather than re-encode it, to preserve number formatting and duplicate keys.
-        messages.append((_STRING_OR_WHITESPACE.sub(r"\1", raw) if "\n" in raw or "\r" in raw else raw).encode())
-        position = end
-    return messages
+    return [
+        (json_text.minify(message) if "\n" in message or "\r" in message else message).encode()
+        for message in json_text.split_values(page.data.decode())
+    ]

@@ -11,7 +11,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
-from durable_streams_client._internal.encoding import check_json, split_messages
+from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
 from durable_streams_client.cli import common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import ProgressBar
@@ -21,6 +21,7 @@ from durable_streams_client.cli.streams import (
     add_path_argument,
     add_type_options,
     append_records,
+    parse_json_line,
     selected_content_type,
 )
 from durable_streams_client.client import Client
@@ -129,8 +130,9 @@ def _to_json_value(body: bytes) -> object:
 class RecordDecoder:
     """An incremental decoder that splits the bytes of an import file into records."""
 
-    def __init__(self, format_: str, *, json_stream: bool) -> None:
+    def __init__(self, format_: str, *, json_stream: bool, source: str = "standard input") -> None:
         self._format = format_
+        self._source = source
         self._is_json_stream = json_stream
         self._buffer = b""
         self._line_number = 0
@@ -171,20 +173,35 @@ class RecordDecoder:
             if end > len(self._buffer):
                 break
             if size:
-                yield self._buffer[position + _LENGTH.size : end]
+                yield self._check_record(self._buffer[position + _LENGTH.size : end])
             position = end
         self._buffer = self._buffer[position:]
 
+    def _check_record(self, record: bytes) -> bytes:
+        if not self._is_json_stream:
+            return record
+        check_json(record, "the record", any_depth=True)
+        return SerializedJson(record)
+
     def _decode_line(self, line: bytes) -> Iterator[bytes]:
         self._line_number += 1
-        line = line.strip()
+        line = parse_json_line(line, self._line_number, self._source)
         if not line:
             return
-        check_json(line, f"line {self._line_number}")
         if self._is_json_stream:
             yield line
-        elif isinstance(value := json.loads(line), str):
-            yield value.encode()
+            return
+        try:
+            value = json.loads(line)
+        except (ValueError, RecursionError):  # A huge integer or a deep value, which is neither of the two forms.
+            value = None
+        if isinstance(value, str):
+            try:
+                yield value.encode()
+            except UnicodeEncodeError:
+                raise ValueError(
+                    f'line {self._line_number} has a lone surrogate, which UTF-8 cannot encode; use {{"base64": ...}}'
+                ) from None
         elif isinstance(value, dict) and value.keys() == {"base64"}:
             try:
                 yield base64.b64decode(value["base64"], validate=True)
@@ -246,7 +263,8 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
     except StreamNotFoundError:
         message = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
         return common.report_error(message, common.EXIT_NOT_FOUND)
-    decoder = RecordDecoder(options.format or default_format(json_stream=json_stream), json_stream=json_stream)
+    format_ = options.format or default_format(json_stream=json_stream)
+    decoder = RecordDecoder(format_, json_stream=json_stream, source=str(options.file or "standard input"))
     total = options.file.stat().st_size if options.file is not None else None
 
     async def read_records(progress: ProgressBar) -> AsyncIterator[bytes]:

@@ -17,6 +17,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from durable_streams_client import errors
+from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import split_messages, validate_token
 from durable_streams_client.cli import common, migrate_yjs
 from durable_streams_client.cli.import_export import encode_page
@@ -214,6 +215,8 @@ class _StreamCopier:
             body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
             try:
                 offset = (await self._target.append(body, if_match=offset)).next_offset
+            except errors.InvalidJsonError:
+                offset = await self._append_separately(data.splitlines(), offset)
             except errors.TooLargeError as error:
                 raise ValueError(
                     f"{error}; raise max-append-bytes to at least {len(body)} on the target's nodes and gateways "
@@ -224,6 +227,13 @@ class _StreamCopier:
         if (info.closed or self._is_source_closed) and (await self._target.close()).next_offset != offset:
             raise _conflict("was changed by another writer")
         return _build_record(self._target.path, copied_bytes, self._source_offset, offset)
+
+    async def _append_separately(self, messages: list[bytes], offset: Offset) -> Offset:
+        """Append messages without a batch's array, which is one level too many for the deepest that a node accepts."""
+        for message in messages:
+            body = b"[%b]" % message if message.startswith(b"[") else message
+            offset = (await self._target.append(body, if_match=offset)).next_offset
+        return offset
 
     async def _verify_target(self, source: HeadResult) -> Offset:
         """Consume the part of the source that the target already has, and return the target's tail offset."""
@@ -262,11 +272,14 @@ class _StreamCopier:
 def _is_same_message(source: bytes, target: bytes) -> bool:
     """Compare JSON messages. Ignore ``headers.offset``, which each server sets in Durable State events."""
 
-    def normalize(message: bytes) -> str:
-        value = json.loads(message)
-        if isinstance(value, dict) and isinstance(value.get("headers"), dict):
-            value["headers"].pop("offset", None)
-        return json.dumps(value)
+    def normalize(message: bytes) -> object:
+        text = json_text.minify(message.decode())
+        members = json_text.split_members(text) if text.startswith("{") else {}
+        if not members.get("headers", "").startswith("{"):
+            return text
+        headers = json_text.split_members(members.pop("headers"))
+        headers.pop("offset", None)
+        return members, headers
 
     return source == target or (b'"headers"' in source and normalize(source) == normalize(target))
 

@@ -8,13 +8,19 @@ import json
 import os
 import re
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 from durable_streams_client import types
-from durable_streams_client._internal.encoding import check_json, dump_json, encode_metadata, split_messages
+from durable_streams_client._internal import json_text
+from durable_streams_client._internal.encoding import (
+    SerializedJson,
+    check_json,
+    dump_json,
+    encode_metadata,
+    split_messages,
+)
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, print_lines, printable
@@ -25,6 +31,7 @@ from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, WriterLease, is_json
 from durable_streams_common.parsing import parse_seconds
+from durable_streams_common.text_files import decode_text, read_text
 
 JSON = "application/json"
 TEXT = "text/plain"
@@ -92,7 +99,7 @@ def add_metadata_option(parser: argparse.ArgumentParser) -> None:
 def _load_metadata(text: str) -> bytes:
     """Parse user metadata: a JSON object, or ``@FILE`` for a file that contains one."""
     try:
-        encoded = encode_metadata(Path(text[1:]).read_bytes() if text.startswith("@") else os.fsencode(text))
+        encoded = encode_metadata(read_text(text[1:]).encode() if text.startswith("@") else os.fsencode(text))
     except OSError as error:
         raise argparse.ArgumentTypeError(f"cannot read {text[1:]!r}: {error.strerror}") from None
     except ValueError as error:
@@ -424,11 +431,19 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
         data = _expand_escapes(data) if options.escapes else data
     elif options.escapes:
         raise ValueError("--escapes cannot be used on a JSON stream, because JSON has its own escapes")
-    elif not options.batch_json:
-        _check_json(data)
-        data = b"[" + data + b"]"  # Wrap the value so that an array is stored as one message.
+    else:
+        data = _encode_json_body(data, options)
     result = await stream.append(data, stream_seq=options.seq, if_match=options.if_match, close=options.close)
     return _print_append_result(options, result)
+
+
+def _encode_json_body(data: bytes, options: argparse.Namespace) -> bytes:
+    if not options.data:
+        data = decode_text(data, "standard input").encode()
+    if options.batch_json:
+        return data
+    _check_json(data)
+    return b"[%b]" % data  # Wrap the value so that an array is stored as one message.
 
 
 async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
@@ -442,13 +457,21 @@ async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
             await stream.create()
         producer = stream.producer(lease=lease, renew_stream_lease=lease is None and await _has_stream_lease(stream))
     lines = split_lines(read_blocks(sys.stdin.buffer.fileno()))
-    records = (line.strip() async for line in lines if line.strip()) if is_json(content_type) else lines
+    records = _parse_json_lines(lines) if is_json(content_type) else lines
     async with producer:
         await append_records(producer, records)
         if lease is not None and options.close:
             return _print_append_result(options, await producer.close_stream())
     result = await stream.close() if options.close else AppendResult((await stream.head()).offset)
     return _print_append_result(options, result)
+
+
+async def _parse_json_lines(lines: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    number = 0
+    async for line in lines:
+        number += 1
+        if message := parse_json_line(line, number, "standard input"):
+            yield message
 
 
 async def _has_stream_lease(stream: Stream) -> bool:
@@ -554,7 +577,7 @@ async def _head(client: Client, options: argparse.Namespace) -> int:
         "leaseSeconds": info.lease_duration_s,
         "leaseExpired": info.lease_expired or None,
         "job": asdict(info.job) if info.job_marker_json else None,
-        "metadata": info.metadata,
+        "metadata": SerializedJson(info.metadata_json.encode()),
         "metadataVersion": info.metadata_version or None,
     }
     width = max(map(len, rows))
@@ -570,7 +593,8 @@ async def _metadata(client: Client, options: argparse.Namespace) -> int:
     if options.if_match is not None:
         raise ValueError("--if-match requires JSON, the new metadata")
     info = await stream.head()
-    return _print_result(options, info.metadata_json, metadata=info.metadata, metadataVersion=info.metadata_version)
+    metadata = SerializedJson(info.metadata_json.encode())
+    return _print_result(options, info.metadata_json, metadata=metadata, metadataVersion=info.metadata_version)
 
 
 async def _trim(client: Client, options: argparse.Namespace) -> int:
@@ -638,12 +662,12 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
                 "forkedFrom": stream.forked_from,
                 "forkOffset": stream.fork_offset,
                 "forkCount": stream.fork_count,
-                "metadata": stream.metadata,
+                "metadata": SerializedJson(stream.metadata_json.encode()),
                 "metadataVersion": stream.metadata_version,
             }
             if stream.job_marker_json:
                 row["job"] = asdict(stream.job)
-            print_lines(json.dumps(row))
+            print_lines(_format_fields(row))
         else:
             table.append(_format_listed(stream)[: len(columns)])
         remaining -= 1
@@ -686,9 +710,17 @@ async def _read_data(options: argparse.Namespace) -> bytes:
 
 def _check_json(data: bytes) -> None:
     try:
-        check_json(data, "DATA")
+        check_json(data, "DATA", any_depth=True)
     except ValueError as error:
         raise ValueError(f'{error}. Quote it for the shell, like \'{{"say": "hi"}}\'') from None
+
+
+def parse_json_line(line: bytes, number: int, source: str) -> bytes:
+    """Return the value on a line of JSON Lines, or no bytes if the line is blank. ``source`` names the input."""
+    value = decode_text(line, f"line {number} of {source}").encode().strip()
+    if value:
+        check_json(value, f"line {number}", any_depth=True)
+    return SerializedJson(value)
 
 
 def _expand_escapes(data: bytes) -> bytes:
@@ -737,7 +769,8 @@ def _format_event_json(event: types.PrefixEvent) -> bytes:
         case types.StreamData(path, page):
             return _format_json(page, path=path, event="data")
         case types.StreamCreated():
-            row = {"event": "created", "contentType": event.content_type, "metadata": json.loads(event.metadata_json)}
+            metadata = SerializedJson(event.metadata_json.encode())
+            row = {"event": "created", "contentType": event.content_type, "metadata": metadata}
         case types.StreamClosed():
             row = {"event": "closed"}
         case types.StreamDeleted():
@@ -746,7 +779,7 @@ def _format_event_json(event: types.PrefixEvent) -> bytes:
             row = {"event": "error", "code": error.code, "message": str(error)}
         case types.PrefixListed():
             return b""
-    return dump_json({"path": event.path, **row}) + b"\n"
+    return _format_fields({"path": event.path, **row}).encode() + b"\n"
 
 
 def _format_json(page: Page, **row: object) -> bytes:
@@ -766,8 +799,20 @@ def _print_append_result(options: argparse.Namespace, result: AppendResult) -> i
 
 
 def _print_result(options: argparse.Namespace, text: str, **fields: object) -> int:
-    print_lines(json.dumps(fields) if options.output == "json" else text)
+    print_lines(_format_fields(fields) if options.output == "json" else text)
     return common.EXIT_OK
+
+
+def _format_fields(fields: Mapping[str, object]) -> str:
+    """Return the fields as a JSON object in ASCII. A ``SerializedJson`` value keeps the digits of its numbers."""
+    members = []
+    for name, value in fields.items():
+        if isinstance(value, SerializedJson):
+            text = json_text.reformat(value.decode(), ensure_ascii=True)
+        else:
+            text = json.dumps(value)
+        members.append(f'"{name}": {text}')
+    return "{" + ", ".join(members) + "}"
 
 
 def _format_listed(stream: ListedStream) -> tuple[str, ...]:
@@ -781,7 +826,7 @@ def _format_listed(stream: ListedStream) -> tuple[str, ...]:
         str(stream.size_bytes),
         _format_time(stream.created_at_ms),
         _format_time(stream.last_append_at_ms) if stream.last_append_at_ms is not None else "-",
-        _format_value(stream.metadata),
+        _format_value(SerializedJson(stream.metadata_json.encode())),
     )
 
 
@@ -795,6 +840,9 @@ def _format_time(unix_ms: int) -> str:
 
 
 def _format_value(value: object) -> str:
+    if isinstance(value, SerializedJson):
+        text = json_text.reformat(value.decode(), ensure_ascii=False)
+        return text.encode(errors="backslashreplace").decode()  # A lone surrogate stays an escape.
     if isinstance(value, dict):
         return dump_json(value).decode()
     return str(value).lower() if isinstance(value, bool) else str(value)

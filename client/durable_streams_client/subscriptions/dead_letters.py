@@ -26,7 +26,7 @@ def split_append(page: Page) -> tuple[bytes, ...]:
     """Return the messages of one append, in the order by which checkpoints and dead letters index them."""
     if page.is_json:
         # JSON that Python cannot parse stays in one piece. It then fails in the handler, and does not stop the worker.
-        with contextlib.suppress(ValueError, RecursionError):
+        with contextlib.suppress(ValueError):
             return tuple(split_messages(page))
     return ((b"," if page.is_json else b"").join(page.bodies),)
 

@@ -1,5 +1,6 @@
 """Tests for ``durable-streams migrate``, from the reference server to a node that requires authentication."""
 
+import bisect
 import json
 import random
 import signal
@@ -17,7 +18,7 @@ from uuid import uuid4
 import httpx
 import pytest
 
-from durable_streams_client import Stream, tokens
+from durable_streams_client import InvalidJsonError, Stream, tokens
 from durable_streams_client.cli import main
 from durable_streams_client.cli.migrate import APPEND_BYTES
 from durable_streams_client.sync import Client
@@ -294,3 +295,35 @@ def test_names_fix_for_oversized_message(migration: Migration, path: str, capsys
     migration.source.stream(path).create(content_type=JSON, body=body)
     assert migration.run(path) == 1
     assert f"raise max-append-bytes to at least {len(body)}" in capsys.readouterr().err
+
+
+def test_copies_and_verifies_any_json_that_node_accepts(
+    migration: Migration, node: Server, path: str, tmp_path: Path
+) -> None:
+    token = tokens.mint(KEY, all="*")
+    (tmp_path / "token").write_text(token)
+    with Client(node.url, token=token) as client:
+        probe = client.stream(f"probe/{path}", content_type=JSON)
+        probe.create()
+
+        def is_rejected(depth: int) -> bool:
+            try:
+                probe.append(nest(depth))
+            except InvalidJsonError:
+                return True
+            return False
+
+        deepest = nest(bisect.bisect(range(200_000), False, key=is_rejected) - 1)
+        event = b'{"value":[%b,1e99999,"\\ud800"],"headers":{"operation":"insert"}}' % (b"9" * 5000)
+        source = client.stream(f"old/{path}", content_type=JSON)
+        source.create()
+        for message in (event, event.replace(b'"\\ud800"', nest(900)), b"[[1]]", deepest):
+            source.append(message)
+    arguments = ["migrate", node.stream("old/"), path, "--source-token-file", str(tmp_path / "token")]
+    for _ in range(2):
+        assert main.main([*arguments, *migration.arguments[2:]], {}) == 0
+    assert migration.target.stream(path).read_all().data.endswith(b",[1],%b]" % deepest)
+
+
+def nest(depth: int) -> bytes:
+    return b'{"a":' * depth + b"1" + b"}" * depth

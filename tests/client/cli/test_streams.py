@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
+from pathlib import Path
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -231,7 +232,7 @@ def test_lines_option_appends_one_record_per_line(run: Run) -> None:
         (["create"], 2, "required: PATH"),
         (["list", "--limit", "0"], 2, "'0' is not a positive integer"),
         (["create", "x", "--expires-at", "1960-01-01T00:00:00Z"], 2, "the year must be from 1970 to 9999"),
-        (["append", "x", "--create", "--json", "[" * 100_000], 2, "DATA is not JSON: nested too deeply"),
+        (["append", "x", "--create", "--json", "[" * 100_000], 2, "DATA is not JSON: Expecting value"),
         (["read", "http://h:1/v1/stream/a/b?offset=-1"], 2, "not a stream path; use: a/b --target http://h:1"),
         (["fork", "x", "/v1/stream/a/b"], 2, "has no leading slash; use 'a/b'"),
         (["create", "h:1/v1/stream/a"], 2, "not a stream path; use: a --target http://h:1"),
@@ -396,3 +397,38 @@ def test_piped_append_leaves_its_lease_to_expire_only_if_it_fails(run: Run, clos
 def test_rejects_lease_options_that_have_no_effect(run: Run) -> None:
     assert "require --lines" in run("append", "s", "data", "--lease", "5s")[2]
     assert "requires --lease" in run("create", "s", "--final-message", "x")[2]
+
+
+@pytest.mark.parametrize("mode", [["append"], ["append", "--lines"], ["import"]])
+def test_accepts_json_input_with_byte_order_mark(run: Run, mode: list[str]) -> None:
+    path = uuid4().hex
+    assert run("create", path, "--json")[0] == 0
+    assert run(*mode, path, stdin='"Zoë"\r\n'.encode("utf-8-sig"))[0] == 0
+    code, _, error = run(*mode, path, stdin='"Zoë"\r\n'.encode("utf-16"))
+    assert code == 2
+    assert "standard input is not UTF-8 text; save it as UTF-8" in error
+    assert run("read", path)[1] == '"Zoë"\n'
+
+
+@pytest.mark.parametrize("mode", [["append"], ["append", "--lines"], ["import"]])
+def test_text_stream_keeps_byte_order_mark(run: Run, mode: list[str]) -> None:
+    path = uuid4().hex
+    assert run("create", path, "--content-type", "text/plain")[0] == 0
+    assert run(*mode, path, stdin="one\n".encode("utf-8-sig"))[0] == 0
+    assert run("read", path)[1] == "\ufeffone\n"
+
+
+def test_reads_metadata_file_with_byte_order_mark(run: Run, tmp_path: Path) -> None:
+    path = uuid4().hex
+    file = tmp_path / "metadata.json"
+    file.write_text('{"a":1}', encoding="utf-8-sig")
+    assert run("create", path, "--metadata", f"@{file}")[0] == 0
+    assert run("metadata", path)[1] == '{"a":1}\n'
+
+
+def test_prints_metadata_with_exact_numbers(run: Run) -> None:
+    path = uuid4().hex
+    metadata = r'{"price": 0.12345678901234567890123, "tiny": [1e-999, 19.90], "text": "a,b:\ud800"}'
+    assert run("create", path, "--metadata", metadata)[0] == 0
+    for command in ("metadata -o json", "head", "head -o json", "list -l", "list -o json"):
+        assert metadata in run(*command.split(), path)[1]

@@ -7,10 +7,10 @@ members after the first.
 
 import contextlib
 import gzip
-import json
 import zlib
 from typing import Any
 
+from durable_streams_client._internal import json_text
 from durable_streams_client.errors import DurableStreamError, UnavailableError
 from durable_streams_client.types import is_json
 
@@ -56,7 +56,7 @@ async def _read_page(response: Any) -> bytes:
                 "the response may be truncated, because it has neither Content-Length nor chunked encoding; "
                 "configure the server or its proxy to send one of them"
             )
-        json.loads(body, parse_int=str)  # A truncated array is never valid JSON. int() would limit the digits.
+        json_text.validate(body.decode(), any_depth=True)  # A truncated array is never valid JSON.
     return body
 
 

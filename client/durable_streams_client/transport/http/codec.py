@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from durable_streams_client import errors, types
-from durable_streams_client._internal import encoding
+from durable_streams_client._internal import encoding, json_text
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
 
@@ -304,12 +304,15 @@ def decode_list(response: Response) -> types.Listing:
     """Decode a stream listing."""
     try:
         body = json.loads(response.body)
-        return types.Listing([_decode_listed_stream(row) for row in body["streams"]], body.get("next"))
+        texts = json_text.split_values(json_text.split_members(response.body.decode())["streams"])
+        streams = [_decode_listed_stream(row, text) for row, text in zip(body["streams"], texts, strict=True)]
+        return types.Listing(streams, body.get("next"))
     except (ValueError, LookupError, TypeError):
         raise DurableStreamError("the response is not a stream listing; is this the URL of a node?") from None
 
 
-def _decode_listed_stream(row: Any) -> types.ListedStream:
+def _decode_listed_stream(row: Any, text: str) -> types.ListedStream:
+    """Decode a row of a listing. The metadata is taken from the row's ``text``, which has the exact numbers."""
     return types.ListedStream(
         row["path"],
         row["contentType"],
@@ -318,7 +321,7 @@ def _decode_listed_stream(row: Any) -> types.ListedStream:
         row["closed"],
         row.get("ttlSeconds"),
         parse_unix_ms(row.get("expiresAt")),
-        json.dumps(row["metadata"], separators=(",", ":")),
+        json_text.split_members(text)["metadata"] if row["metadata"] else "{}",
         row["metadataVersion"],
         parse_unix_ms(row["createdAt"]) or 0,
         parse_unix_ms(row.get("lastAppendAt")),

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from durable_streams_client import types
+from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client._internal.tasks import race
 from durable_streams_client.transport.base import EmitEvent, OnChange
@@ -125,7 +126,7 @@ class PrefixRead:
         path = unquote(event.id.partition(" ")[2])
         match event.type:
             case "created":
-                await self._handle_created(event.id, path, json.loads(event.data))
+                await self._handle_created(event.id, path, event.data)
             case "deleted":
                 self._reads.pop(event.id, None)
                 self._unread_paths.discard(path)
@@ -139,13 +140,14 @@ class PrefixRead:
             case _:
                 await self._handle_read_event(event)
 
-    async def _handle_created(self, label: str, path: str, fields: Mapping[str, Any]) -> None:
+    async def _handle_created(self, label: str, path: str, data: bytes) -> None:
+        fields = json.loads(data)
         self._unconfirmed_paths.discard(path)
         if path in self._known and self._known[path].stream_id != fields["streamId"]:
             self._unread_paths.discard(path)
             await self._emit(types.StreamDeleted(path))
         if path not in self._known:
-            metadata = json.dumps(fields["metadata"], separators=(",", ":"))
+            metadata = json_text.split_members(data.decode())["metadata"]
             created = types.StreamCreated(path, fields["streamId"], fields["contentType"], metadata, fields["offset"])
             await self._emit(created)
             if fields["skipped"] or not self._is_data_included:
