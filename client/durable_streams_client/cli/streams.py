@@ -718,8 +718,12 @@ def _check_json(data: bytes) -> None:
 def parse_json_line(line: bytes, number: int, source: str) -> bytes:
     """Return the value on a line of JSON Lines, or no bytes if the line is blank. ``source`` names the input."""
     value = decode_text(line, f"line {number} of {source}").encode().strip()
-    if value:
+    if not value:
+        return b""
+    try:
         check_json(value, f"line {number}", any_depth=True)
+    except ValueError as error:
+        raise ValueError(f"{error}. Put one complete JSON value on each line, and end it with LF or CRLF") from None
     return SerializedJson(value)
 
 
