@@ -8,6 +8,7 @@ import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";
 import { toPrompt } from "./tanstack/prompt.js";
 import { failIfRunIsTruncated } from "./tanstack/truncation.js";
+import { USER_AGENT } from "./user-agent.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./answer-writer.js").Generate} Generate */
@@ -79,7 +80,12 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
   });
   // The helper closes the stream when its source ends, which would make a partial answer look complete. With these
   // headers, its request succeeds only as a duplicate of the append that has closed the stream.
-  const helperHeaders = { ...cluster.headers, ...CLOSE_HEADERS, "Stream-Expected-Offset": IMPOSSIBLE_OFFSET };
+  const helperHeaders = {
+    ...cluster.headers,
+    ...CLOSE_HEADERS,
+    "Stream-Expected-Offset": IMPOSSIBLE_OFFSET,
+    "User-Agent": USER_AGENT,
+  };
   const writeUrl = cluster.urlOf(path);
   const source = writer.toSource(async (signal) => {
     const chunks = endToolCallsOnInterruption(endAfterFinish(await generate(signal)));

@@ -6,6 +6,7 @@ import { ConnectError } from "./connection-pool.js";
 import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
 import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
+import { withUserAgent } from "./user-agent.js";
 import { createThrottledWarn } from "./warnings.js";
 
 const REQUEST_TIMEOUT_MS = 30_000;
@@ -218,7 +219,7 @@ export class Cluster {
     const send = this.#options.fetch ?? fetch;
     /** @type {typeof fetch} */
     function sendWithHeaders(url, init) {
-      const headers = new Headers(init?.headers);
+      const headers = withUserAgent(init?.headers);
       for (const [name, value] of Object.entries(extraHeaders)) headers.set(name, value);
       return send(url, { ...init, headers });
     }
@@ -265,7 +266,7 @@ export class Cluster {
    * @param {RequestOptions} options
    */
   async #attempt(method, url, { headers: givenHeaders, body, signal, attemptTimeoutMs = ATTEMPT_TIMEOUT_MS }) {
-    const headers = new Headers(givenHeaders);
+    const headers = withUserAgent(givenHeaders);
     if (body !== undefined && !headers.has("content-type")) headers.set("content-type", "application/json");
     const token = headers.has("authorization") ? undefined : await this.#getToken();
     if (token) headers.set("authorization", `Bearer ${token}`);

@@ -1,6 +1,7 @@
 // A `fetch` function for model clients that sends requests through the durable proxy.
 import { sleep } from "../connection/abort.js";
 import { Cluster } from "./cluster.js";
+import { withUserAgent } from "./user-agent.js";
 
 const REQUEST_NAME = "durable-request";
 /** How long an abort is retried. */
@@ -210,7 +211,7 @@ class ProxiedCall {
  * @param {string} secret
  */
 function toProxyHeaders(request, secret) {
-  const headers = new Headers(request.headers);
+  const headers = withUserAgent(request.headers);
   for (const name of UNSENT_HEADERS) headers.delete(name);
   const authorization = headers.get("authorization");
   if (authorization !== null) headers.set("upstream-authorization", authorization);
