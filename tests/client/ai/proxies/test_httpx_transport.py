@@ -115,7 +115,14 @@ async def test_sends_only_end_to_end_headers_of_request(server: Server, http: Mo
         async with make_client(http, server) as client:
             response = await client.send(http.Request("POST", f"{upstream.url}/1", headers=headers, content=body()))
         assert response.content == expected_body(1)
-        assert set(upstream.headers) == {b"host", b"x-api-key", b"accept-encoding", b"content-length", b""}
+        assert set(upstream.headers) == {
+            b"host",
+            b"x-api-key",
+            b"user-agent",
+            b"accept-encoding",
+            b"content-length",
+            b"",
+        }
 
 
 @pytest.mark.loop("asyncio")
