@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
-from durable_streams_client.cli import common
+from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
@@ -64,10 +64,15 @@ def register(root: CommandParser) -> None:
 
 def _configure_export(parser: CommandParser) -> None:
     add_path_argument(parser)
-    parser.add_argument("-f", "--file", metavar="FILE", type=Path, help="output file (default: standard output)")
+    parser.add_argument(
+        "-f", "--file", metavar="FILE", type=argtypes.local_file, help="output file (default: standard output)"
+    )
     parser.add_argument("--offset", metavar="OFFSET", default=START, help="where to start (default -1, the beginning)")
     parser.add_argument(
-        "--metadata-file", metavar="FILE", type=Path, help="write the user metadata to this file, for import --metadata"
+        "--metadata-file",
+        metavar="FILE",
+        type=argtypes.local_file,
+        help="write the user metadata to this file, for import --metadata",
     )
     _add_format_option(parser)
     common.define_client_command(parser, _export, _EXPORT, f"{_FORMAT_HELP}\n{_EXPORT_EXAMPLES}")
@@ -75,7 +80,9 @@ def _configure_export(parser: CommandParser) -> None:
 
 def _configure_import(parser: CommandParser) -> None:
     add_path_argument(parser)
-    parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help="input file (default: standard input)")
+    parser.add_argument(
+        "file", metavar="FILE", nargs="?", type=argtypes.local_file, help="input file (default: standard input)"
+    )
     add_type_options(parser)
     add_metadata_option(parser)
     parser.add_argument("--close", action="store_true", help="close the stream afterwards")

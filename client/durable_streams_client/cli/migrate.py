@@ -13,13 +13,12 @@ import json
 import re
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 from durable_streams_client import errors
 from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import split_messages, validate_token
-from durable_streams_client.cli import common, migrate_yjs
+from durable_streams_client.cli import argtypes, common, migrate_yjs
 from durable_streams_client.cli.import_export import encode_page
 from durable_streams_client.cli.output import ProgressBar, print_lines
 from durable_streams_client.cli.parser import CommandParser
@@ -63,9 +62,16 @@ def register(root: CommandParser) -> None:
 def _configure(parser: CommandParser) -> None:
     parser.add_argument("source", metavar="URL", help="the source, which serves each stream at URL/PATH")
     parser.add_argument("paths", metavar="PATH", nargs="*", help="the streams to copy, encoded as in the source's URLs")
-    parser.add_argument("--paths-from", metavar="FILE", type=Path, help="a file with one path per line")
-    parser.add_argument("--source-token-file", metavar="FILE", type=Path, help="a file with the source's bearer token")
-    parser.add_argument("--source-ca", metavar="FILE", help="the source's CA (default: the system's trust store)")
+    parser.add_argument("--paths-from", metavar="FILE", type=argtypes.local_file, help="a file with one path per line")
+    parser.add_argument(
+        "--source-token-file", metavar="FILE", type=argtypes.local_file, help="a file with the source's bearer token"
+    )
+    parser.add_argument(
+        "--source-ca",
+        metavar="FILE",
+        type=argtypes.local_path,
+        help="the source's CA (default: the system's trust store)",
+    )
     common.add_output_option(parser)
     common.define_client_command(parser, _migrate, _DESCRIPTION, _EXAMPLES)
 

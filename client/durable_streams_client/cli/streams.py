@@ -99,7 +99,8 @@ def add_metadata_option(parser: argparse.ArgumentParser) -> None:
 def _load_metadata(text: str) -> bytes:
     """Parse user metadata: a JSON object, or ``@FILE`` for a file that contains one."""
     try:
-        encoded = encode_metadata(read_text(text[1:]).encode() if text.startswith("@") else os.fsencode(text))
+        content = read_text(argtypes.local_path(text[1:])).encode() if text.startswith("@") else os.fsencode(text)
+        encoded = encode_metadata(content)
     except OSError as error:
         raise argparse.ArgumentTypeError(f"cannot read {text[1:]!r}: {error.strerror}") from None
     except ValueError as error:

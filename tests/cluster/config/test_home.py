@@ -112,6 +112,10 @@ def test_library_refuses_to_abandon_data(use: Callable[[str], object]) -> None:
         "admin verify ~/a/x",
         "admin verify data --bucket=~/a/x",
         "admin recover ~/a/x",
+        "export s --file=~/a/x --help",
+        "import s ~/a/x surplus",
+        "create s --metadata=@~/a/x --help",
+        "migrate --paths-from=~/a/x --help",
         "admin recover data --from=~/a/x",
     ],
 )
