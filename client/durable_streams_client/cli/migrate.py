@@ -29,6 +29,7 @@ from durable_streams_client.transport.http.codec import quote_path
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, HeadResult, Offset, is_json
+from durable_streams_common.text_files import read_text
 
 APPEND_BYTES = 64 * 1024
 CONCURRENT_STREAMS = 8
@@ -84,7 +85,7 @@ def _open_source(options: argparse.Namespace) -> Session:
         url += "/."  # The transport would otherwise add /v1/stream.
     token = None
     if options.source_token_file:
-        token = options.source_token_file.read_text().strip()
+        token = read_text(options.source_token_file).strip()
         validate_token(token)
     tls = Tls(options.source_ca) if options.source_ca else None
     transport = create_http_transport(url, token, None, tls, unescaped=_UNESCAPED_CHARACTERS, follow_redirects=True)
@@ -93,7 +94,7 @@ def _open_source(options: argparse.Namespace) -> Session:
 
 def _list_paths(options: argparse.Namespace) -> dict[str, str]:
     """Return the source path for each target path. Raises ValueError if two source paths have the same target."""
-    listed = options.paths_from.read_text(encoding="utf-8-sig").split("\n") if options.paths_from else []
+    listed = read_text(options.paths_from).split("\n") if options.paths_from else []
     paths: dict[str, str] = {}
     for path in filter(None, [*options.paths, *listed]):
         try:
