@@ -81,7 +81,8 @@ def open_atomic(
         with suppress(OSError):
             temporary.unlink()
         raise
-    fsync_directory(path.parent)
+    if os.access(path.parent, os.R_OK):  # A directory with only write permission cannot be opened to sync it.
+        fsync_directory(path.parent)
 
 
 def _stat_regular_file(path: Path) -> os.stat_result | None:

@@ -56,3 +56,12 @@ async def test_save_keeps_owner_or_drops_group_access(
     status = path.stat()
     expected = (1234, 5678, 0o660) if may_chown else (0, os.getegid(), 0o600)
     assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == expected
+
+
+@posix_only
+def test_writes_into_directory_that_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "access", Mock(return_value=False))  # Root can read every directory.
+    monkeypatch.setattr(fsync, "fsync_directory", Mock(side_effect=PermissionError))
+    with fsync.open_atomic(tmp_path / "file") as file:
+        file.write(b"new")
+    assert (tmp_path / "file").read_bytes() == b"new"

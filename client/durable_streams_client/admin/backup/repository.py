@@ -1,6 +1,5 @@
 """Backup repositories: a local directory or an S3-compatible bucket. Each write is atomic."""
 
-import os
 import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping
@@ -10,7 +9,7 @@ from typing import IO, Any, Protocol, Self
 from urllib.parse import urlsplit
 
 from durable_streams_client.errors import RepositoryError
-from durable_streams_common.fsync import fsync_directory, full_fsync
+from durable_streams_common.fsync import fsync_directory, full_fsync, open_atomic
 from durable_streams_common.home import expand_home
 from durable_streams_common.s3_advice import add_advice
 
@@ -207,23 +206,19 @@ class FileRepository:
     def put(self, name: str, content: IO[bytes]) -> None:
         """Write a temporary file, fsync it and rename it into place."""
         path = self._path / name
-        temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
+        suffix = f".{secrets.token_hex(4)}.part"
         with _translate_os_errors(path):
             if not self._path.exists():
                 self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-                (self._path / ".gitignore").write_text("# Backups hold stream data and keys. Never commit them.\n*\n")
+                with open_atomic(self._path / ".gitignore", suffix=suffix) as file:
+                    file.write(b"# Backups hold stream data and keys. Never commit them.\n*\n")
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            try:
-                with open(temporary, "wb", opener=_open_private) as file:
-                    # Fsync each chunk. On a disk shared with a node, one large fsync would stall the node's appends.
-                    while chunk := content.read(CHUNK_BYTES):
-                        file.write(chunk)
-                        file.flush()
-                        full_fsync(file.fileno())
-                temporary.replace(path)
-                fsync_directory(path.parent)
-            finally:
-                temporary.unlink(missing_ok=True)
+            with open_atomic(path, mode=0o600, keeps_access=False, suffix=suffix) as file:
+                # Fsync each chunk. On a disk shared with a node, one large fsync would stall the node's appends.
+                while chunk := content.read(CHUNK_BYTES):
+                    file.write(chunk)
+                    file.flush()
+                    full_fsync(file.fileno())
 
     def delete(self, name: str) -> None:
         """Delete a file durably, if it exists."""
@@ -248,10 +243,6 @@ class FileRepository:
     def destroy(self, name: str) -> None:
         """Delete a file."""
         self.delete(name)
-
-
-def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
 
 
 @contextmanager
