@@ -6,15 +6,18 @@ import base64
 import binascii
 import contextlib
 import json
+import os
 import struct
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import ProgressBar
+from durable_streams_client.cli.output_file import STANDARD_STREAM, is_standard_output, open_output
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.streams import (
     add_metadata_option,
@@ -40,7 +43,7 @@ formats:
   jsonl      one JSON value per line: each message of a JSON stream, or each append as a string or {"base64": ...}
   delimited  each message or append, preceded by its length as a 4-byte big-endian integer
 """
-_EXPORT = "Write the contents of a stream to FILE or standard output. An interrupted export leaves FILE.part."
+_EXPORT = "Write the contents of a stream to FILE or standard output. A regular file is replaced only on success."
 _EXPORT_EXAMPLES = """\
 examples:
   durable-streams export chat/1 -f chat.jsonl
@@ -65,13 +68,18 @@ def register(root: CommandParser) -> None:
 def _configure_export(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument(
-        "-f", "--file", metavar="FILE", type=argtypes.local_file, help="output file (default: standard output)"
+        "-f",
+        "--file",
+        metavar="FILE",
+        type=argtypes.local_path,
+        default=STANDARD_STREAM,
+        help="output file (default -, standard output)",
     )
     parser.add_argument("--offset", metavar="OFFSET", default=START, help="where to start (default -1, the beginning)")
     parser.add_argument(
         "--metadata-file",
         metavar="FILE",
-        type=argtypes.local_file,
+        type=argtypes.local_path,
         help="write the user metadata to this file, for import --metadata",
     )
     _add_format_option(parser)
@@ -81,7 +89,12 @@ def _configure_export(parser: CommandParser) -> None:
 def _configure_import(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument(
-        "file", metavar="FILE", nargs="?", type=argtypes.local_file, help="input file (default: standard input)"
+        "file",
+        metavar="FILE",
+        nargs="?",
+        type=argtypes.local_path,
+        default=STANDARD_STREAM,
+        help="input file (default -, standard input)",
     )
     add_type_options(parser)
     add_metadata_option(parser)
@@ -224,18 +237,21 @@ class RecordDecoder:
 
 
 async def _export(client: Client, options: argparse.Namespace) -> int:
+    if options.metadata_file == options.file:
+        raise ValueError(f"cannot export the records and the metadata both to {options.file}: pass another --file")
     stream = client.stream(options.path)
     info = await stream.head()
     format_ = options.format or default_format(json_stream=is_json(info.content_type))
     if options.metadata_file is not None:
-        with _open_output(options.metadata_file) as write:
-            write(f"{info.metadata_json}\n".encode())
+        with open_output(options.metadata_file) as output:
+            output.write(f"{info.metadata_json}\n".encode())
     elif info.metadata:
         sys.stderr.write("the stream's user metadata is not exported: to keep it, pass --metadata-file FILE\n")
-    with _open_output(options.file) as write, ProgressBar(sys.stderr.isatty() and options.file is not None) as progress:
+    shows_progress = sys.stderr.isatty() and not is_standard_output(options.file)
+    with open_output(options.file) as output, ProgressBar(shows_progress) as progress:
         async for page in read_pages(stream, options.offset):
             data = encode_page(page, format_) if page.bodies else b""
-            await asyncio.to_thread(write, data)
+            await asyncio.to_thread(output.write, data)
             remaining_bytes = page.lag_bytes
             progress.advance(
                 len(data), None if remaining_bytes is None else progress.transferred_bytes + len(data) + remaining_bytes
@@ -243,23 +259,22 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
-@contextlib.contextmanager
-def _open_output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
-    """Yield a function that writes to ``file`` or standard output. The file appears only when it is complete."""
-    if file is None:
-        yield sys.stdout.buffer.write
-        sys.stdout.buffer.flush()
-        return
-    part = file.with_name(file.name + ".part")
-    with part.open("wb") as out:
-        yield out.write
-    part.replace(file)
-
-
 # --- Import
 
 
 async def _import(client: Client, options: argparse.Namespace) -> int:
+    # Open the file first, so that an unreadable one does not leave an empty stream.
+    with await asyncio.to_thread(_open_input, options.file) as source:
+        return await _import_from(source, client, options)
+
+
+def _open_input(name: str) -> contextlib.AbstractContextManager[BinaryIO]:
+    if name == STANDARD_STREAM:
+        return contextlib.nullcontext(sys.stdin.buffer)
+    return Path(name).open("rb")
+
+
+async def _import_from(source: BinaryIO, client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
     if stream.content_type is not None:
         await stream.create(metadata=options.metadata)
@@ -271,11 +286,12 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
         message = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
         return common.report_error(message, common.EXIT_NOT_FOUND)
     format_ = options.format or default_format(json_stream=json_stream)
-    decoder = RecordDecoder(format_, json_stream=json_stream, source=str(options.file or "standard input"))
-    total = options.file.stat().st_size if options.file is not None else None
+    name = "standard input" if options.file == STANDARD_STREAM else options.file
+    decoder = RecordDecoder(format_, json_stream=json_stream, source=name)
+    total = os.fstat(source.fileno()).st_size or None  # A pipe has no size.
 
     async def read_records(progress: ProgressBar) -> AsyncIterator[bytes]:
-        async for block in _read_input(options.file):
+        async for block in read_blocks(source.fileno()):
             for record in decoder.feed(block):
                 yield record
             progress.advance(len(block), total)
@@ -288,13 +304,3 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
     if options.close:
         await stream.close()
     return common.EXIT_OK
-
-
-async def _read_input(file: Path | None) -> AsyncIterator[bytes]:
-    if file is None:
-        async for block in read_blocks(sys.stdin.buffer.fileno()):
-            yield block
-        return
-    with await asyncio.to_thread(file.open, "rb") as source:
-        async for block in read_blocks(source.fileno()):
-            yield block
