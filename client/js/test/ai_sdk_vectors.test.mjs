@@ -55,7 +55,12 @@ for (const { name, chunks, end, promptParts } of VECTORS.answers) {
 
 for (const { name, conversation, prompt } of VECTORS.continuations) {
   test(name, () => {
-    const toMessage = ([id, role, names]) => ({ id, role, parts: names.split(" ").map((key) => VECTORS.parts[key]) });
+    const toMessage = ([id, role, names]) => ({
+      id,
+      role,
+      ...(role === "assistant" && { metadata: {} }),
+      parts: names.split(" ").map((key) => VECTORS.parts[key]),
+    });
     assert.deepEqual(toPrompt(conversation.map(toMessage)), prompt.map(toMessage));
   });
 }

@@ -42,7 +42,10 @@ function buildChat(names, tanstack) {
 }
 
 for (const { name, stored, tanstack, prompt } of answers.prompts) {
-  test(name, () => assert.deepEqual(toPrompt(buildChat(stored, tanstack)), buildChat(prompt, {})));
+  test(name, () => {
+    const messages = toPrompt(buildChat(stored, tanstack));
+    assert.deepEqual([messages[0], messages.at(-1)], buildChat(prompt, {}));
+  });
 }
 
 for (const vector of answers.compactions) {

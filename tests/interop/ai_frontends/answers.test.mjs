@@ -96,7 +96,7 @@ test("the prompt omits the reasoning of a stopped step, which pages still show",
   await eventually(async () => assert.equal((await app.messages())[1].parts[0].type, "thinking"));
   await app.request("POST", "/chat", { messages: [question("q2", "text")] });
   await app.chats.close();
-  assert.deepEqual([prompt[1].parts, app.errors], [[], []]);
+  assert.deepEqual([prompt[1].parts, app.errors], [[{ type: "text", content: "(No reply.)" }], []]);
   assert.equal((await app.messages())[1].parts[0].type, "thinking");
 });
 

@@ -30,6 +30,8 @@ function assertValid(messages) {
   for (const call of calls) JSON.parse(call.function.arguments);
   for (const { role, content, tool_calls } of messages)
     assert.ok(content != null || tool_calls, `empty ${role} message`);
+  const turns = messages.filter(({ role, tool_calls }) => role !== "tool" && !tool_calls);
+  assert.doesNotMatch(turns.map(({ role }) => role).join(), /user,user/, "each earlier question needs a reply");
 }
 
 /** Return the deltas of a behavior. `a+b` calls two tools. */

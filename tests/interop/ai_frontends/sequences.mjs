@@ -101,6 +101,13 @@ function isMerged(message, prompt) {
   return message.parts.every(({ content }) => storedParts.some((part) => part.content === content));
 }
 
+/** Remove the replies that a backend adds to a prompt to make its roles alternate. */
+function withoutPlaceholders(prompt) {
+  const stored = prompt.filter(({ id }) => !id.endsWith("-no-reply"));
+  const isStored = ({ content }) => content !== "(No reply.)";
+  return stored.map((message) => ({ ...message, parts: message.parts.filter(isStored) }));
+}
+
 /** Restore the reasoning that a prompt omits from an interrupted step, because the checks identify answers by it. */
 async function withStoredReasoning(prompt, shown, chat) {
   const isThinking = ({ type }) => type === "thinking";
@@ -448,7 +455,7 @@ class Tab {
     if (response.ok) {
       const { responseId, previousResponseId } = await response.clone().json();
       const received = await (await fetch(new URL(`/prompts/${requestId}`, url))).json();
-      const prompt = await withStoredReasoning(received, messages, chat);
+      const prompt = await withStoredReasoning(withoutPlaceholders(received), messages, chat);
       const displayed = this.#displayedByRunId.get(runId);
       const shownIds = new Set(messages.map(({ id }) => id));
       const isAutomatic = !question && !resume;

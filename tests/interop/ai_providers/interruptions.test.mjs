@@ -130,6 +130,13 @@ function checkRequest(script, chunks, request, label) {
   }
 }
 
+/** Apply the rule of the chat templates of Gemma 3 and Mistral, which skip tool calls and their results. */
+function assertRolesAlternate(messages, label) {
+  const isCall = ({ type }) => type === "tool-call";
+  const turns = messages.filter(({ role, content }) => role !== "tool" && !content.some(isCall));
+  assert.equal(turns.map(({ role }) => role).join(), "user,assistant,user", label);
+}
+
 for (const [scriptName, script] of Object.entries(SCRIPTS)) {
   test(`a chat with ${scriptName} continues after every interruption`, async (context) => {
     const cases = await generateCases(script);
@@ -147,6 +154,7 @@ for (const [scriptName, script] of Object.entries(SCRIPTS)) {
       };
       assert.deepEqual(prompts.AiSdkChats, prompts.createChatHandler);
       assert.deepEqual(nextQuestion, repairUIMessages(conversationWith(answer)), "only a continuation adds a message");
+      assertRolesAlternate(await convertToModelMessages(nextQuestion), interruption.name);
       if (interruption.terminal.type !== "finish") {
         prompts.continuation = toPrompt([question("first"), answer]);
         assert.deepEqual(continuation, prompts.continuation);

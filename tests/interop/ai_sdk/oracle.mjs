@@ -85,7 +85,8 @@ export function assertPrompt({ prompt, sent, after, isSynced }) {
   const summarize = (messages) => messages.map((message) => ({ id: message.id, text: textOf(message) }));
   // An answer without content is omitted from the prompt.
   const isEarlier = ({ id, text }) => id !== answerId && text !== "";
-  assert.deepEqual(prompt.filter(isEarlier), summarize(after).filter(isEarlier));
+  const isStored = ({ text }) => text !== "(No reply.)";
+  assert.deepEqual(prompt.filter(isEarlier).filter(isStored), summarize(after).filter(isEarlier));
   assert.ok(!prompt.some(({ text }) => text === "forged"));
   if (isContinuation && !isSynced) return;
   assert.deepEqual(after.filter(isQuestion).map(versionOf), sent.filter(isQuestion).map(versionOf));

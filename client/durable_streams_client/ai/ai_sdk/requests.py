@@ -38,6 +38,7 @@ from durable_streams_client.ai.chats.input import (
 from durable_streams_client.ai.chats.json import is_same, validate_messages
 from durable_streams_client.ai.chats.members import ForeignAnswerError
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
+from durable_streams_client.ai.chats.turns import add_missing_replies
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
 UNSHOWN_TEXT = (
@@ -429,7 +430,7 @@ def model_messages(messages: list[Message]) -> list[Message]:
     for message in copies:
         for call in filter(is_tool, message["parts"]):
             _label_reason(call)
-    return add_continuation_requests(repair_messages(copies))
+    return add_missing_replies(add_continuation_requests(repair_messages(copies)), "text")
 
 
 def _label_reason(call: Part) -> None:

@@ -4,6 +4,7 @@ import json
 
 from durable_streams_client.ai.chats.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.chats.fields import get_object, get_text
+from durable_streams_client.ai.chats.turns import add_missing_replies
 from durable_streams_client.ai.tanstack.messages import Message
 
 UNANSWERED_CALL_ERROR = "The tool call was interrupted."
@@ -24,7 +25,7 @@ def to_prompt(messages: list[Message]) -> list[Message]:
         for part in message["parts"]:
             if part.get("type") == "tool-call" and part.get("state") == "error" and "input" not in part:
                 part["arguments"] = "{}"  # Providers reject incomplete arguments.
-    return prompt
+    return add_missing_replies(prompt, "content")
 
 
 def is_hosted_call(part: Chunk) -> bool:

@@ -3,6 +3,7 @@
 // An unfinished step contributes its text, its files and the application's tool calls, without the provider's IDs and
 // signatures. Its reasoning and its hosted tool calls are omitted, because they are invalid without those. A call of
 // the application that has no result ends with an error.
+import { addMissingReplies } from "../chats/turns.js";
 
 /** @import { Chunk, Message, Part } from "./messages.js" */
 
@@ -63,6 +64,16 @@ export class StepTracker {
  * @returns {T[]}
  */
 export function repairUIMessages(messages) {
+  return addMissingReplies(repairMessages(messages), "text");
+}
+
+/**
+ * Return the messages without the unfinished state of interrupted answers, and without those that have no content.
+ * @template {{role: string, parts: object[]}} T
+ * @param {T[]} messages
+ * @returns {T[]}
+ */
+export function repairMessages(messages) {
   const repaired = messages.map((message, index) => {
     if (message.role !== "assistant") return message;
     const isContinued = index === messages.length - 1;

@@ -20,12 +20,13 @@ import {
 import { ForeignAnswerError } from "../chats/members.js";
 import { resolveReferences, validateChange } from "../chats/references.js";
 import { createId } from "../chats/store.js";
+import { addMissingReplies } from "../chats/turns.js";
 import {
   addContinuationRequests,
   INTERRUPTED_TOOL_TEXT,
   isPendingTool,
   isTool,
-  repairUIMessages,
+  repairMessages,
 } from "./interruptions.js";
 import { TERMINAL_STATUSES, toolNameOf } from "./messages.js";
 
@@ -463,7 +464,7 @@ function isReplayable(part) {
 export function toPrompt(conversation) {
   const copies = replaceLoneSurrogates(conversation);
   for (const call of copies.flatMap(({ parts }) => parts.filter(isTool))) labelReason(call);
-  return addContinuationRequests(repairUIMessages(copies));
+  return addMissingReplies(addContinuationRequests(repairMessages(copies)), "text");
 }
 
 /**

@@ -1,6 +1,7 @@
 // The prompt of a TanStack AI chat. An interrupted step contributes only what any provider accepts.
 // This module must not import `@tanstack/ai`, because `protectChatRun` uses it.
 import { replaceLoneSurrogates } from "../chats/json.js";
+import { addMissingReplies } from "../chats/turns.js";
 
 /** @import { Message, Part } from "./transcript.js" */
 
@@ -23,7 +24,7 @@ export function toPrompt(messages) {
       if (part.type === "tool-call" && part.state === "error" && part.input === undefined) part.arguments = "{}";
     }
   }
-  return prompt;
+  return addMissingReplies(prompt, "content");
 }
 
 /**

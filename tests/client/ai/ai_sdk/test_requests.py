@@ -64,7 +64,7 @@ def test_history(case: dict[str, Any]) -> None:
 def test_answer(case: dict[str, Any]) -> None:
     builder = UIMessageBuilder({"id": "a", "role": "assistant", "metadata": {}, "parts": []})
     builder.feed([*case["chunks"], *end_chunks({"type": case["end"]})], is_last=True)
-    answer, _ = model_messages([builder.message, *look_up(["q2"])])
+    answer, *_ = model_messages([builder.message, *look_up(["q2"])])
     assert answer["parts"] == case["promptParts"]
 
 
@@ -73,6 +73,7 @@ def test_continuation(case: dict[str, Any]) -> None:
     def build_messages(rows: list[list[str]]) -> list[Any]:
         return [
             {"id": message_id, "role": role, "parts": [VECTORS["parts"][name] for name in names.split()]}
+            | ({"metadata": {}} if role == "assistant" else {})
             for message_id, role, names in rows
         ]
 

@@ -56,7 +56,8 @@ def test_prompt_has_expected_parts(vector: dict[str, Any]) -> None:
         answer = {"id": "a", "role": "assistant", "parts": parts, "metadata": {"tanstack": tanstack}}
         return [answer, SUITE["messages"]["q1"]]
 
-    assert to_prompt(build_chat(vector["stored"], vector["tanstack"])) == build_chat(vector["prompt"], {})
+    answer, *_, question = to_prompt(build_chat(vector["stored"], vector["tanstack"]))
+    assert [answer, question] == build_chat(vector["prompt"], {})
 
 
 @pytest.mark.parametrize("vector", ANSWERS["compactions"], ids=lambda vector: vector["name"])

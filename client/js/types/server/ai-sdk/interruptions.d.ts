@@ -36,6 +36,16 @@ export declare function repairUIMessages<T extends {
     parts: object[];
 }>(messages: T[]): T[];
 /**
+ * Return the messages without the unfinished state of interrupted answers, and without those that have no content.
+ * @template {{role: string, parts: object[]}} T
+ * @param {T[]} messages
+ * @returns {T[]}
+ */
+export declare function repairMessages<T extends {
+    role: string;
+    parts: object[];
+}>(messages: T[]): T[];
+/**
  * Add a user message wherever the model continues, or has continued, its own interrupted output.
  *
  * Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
