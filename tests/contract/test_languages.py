@@ -313,4 +313,4 @@ def test_keeps_encrypted_values_through_request_to_typescript(page: Page, other:
     before = read_messages(page, other)
     other.call("updateMessages", "c", [other.question("Q0"), *before])
     ask(page, "Q2", "A2")
-    assert "sealed" in json.dumps(page.calls("generate")[-1]["messages"][2])
+    assert "sealed" in json.dumps(page.calls("generate")[-1]["messages"][-2])
