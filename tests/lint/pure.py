@@ -48,6 +48,7 @@ PURE_DEFINITIONS = {
     f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key",
     f"{CLUSTER}.http_api.pages": "response_head serialize_head content listing",
     f"{CLUSTER}.transport.connection": "encode_frame encode_payload_frames FrameDecoder",
+    f"{COMMON}.text_files": "decode_text describe_toml_error",
     f"{CLIENT}.cli.admin": "build_bundle",
     f"{CLIENT}.cli.bench": "format_table format_json",
     f"{CLIENT}.cli.import_export": "default_format encode_page RecordDecoder",

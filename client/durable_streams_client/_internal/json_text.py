@@ -5,7 +5,7 @@ Decoding and encoding a value would round its numbers, drop duplicate keys, and 
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NoReturn
 
 
@@ -15,7 +15,7 @@ def _reject_constant(name: str) -> NoReturn:
 
 # This decoder only validates and finds boundaries. It leaves integers as text, because `int` limits their digits.
 _DECODER = json.JSONDecoder(parse_int=str, parse_constant=_reject_constant)
-_CLOSING_BRACKETS = {"[": "]", "{": "}"}
+_CLOSING_BRACKETS: Mapping[str, str] = {"[": "]", "{": "}"}
 _WHITESPACE = re.compile(r"[ \t\r\n]*")
 _SEPARATORS = re.compile(r"[ \t\r\n,:]*")
 _STRING = r'"[^"\\]*(?:\\.[^"\\]*)*"'
