@@ -3,7 +3,6 @@
 import codecs
 import errno
 import io
-import os
 import re
 import unicodedata
 from pathlib import Path
@@ -13,7 +12,7 @@ class NotUtf8Error(ValueError):
     """A text file in an encoding other than UTF-8. The message names the file and the fix."""
 
 
-def decode_text(content: bytes, name: str | os.PathLike[str]) -> str:
+def decode_text(content: bytes, name: str | Path) -> str:
     """Decode the content of the file ``name``, and drop a leading byte order mark. Line endings are kept.
 
     Raises:
@@ -25,7 +24,7 @@ def decode_text(content: bytes, name: str | os.PathLike[str]) -> str:
         raise NotUtf8Error(f"{name} is not UTF-8 text; save it as UTF-8") from None
 
 
-def read_text(path: str | os.PathLike[str]) -> str:
+def read_text(path: str | Path) -> str:
     """Read a file, decode it with ``decode_text``, and translate its line endings as ``open`` does.
 
     Raises:
@@ -36,7 +35,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
     return io.StringIO(text, newline=None).read()
 
 
-def read_pem(path: str | os.PathLike[str]) -> bytes:
+def read_pem(path: str | Path) -> bytes:
     """Read a PEM file, and remove its byte order marks, which OpenSSL accepts but gRPC does not.
 
     A bundle can have a mark before each block. Comments between the blocks may have any encoding (RFC 7468).
@@ -49,7 +48,7 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
         try:
             decode_text(content, path)
         except NotUtf8Error:
-            raise OSError(errno.EILSEQ, "not PEM text; save it as UTF-8 in PEM format", os.fspath(path)) from None
+            raise OSError(errno.EILSEQ, "not PEM text; save it as UTF-8 in PEM format", str(path)) from None
     return content.replace(codecs.BOM_UTF8, b"")
 
 
