@@ -442,7 +442,7 @@ async def test_application_data_passes_through_and_does_not_disturb_helper(serve
         assert page[1]["metadata"] == {"responseId": response_id, "responseStatus": "finished", "cost": None}
         assert b"data-x" in (await get_stream(chat.helper, chat.id, user=chat.tenant)).body
         await chat.complete([*page, user("b")])
-        assert (chat.prompt[0], chat.prompt[1]["parts"]) == (stored, [part, {"type": "text", "text": "(No reply.)"}])
+        assert (chat.prompt[0], chat.prompt[1]["parts"]) == (stored, [part])
         for data in (0, False):
             page = await chat.complete([question | {"parts": [part | {"data": data}]}])
             assert page[0]["parts"][0]["data"] is data
