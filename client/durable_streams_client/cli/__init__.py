@@ -3,7 +3,8 @@
 The command lives in the SDK so that the base install has it. All commands form one argparse tree. The server adds its
 commands through the ``durable_streams.commands`` entry point, so this package never imports the server.
 
-- ``main``: the entry point and the root of the tree. ``parser``: the parser class. ``argtypes``: value parsers.
+- ``main``: the entry point and the root of the tree. ``parser``: the parser class.
+- ``argtypes``, ``path_types``: value parsers.
 - ``common``: shared options, credentials, exit codes and input. ``output``: tables and the progress bar.
 - ``streams``, ``prefixes``, ``import_export``, ``migrate``, ``bench``, ``subscriptions``, ``token``, ``completion``:
   the client commands. ``migrate_yjs``: the part of ``migrate`` that copies Yjs documents.

@@ -14,7 +14,7 @@ from typing import Final
 
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.admin.purge import PurgeProgress
-from durable_streams_client.cli import admin_output, argtypes, backup, common, membership
+from durable_streams_client.cli import admin_output, argtypes, backup, common, membership, path_types
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.output_file import is_standard_output, open_output
 from durable_streams_client.cli.parser import CommandParser
@@ -125,7 +125,7 @@ def configure(parser: CommandParser) -> None:
     add_action("doctor", "write a support bundle", _DOCTOR).add_argument(
         "--file",
         metavar="FILE",
-        type=argtypes.local_path,
+        type=path_types.local_path,
         help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout",
     )
     add_change("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")

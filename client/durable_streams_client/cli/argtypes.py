@@ -5,10 +5,8 @@ import contextlib
 import re
 from collections.abc import Callable
 from datetime import datetime
-from pathlib import Path
 from urllib.parse import unquote
 
-from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import parse_seconds, parse_size, split_address
 
 
@@ -22,15 +20,6 @@ def from_parser(parse: Callable[[str], str]) -> Callable[[str], str]:
             raise argparse.ArgumentTypeError(str(error)) from None
 
     return convert
-
-
-local_path = from_parser(expand_home)
-"""Parses the path of a file or directory. Shells do not expand the ``~`` in ``--flag=~/file``."""
-
-
-def local_file(text: str) -> Path:
-    """Like :func:`local_path`, but return a ``Path``."""
-    return Path(local_path(text))
 
 
 def targets(text: str) -> list[str]:

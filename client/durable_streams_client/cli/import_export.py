@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
-from durable_streams_client.cli import argtypes, common
+from durable_streams_client.cli import common, path_types
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.output_file import STANDARD_STREAM, is_standard_output, open_output
@@ -71,7 +71,7 @@ def _configure_export(parser: CommandParser) -> None:
         "-f",
         "--file",
         metavar="FILE",
-        type=argtypes.local_path,
+        type=path_types.local_path,
         default=STANDARD_STREAM,
         help="output file (default -, standard output)",
     )
@@ -79,7 +79,7 @@ def _configure_export(parser: CommandParser) -> None:
     parser.add_argument(
         "--metadata-file",
         metavar="FILE",
-        type=argtypes.local_path,
+        type=path_types.local_path,
         help="write the user metadata to this file, for import --metadata",
     )
     _add_format_option(parser)
@@ -92,7 +92,7 @@ def _configure_import(parser: CommandParser) -> None:
         "file",
         metavar="FILE",
         nargs="?",
-        type=argtypes.local_path,
+        type=path_types.local_path,
         default=STANDARD_STREAM,
         help="input file (default -, standard input)",
     )

@@ -18,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 from durable_streams_client import errors
 from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import split_messages, validate_token
-from durable_streams_client.cli import argtypes, common, migrate_yjs
+from durable_streams_client.cli import common, migrate_yjs, path_types
 from durable_streams_client.cli.import_export import encode_page
 from durable_streams_client.cli.output import ProgressBar, print_lines
 from durable_streams_client.cli.parser import CommandParser
@@ -63,14 +63,16 @@ def register(root: CommandParser) -> None:
 def _configure(parser: CommandParser) -> None:
     parser.add_argument("source", metavar="URL", help="the source, which serves each stream at URL/PATH")
     parser.add_argument("paths", metavar="PATH", nargs="*", help="the streams to copy, encoded as in the source's URLs")
-    parser.add_argument("--paths-from", metavar="FILE", type=argtypes.local_file, help="a file with one path per line")
     parser.add_argument(
-        "--source-token-file", metavar="FILE", type=argtypes.local_file, help="a file with the source's bearer token"
+        "--paths-from", metavar="FILE", type=path_types.local_file, help="a file with one path per line"
+    )
+    parser.add_argument(
+        "--source-token-file", metavar="FILE", type=path_types.local_file, help="a file with the source's bearer token"
     )
     parser.add_argument(
         "--source-ca",
         metavar="FILE",
-        type=argtypes.local_path,
+        type=path_types.local_path,
         help="the source's CA (default: the system's trust store)",
     )
     common.add_output_option(parser)

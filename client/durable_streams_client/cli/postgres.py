@@ -8,7 +8,7 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from durable_streams_client.cli import argtypes, common
+from durable_streams_client.cli import argtypes, common, path_types
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import PostgresSyncError
@@ -110,7 +110,7 @@ def _add_action(group: CommandParser, name: str, summary: str, description: str)
         "--dsn",
         help=f"PostgreSQL URL or connection string (default {DSN_ENV}); ps can show a password in this flag",
     )
-    source.add_argument("--dsn-file", metavar="FILE", type=argtypes.local_path, help="read the DSN from this file")
+    source.add_argument("--dsn-file", metavar="FILE", type=path_types.local_path, help="read the DSN from this file")
     parser.add_argument("--stream", metavar="PATH", type=argtypes.stream_path, help="the main stream's path")
     parser.add_argument(
         "--slot",
@@ -118,7 +118,7 @@ def _add_action(group: CommandParser, name: str, summary: str, description: str)
         help="name of the replication slot and the publication (default: derived from --stream)",
     )
     parser.add_argument(
-        "--config", metavar="FILE", type=argtypes.local_path, help="TOML file with the settings; flags override it"
+        "--config", metavar="FILE", type=path_types.local_path, help="TOML file with the settings; flags override it"
     )
     return parser
 

@@ -21,7 +21,7 @@ from durable_streams_client._internal.encoding import (
     encode_metadata,
     split_messages,
 )
-from durable_streams_client.cli import argtypes, common
+from durable_streams_client.cli import argtypes, common, path_types
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, print_lines, printable
 from durable_streams_client.cli.parser import CommandParser
@@ -99,7 +99,7 @@ def add_metadata_option(parser: argparse.ArgumentParser) -> None:
 def _load_metadata(text: str) -> bytes:
     """Parse user metadata: a JSON object, or ``@FILE`` for a file that contains one."""
     try:
-        content = read_text(argtypes.local_path(text[1:])).encode() if text.startswith("@") else os.fsencode(text)
+        content = read_text(path_types.local_path(text[1:])).encode() if text.startswith("@") else os.fsencode(text)
         encoded = encode_metadata(content)
     except OSError as error:
         raise argparse.ArgumentTypeError(f"cannot read {text[1:]!r}: {error.strerror}") from None

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from random import SystemRandom
 
-from durable_streams_client.cli import argtypes
+from durable_streams_client.cli import path_types
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.output import format_table_lines
 from durable_streams_client.cli.parser import CommandParser
@@ -50,13 +50,17 @@ def configure(parser: CommandParser) -> None:
     """Define ``admin recover``."""
     parser.define(_run, _DESCRIPTION, _EPILOG)
     parser.add_argument(
-        "directories", metavar="DIR", type=argtypes.local_path, nargs="+", help="the data directory of a stopped member"
+        "directories",
+        metavar="DIR",
+        type=path_types.local_path,
+        nargs="+",
+        help="the data directory of a stopped member",
     )
     parser.add_argument("--unsafe", action="store_true", help="perform the recovery (default: dry run)")
     parser.add_argument(
         "--from",
         metavar="DIR",
-        type=argtypes.local_path,
+        type=path_types.local_path,
         dest="source",
         help="use this directory, not the most up-to-date one",
     )

@@ -17,7 +17,7 @@ from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest, parse_sequence
 from durable_streams_client.admin.backup.repository import Repository, shares_settings
 from durable_streams_client.admin.client import Admin
-from durable_streams_client.cli import argtypes
+from durable_streams_client.cli import argtypes, path_types
 from durable_streams_client.cli.admin_output import has_seals
 from durable_streams_client.cli.common import add_connection_options, add_output_option, resolve_connection
 from durable_streams_client.cli.output import ProgressBar
@@ -35,6 +35,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_common.home import expand_home
 from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.topology import deployment_of
 from durable_streams_proto.v1.admin_pb2 import StatusResponse
@@ -92,7 +93,7 @@ def configure(parser: CommandParser) -> None:
     """Define ``admin restore``."""
     parser.define(reports_config_errors(partial(_run, _restore)), _RESTORE, _RESTORE_EPILOG)
     parser.add_argument("repository", metavar="REPOSITORY", help="the backup repository")
-    parser.add_argument("directory", metavar="DIR", type=argtypes.local_path, help="an empty or new directory")
+    parser.add_argument("directory", metavar="DIR", type=path_types.local_path, help="an empty or new directory")
     parser.add_argument("--backup", metavar="BACKUP", help="backup ID (default: the newest)")
     parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
     parser.add_argument("--shards", metavar="N", type=int, help="fail unless the backup has N shards")
@@ -117,7 +118,7 @@ def configure_verify(parser: CommandParser) -> None:
     """Define ``admin verify``."""
     parser.define(reports_config_errors(partial(_run, _verify)), _VERIFY, _VERIFY_EPILOG)
     parser.add_argument(
-        "directories", metavar="DIR", type=argtypes.local_path, nargs="+", help="the data directory of a stopped node"
+        "directories", metavar="DIR", type=path_types.local_path, nargs="+", help="the data directory of a stopped node"
     )
     _add_bucket_option(parser, "the bucket of the cluster")
 
@@ -126,7 +127,7 @@ def _add_bucket_option(parser: CommandParser, role: str) -> None:
     parser.add_argument(
         "--bucket",
         metavar="URL",
-        type=argtypes.from_parser(parse_bucket),
+        type=argtypes.from_parser(lambda text: expand_home(parse_bucket(text))),
         help=f"{role} (default: DURABLE_STREAMS_BUCKET)",
     )
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from durable_streams_client.cli import argtypes
+from durable_streams_client.cli import path_types
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError
@@ -132,7 +132,7 @@ then:    move the new ca.key to a safe place, where it replaces the old one
 def configure(parser: CommandParser) -> None:
     """Define ``secure``."""
     parser.define(_run, _DESCRIPTION, _EPILOG)
-    parser.add_argument("directory", metavar="DIR", type=argtypes.local_path, help="the directory to create")
+    parser.add_argument("directory", metavar="DIR", type=path_types.local_path, help="the directory to create")
     parser.add_argument(
         "--host",
         metavar="HOST",

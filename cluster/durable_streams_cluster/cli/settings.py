@@ -74,7 +74,7 @@ def load_config(
         raise ConfigError(f"{source}: {error}") from None
     except (OSError, ValueError) as error:
         raise ConfigError(f"{source}: cannot read {path}: {error}") from error
-    values = resolve(settings, flags, environ, text, path or "")
+    values = resolve(settings, flags, environ, text, path or "").convert_paths(expand_home)
     if getattr(options, "base_port", None) is not None:
         values = move_listeners(values, options.base_port)
     config = config_type.from_values(values)

@@ -1,7 +1,7 @@
 """A node's validated, immutable configuration."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Self
 
@@ -34,7 +34,6 @@ from durable_streams_cluster.config.value_types import (
     parse_duration,
     split_list,
 )
-from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import as_ip, parse_host, parse_size
 
 _PUBLIC_HTTPS = "https://*:*"
@@ -72,7 +71,7 @@ def parse_bucket(text: str) -> str:
             "must be a directory or s3://BUCKET/PREFIX, with only letters, digits, '.', '_', '=' and '-' in each part; "
             "put the endpoint into AWS_ENDPOINT_URL"
         )
-    return expand_home(text.rstrip("/") or text)
+    return text.rstrip("/") or text
 
 
 def _parse_machine(text: str) -> str:
@@ -152,7 +151,10 @@ class Config(ServerConfig):
     """A node's configuration. Components receive only the section that they need."""
 
     data_dir: str = GENERAL.flag(
-        "data-dir", ValueType("DIR", expand_home), "./data", "data directory; only one process can use it at a time"
+        "data-dir",
+        ValueType("DIR", str, is_path=True),
+        "./data",
+        "data directory; only one process can use it at a time",
     )
     in_memory: bool = GENERAL.flag(
         "in-memory", SWITCH, "false", "keep data in memory and lose it at exit (single node only)"
@@ -224,7 +226,7 @@ class Config(ServerConfig):
     )
     bucket: str | None = GENERAL.flag(
         "bucket",
-        optional("URL", parse_bucket),
+        optional("URL", parse_bucket, is_path=True),
         "",
         "s3://BUCKET/PREFIX or a directory, to which appends move after pack-after; credentials come from AWS_*",
     )
@@ -246,9 +248,9 @@ class Config(ServerConfig):
         return self.shards > 1 and self.assigned_shard is None
 
     @classmethod
-    def from_arguments(cls, arguments: Mapping[str, object]) -> Self:
+    def from_arguments(cls, arguments: Mapping[str, object], convert_path: Callable[[str], str] = str) -> Self:
         """Validate settings passed from Python, which are keyed and typed as in the TOML file. Raises ConfigError."""
-        return cls.from_values(resolve_arguments(cls.settings(), arguments))
+        return cls.from_values(resolve_arguments(cls.settings(), arguments).convert_paths(convert_path))
 
     def _configured_host_names(self) -> list[str]:
         # Without public-url, the callback URLs of subscriptions can have the advertised name.

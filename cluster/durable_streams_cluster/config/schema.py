@@ -31,6 +31,8 @@ class ValueType(Generic[T]):
     """Selects the TOML types that represent a value."""
     is_secret: bool = False
     """Whether the value must stay out of all output. The errors of ``parse`` must not quote it."""
+    is_path: bool = False
+    """Whether the value can be a local path; see ``Values.convert_paths``."""
 
 
 @dataclass(frozen=True, slots=True)

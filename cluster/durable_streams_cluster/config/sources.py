@@ -7,7 +7,7 @@ for its type and converted to text, so that one parser serves every source. The 
 
 import json
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, NoReturn, TypeVar
 
@@ -58,6 +58,17 @@ class Values:
         """Return a copy with new ``values``, by key. ``str`` converts them to text."""
         overrides = {key: SettingValue(str(value), source) for key, value in values.items()}
         return Values(self._settings, self._values | overrides)
+
+    def convert_paths(self, convert: Callable[[str], str]) -> "Values":
+        """Return a copy in which ``convert`` has replaced each local path. Raises ConfigError for its ValueError."""
+        values = dict(self._values)
+        for key, value in self._values.items():
+            if self._settings[key].type.is_path:
+                try:
+                    values[key] = SettingValue(convert(value.text), value.source)
+                except ValueError as error:
+                    self.reject(key, str(error))
+        return Values(self._settings, values)
 
     def get(self, key: str) -> Any:
         """Parse one setting. Raises ConfigError."""

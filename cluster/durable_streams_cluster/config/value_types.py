@@ -6,15 +6,14 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from durable_streams_cluster.config.schema import ValueType, parse_address
-from durable_streams_common.home import expand_home
 from durable_streams_common.parsing import DAY_S, parse_host, parse_seconds, parse_size
 
 T = TypeVar("T")
 
 
-def optional(metavar: str, parse: Callable[[str], T]) -> ValueType[T | None]:
+def optional(metavar: str, parse: Callable[[str], T], *, is_path: bool = False) -> ValueType[T | None]:
     """Return the type of a text setting that is None if it is unset."""
-    return ValueType(metavar, lambda text: parse(text) if text else None)
+    return ValueType(metavar, lambda text: parse(text) if text else None, is_path=is_path)
 
 
 def one_of(metavar: str, *names: str) -> ValueType[str]:
@@ -78,4 +77,4 @@ SWITCH = ValueType("true|false", parse_switch, "switch")
 DURATION = ValueType("TIME", parse_duration, "duration")
 SIZE = ValueType("SIZE", parse_size, "size")
 ADDRESS = ValueType("HOST:PORT", parse_address)
-FILE = optional("FILE", expand_home)
+FILE = optional("FILE", str, is_path=True)

@@ -35,6 +35,7 @@ from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
+from durable_streams_common.home import expand_home
 
 SUPPORTED_SETTINGS = (
     *("node", "auth-file", "allow-unauthenticated", "cors-origins", "check-host", "console", "traces"),
@@ -96,7 +97,7 @@ class EmbeddedNode:
         }
         values |= {"in-memory": True} if data_dir is None else {"data-dir": os.fspath(data_dir)}
         values |= dict.fromkeys(("http", "peer", "ops"), NO_LISTENER)
-        config = self._config = Config.from_arguments(values)
+        config = self._config = Config.from_arguments(values, expand_home)
         self._has_grpc_listener = grpc is not None
         self._mount = MountedApp(
             config.limits,

@@ -91,7 +91,9 @@ class DataDir:
         directory = cls.lock(path)
         try:
             check_usable(directory.path)
-            _check_not_symlink(directory.db / "rocksdict-config.json")  # Even a read-only open overwrites this file.
+            # These files are written in place. Even a read-only open overwrites the first one.
+            for file in (directory.db / "rocksdict-config.json", directory.synced_batch, directory.ballast):
+                _check_not_symlink(file)
             for leftover in (directory.checkpoint, directory.path / INSPECT_DIR):
                 if leftover.exists():  # A process exited during a backup or during crash recovery.
                     shutil.rmtree(leftover)

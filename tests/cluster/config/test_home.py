@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,8 +13,6 @@ from durable_streams_client.admin.backup.repository import open_repository
 from durable_streams_client.cli.main import main
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.config.gateway import GatewayConfig
-from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.server.embedded import EmbeddedNode
 from durable_streams_common.home import expand_home
 
@@ -38,12 +37,18 @@ def literal(tmp_path: Path) -> Path:
     return directory
 
 
-def test_expands_settings_from_every_source(home: Path) -> None:
-    config = Config.load({"data-dir": "~/data"}, {"DURABLE_STREAMS_BUCKET": "~/bucket/"}, 'auth-file = "~/auth.toml"')
-    assert config.data_dir == f"{home}/data"
-    assert config.bucket == f"{home}/bucket"
-    assert config.auth_file == f"{home}/auth.toml"
-    assert GatewayConfig.load({"auth-file": "~/auth.toml"}, {}, None).auth_file == f"{home}/auth.toml"
+def test_expands_settings_from_every_source(
+    home: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (home / "auth.toml").write_text(f'signing.keys = ["{"k" * 32}"]')
+    (home / "node.toml").write_text('auth-file = "~/auth.toml"')
+    monkeypatch.setenv("DURABLE_STREAMS_BUCKET", "~/bucket")
+    (home / "bucket").mkdir()
+    assert main(["config", "check", "--data-dir=~/data", "--config=~/node.toml"]) == 0
+    settings = tomllib.loads(capsys.readouterr().out)
+    assert settings["data-dir"] == f"{home}/data"
+    assert settings["bucket"] == f"{home}/bucket"
+    assert settings["auth-file"] == f"{home}/auth.toml"
 
 
 def test_expands_sdk_arguments(home: Path) -> None:

@@ -237,7 +237,7 @@ def test_new_store_does_not_inherit_completed_purges(tmp_path: Path) -> None:
         assert (tmp_path / "erased").exists() != is_new
 
 
-@pytest.mark.parametrize("name", ["lock", "db/rocksdict-config.json"])
+@pytest.mark.parametrize("name", ["lock", "db/rocksdict-config.json", "synced-batch", "ballast"])
 def test_refuses_symbolic_link_at_file_that_is_overwritten(tmp_path: Path, name: str) -> None:
     target = tmp_path / "target"
     target.write_text("unchanged")

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from durable_streams_client.cli import argtypes
+from durable_streams_client.cli import path_types
 from durable_streams_client.cli.main import build_parser
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
@@ -55,7 +55,7 @@ def configure(parser: CommandParser) -> None:
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes: 1, 3 or 5 (default 3)")
     parser.add_argument("--shards", type=int, metavar="N", help="number of shards of a new cluster (default 1)")
     parser.add_argument(
-        "--data-dir", metavar="DIR", type=argtypes.local_path, help="parent of the data directories (default ./data)"
+        "--data-dir", metavar="DIR", type=path_types.local_path, help="parent of the data directories (default ./data)"
     )
     parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="the first port (default 4437)")
 
