@@ -16,9 +16,11 @@ def expand_home(path: str | os.PathLike[str], relative_to: Path = Path()) -> str
         relative_to: The directory against which the caller resolves a relative path.
 
     Raises:
-        ValueError: The home directory is unknown, or the unexpanded path holds data that expansion would abandon.
+        ValueError: The locale cannot encode the path, the home directory is unknown, or the unexpanded path holds data
+            that expansion would abandon.
     """
     text = os.fspath(path)
+    _check_encodable(text)
     if not str(Path(text)).startswith("~"):
         return text
     literal = relative_to / text
@@ -30,6 +32,15 @@ def expand_home(path: str | os.PathLike[str], relative_to: Path = Path()) -> str
     if _holds_data(literal):
         _check_same_file(text, literal.absolute(), Path(expanded))
     return expanded
+
+
+def _check_encodable(text: str) -> None:
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError as error:
+        raise ValueError(
+            f"cannot encode the path {text!r} in the locale's encoding, {error.encoding}; set PYTHONUTF8=1"
+        ) from None
 
 
 def _holds_data(path: Path) -> bool:

@@ -6,6 +6,7 @@ commands through the ``durable_streams.commands`` entry point, so this package n
 - ``main``: the entry point and the root of the tree. ``parser``: the parser class.
 - ``argtypes``, ``path_types``: value parsers.
 - ``common``: shared options, credentials, exit codes and input. ``output``: tables and the progress bar.
+- ``input_file``, ``output_file``: the files and standard streams that options name.
 - ``streams``, ``prefixes``, ``import_export``, ``migrate``, ``bench``, ``subscriptions``, ``token``, ``completion``:
   the client commands. ``migrate_yjs``: the part of ``migrate`` that copies Yjs documents.
 - ``postgres``: the options of Postgres Sync. ``postgres_sync``, ``postgres_slot``: its actions, which import psycopg.

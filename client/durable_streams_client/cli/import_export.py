@@ -4,22 +4,22 @@ import argparse
 import asyncio
 import base64
 import binascii
-import contextlib
 import json
 import os
 import struct
 import sys
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
 from typing import BinaryIO
 
 from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
 from durable_streams_client.cli import common, path_types
 from durable_streams_client.cli.common import read_blocks
+from durable_streams_client.cli.input_file import describe_input, open_input
 from durable_streams_client.cli.output import ProgressBar
-from durable_streams_client.cli.output_file import STANDARD_STREAM, is_standard_output, open_output
+from durable_streams_client.cli.output_file import STANDARD_STREAM, is_same_output, is_standard_output, open_output
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.streams import (
+    PipedMetadata,
     add_metadata_option,
     add_path_argument,
     add_type_options,
@@ -237,7 +237,7 @@ class RecordDecoder:
 
 
 async def _export(client: Client, options: argparse.Namespace) -> int:
-    if options.metadata_file == options.file:
+    if options.metadata_file is not None and is_same_output(options.metadata_file, options.file):
         raise ValueError(f"cannot export the records and the metadata both to {options.file}: pass another --file")
     stream = client.stream(options.path)
     info = await stream.head()
@@ -263,15 +263,11 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
 
 
 async def _import(client: Client, options: argparse.Namespace) -> int:
+    if isinstance(options.metadata, PipedMetadata) and options.file == STANDARD_STREAM:
+        raise ValueError("cannot read both the records and the metadata from standard input: pass a file for one")
     # Open the file first, so that an unreadable one does not leave an empty stream.
-    with await asyncio.to_thread(_open_input, options.file) as source:
+    with await asyncio.to_thread(open_input, options.file) as source:
         return await _import_from(source, client, options)
-
-
-def _open_input(name: str) -> contextlib.AbstractContextManager[BinaryIO]:
-    if name == STANDARD_STREAM:
-        return contextlib.nullcontext(sys.stdin.buffer)
-    return Path(name).open("rb")
 
 
 async def _import_from(source: BinaryIO, client: Client, options: argparse.Namespace) -> int:
@@ -286,8 +282,7 @@ async def _import_from(source: BinaryIO, client: Client, options: argparse.Names
         message = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
         return common.report_error(message, common.EXIT_NOT_FOUND)
     format_ = options.format or default_format(json_stream=json_stream)
-    name = "standard input" if options.file == STANDARD_STREAM else options.file
-    decoder = RecordDecoder(format_, json_stream=json_stream, source=name)
+    decoder = RecordDecoder(format_, json_stream=json_stream, source=describe_input(options.file))
     total = os.fstat(source.fileno()).st_size or None  # A pipe has no size.
 
     async def read_records(progress: ProgressBar) -> AsyncIterator[bytes]:

@@ -20,7 +20,9 @@ from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import split_messages, validate_token
 from durable_streams_client.cli import common, migrate_yjs, path_types
 from durable_streams_client.cli.import_export import encode_page
+from durable_streams_client.cli.input_file import read_input_text
 from durable_streams_client.cli.output import ProgressBar, print_lines
+from durable_streams_client.cli.output_file import STANDARD_STREAM
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client, create_http_transport
 from durable_streams_client.streams.paging import read_pages
@@ -29,7 +31,6 @@ from durable_streams_client.transport.http.codec import quote_path
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, HeadResult, Offset, is_json
-from durable_streams_common.text_files import read_text
 
 APPEND_BYTES = 64 * 1024
 CONCURRENT_STREAMS = 8
@@ -64,10 +65,16 @@ def _configure(parser: CommandParser) -> None:
     parser.add_argument("source", metavar="URL", help="the source, which serves each stream at URL/PATH")
     parser.add_argument("paths", metavar="PATH", nargs="*", help="the streams to copy, encoded as in the source's URLs")
     parser.add_argument(
-        "--paths-from", metavar="FILE", type=path_types.local_file, help="a file with one path per line"
+        "--paths-from",
+        metavar="FILE",
+        type=path_types.local_path,
+        help="a file with one path per line, or - for standard input",
     )
     parser.add_argument(
-        "--source-token-file", metavar="FILE", type=path_types.local_file, help="a file with the source's bearer token"
+        "--source-token-file",
+        metavar="FILE",
+        type=path_types.local_path,
+        help="a file with the source's bearer token, or - for standard input",
     )
     parser.add_argument(
         "--source-ca",
@@ -87,7 +94,7 @@ def _open_source(options: argparse.Namespace) -> Session:
         url += "/."  # The transport would otherwise add /v1/stream.
     token = None
     if options.source_token_file:
-        token = read_text(options.source_token_file).strip()
+        token = read_input_text(options.source_token_file).strip()
         validate_token(token)
     tls = Tls(options.source_ca) if options.source_ca else None
     transport = create_http_transport(url, token, None, tls, unescaped=_UNESCAPED_CHARACTERS, follow_redirects=True)
@@ -96,7 +103,7 @@ def _open_source(options: argparse.Namespace) -> Session:
 
 def _list_paths(options: argparse.Namespace) -> dict[str, str]:
     """Return the source path for each target path. Raises ValueError if two source paths have the same target."""
-    listed = read_text(options.paths_from).split("\n") if options.paths_from else []
+    listed = read_input_text(options.paths_from).split("\n") if options.paths_from else []
     paths: dict[str, str] = {}
     for path in filter(None, [*options.paths, *listed]):
         try:
@@ -121,6 +128,8 @@ async def _head_source(stream: Stream, base_url: str) -> HeadResult:
 
 
 async def _migrate(client: Client, options: argparse.Namespace) -> int:
+    if options.paths_from == options.source_token_file == STANDARD_STREAM:
+        raise ValueError("cannot read both the paths and the source's token from standard input: pass a file for one")
     paths = _list_paths(options)
     pending = iter(paths.items())
     copied = 0

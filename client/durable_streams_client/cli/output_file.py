@@ -2,13 +2,15 @@
 
 import contextlib
 import os
+import shutil
 import stat
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from durable_streams_common.fsync import open_atomic
+from durable_streams_common.fsync import full_fsync, open_atomic
 
 STANDARD_STREAM = "-"
 _STDOUT_FD = 1
@@ -20,13 +22,20 @@ def is_standard_output(name: str) -> bool:
     return name == STANDARD_STREAM or _is_open_as(name, _STDOUT_FD)
 
 
+def is_same_output(first: str, second: str) -> bool:
+    """Return whether two names refer to one destination, which need not exist."""
+    if is_standard_output(first) or is_standard_output(second):
+        return is_standard_output(first) and is_standard_output(second)
+    return os.path.realpath(first) == os.path.realpath(second)
+
+
 @contextlib.contextmanager
 def open_output(name: str, *, overwrite: bool = True) -> Iterator[BinaryIO]:
     """Open what ``name`` refers to for writing. Raises OSError.
 
     Args:
         name: A path, or ``-`` for standard output.
-        overwrite: Whether to replace a regular file, atomically and through any symbolic links. Otherwise, a regular
+        overwrite: Whether to replace a regular file on success, through any symbolic links. Otherwise, a regular
             file must be new.
     """
     if is_standard_output(name):
@@ -40,11 +49,27 @@ def open_output(name: str, *, overwrite: bool = True) -> Iterator[BinaryIO]:
         with open(name, "ab" if Path(name).is_file() else "wb") as file:
             yield file
     elif overwrite:
-        with open_atomic(Path(os.path.realpath(name)), suffix=".part") as file:
+        with _open_replacement(Path(os.path.realpath(name))) as file:
             yield file
     else:
         with open(name, "xb") as file:
             yield file
+
+
+@contextlib.contextmanager
+def _open_replacement(path: Path) -> Iterator[BinaryIO]:
+    """Yield a temporary file that replaces ``path`` on success, atomically if its directory is writable."""
+    if os.access(path.parent, os.W_OK) or not path.exists():
+        with open_atomic(path, suffix=".part") as file:
+            yield file
+        return
+    with path.open("ab") as target, tempfile.TemporaryFile() as temporary:
+        yield temporary
+        temporary.seek(0)
+        target.truncate(0)
+        shutil.copyfileobj(temporary, target)
+        target.flush()
+        full_fsync(target.fileno())
 
 
 def _is_open_as(name: str, descriptor: int) -> bool:

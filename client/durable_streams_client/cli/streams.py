@@ -23,6 +23,7 @@ from durable_streams_client._internal.encoding import (
 )
 from durable_streams_client.cli import argtypes, common, path_types
 from durable_streams_client.cli.common import read_blocks
+from durable_streams_client.cli.input_file import read_input_text
 from durable_streams_client.cli.output import format_table_lines, print_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
@@ -31,7 +32,7 @@ from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, WriterLease, is_json
 from durable_streams_common.parsing import parse_seconds
-from durable_streams_common.text_files import decode_text, read_text
+from durable_streams_common.text_files import decode_text
 
 JSON = "application/json"
 TEXT = "text/plain"
@@ -92,14 +93,20 @@ def add_type_options(parser: argparse.ArgumentParser, *, batch: bool = False) ->
 
 def add_metadata_option(parser: argparse.ArgumentParser) -> None:
     """Add the option that sets the user metadata of a new stream."""
-    text = "the new stream's user metadata: a JSON object of up to 4 KiB, or @FILE to read it from a file"
+    text = "the new stream's user metadata: a JSON object of up to 4 KiB, @FILE, or @- for standard input"
     parser.add_argument("--metadata", metavar="JSON", type=_load_metadata, help=text)
+
+
+class PipedMetadata(bytes):
+    """User metadata that was read from standard input, which is therefore used up."""
 
 
 def _load_metadata(text: str) -> bytes:
     """Parse user metadata: a JSON object, or ``@FILE`` for a file that contains one."""
     try:
-        content = read_text(path_types.local_path(text[1:])).encode() if text.startswith("@") else os.fsencode(text)
+        content = (
+            read_input_text(path_types.local_path(text[1:])).encode() if text.startswith("@") else os.fsencode(text)
+        )
         encoded = encode_metadata(content)
     except OSError as error:
         raise argparse.ArgumentTypeError(f"cannot read {text[1:]!r}: {error.strerror}") from None
@@ -107,7 +114,7 @@ def _load_metadata(text: str) -> bytes:
         raise argparse.ArgumentTypeError(str(error)) from None
     if not encoded.startswith("{"):
         raise argparse.ArgumentTypeError("""metadata must be a JSON object (example: '{"title": "Hello"}')""")
-    return encoded.encode()
+    return PipedMetadata(encoded.encode()) if text == "@-" else encoded.encode()
 
 
 def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
@@ -271,7 +278,11 @@ def _configure_head(parser: CommandParser) -> None:
 def _configure_metadata(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument(
-        "metadata", metavar="JSON", nargs="?", type=_load_metadata, help="the new metadata: a JSON object, or @FILE"
+        "metadata",
+        metavar="JSON",
+        nargs="?",
+        type=_load_metadata,
+        help="the new metadata: a JSON object, @FILE, or @- for standard input",
     )
     parser.add_argument("--if-match", metavar="VERSION", help="replace only if this is the current metadata version")
     _define(

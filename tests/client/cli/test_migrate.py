@@ -1,6 +1,7 @@
 """Tests for ``durable-streams migrate``, from the reference server to a node that requires authentication."""
 
 import bisect
+import io
 import json
 import random
 import signal
@@ -104,6 +105,13 @@ def test_copies_data_and_properties(migration: Migration, path: str, tmp_path: P
             assert describe(migration.target, copied) == describe(migration.source, copied)
     assert migration.target.stream(paths[0]).head().ttl_s == 3600
     assert migration.target.stream(paths[1]).head().expires_at_ms == 32_503_680_000_000
+
+
+def test_reads_paths_from_standard_input(migration: Migration, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    migration.source.stream(path).create(content_type=TEXT, body=b"copied")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{path}\r\n".encode())))
+    assert migration.run("--paths-from", "-") == 0
+    assert migration.target.stream(path).read_all().data == b"copied"
 
 
 def test_reader_continues_from_printed_offset_after_source_grows(

@@ -1,5 +1,6 @@
 """The files, links, pipes and standard streams that commands write to and read from."""
 
+import io
 import os
 import sys
 from pathlib import Path
@@ -62,6 +63,54 @@ def test_failure_keeps_previous_file(tmp_path: Path) -> None:
     with pytest.raises(FileExistsError):
         write(tmp_path / "file", overwrite=False)
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"previous"]
+
+
+@posix_only
+def test_overwrites_file_in_read_only_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(b"previous")
+    inode = path.stat().st_ino
+    monkeypatch.setattr(os, "access", lambda name, _: name != tmp_path)  # Permissions do not restrict root.
+    with pytest.raises(ConnectionError), open_output(str(path)):
+        raise ConnectionError
+    assert path.read_bytes() == b"previous"
+    write(path)
+    assert path.read_bytes() == b"new"
+    assert path.stat().st_ino == inode
+
+
+@posix_only
+@pytest.mark.parametrize(
+    "command",
+    [
+        "export s -f out --metadata-file ./out",
+        "export s -f out --metadata-file link",
+        "export s --metadata-file /dev/fd/1",
+        "import s --json --metadata @-",
+        "migrate {url} --paths-from - --source-token-file -",
+    ],
+)
+@pytest.mark.integration
+def test_rejects_two_uses_of_one_file(
+    command: str, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"{}")))
+    Path("link").symlink_to("out")
+    assert main.main([*command.format(url=server.url).split(), "--target", server.url], {}) == 2
+    assert " both " in capfd.readouterr().err
+
+
+@pytest.mark.integration
+def test_reads_metadata_from_standard_input(
+    server: Server, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    stream = uuid4().hex
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b'\xef\xbb\xbf{"a":1}\r\n')))
+    assert main.main(["create", stream, "--metadata", "@-", "--target", server.url], {}) == 0
+    capfd.readouterr()
+    assert main.main(["metadata", stream, "--target", server.url], {}) == 0
+    assert capfd.readouterr().out == '{"a":1}\n'
 
 
 @posix_only

@@ -1,6 +1,7 @@
 """Tests that every path setting expands ``~``, and that expansion abandons no data."""
 
 import asyncio
+import os
 import subprocess
 import tomllib
 from collections.abc import Callable
@@ -35,6 +36,13 @@ def literal(tmp_path: Path) -> Path:
     (directory / "shard-0-of-2").mkdir(parents=True)
     (directory / "shard-0-of-2/identity").write_text("kept")
     return directory
+
+
+def test_explains_path_that_locale_cannot_encode(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsencode", lambda text: text.encode("ascii"))
+        with pytest.raises(ConfigError, match=r"data-dir.*ascii; set PYTHONUTF8=1"):
+            EmbeddedNode("donn\u00e9es")
 
 
 def test_expands_settings_from_every_source(
