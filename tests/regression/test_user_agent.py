@@ -14,6 +14,7 @@ from durable_streams_client.ai import ReadProxy
 from durable_streams_client.ai.proxies.httpx_transport import DurableTransport
 from durable_streams_client.subscriptions.webhooks import WebhookReceiver
 from durable_streams_cluster.auth.reloader import _fetch
+from durable_streams_cluster.cli.devcluster.runner import _REQUEST
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import HttpUpstreamClient
@@ -56,6 +57,10 @@ async def test_client_names_product_unless_caller_names_another() -> None:
             async with Client(server.url, headers=headers) as client:
                 await client.stream("s").delete()
     assert list_agents(server) == [USER_AGENT, "app/1"]
+
+
+async def test_local_cluster_names_product_in_its_probe() -> None:
+    assert f"\r\nUser-Agent: {USER_AGENT}\r\n".encode() in _REQUEST
 
 
 async def test_webhook_receiver_names_product() -> None:

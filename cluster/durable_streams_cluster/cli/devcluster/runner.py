@@ -13,6 +13,7 @@ from durable_streams_cluster.cli.child import child_command
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
 from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, LocalNode
 from durable_streams_cluster.cli.supervisor import ProcessSupervisor, gather_until
+from durable_streams_common.user_agent import USER_AGENT
 
 STOP_TIMEOUT_S = 20.0
 """The time that a node gets to stop: 10 seconds to drain requests, 2 or 3 for its disk and peers, and a margin."""
@@ -20,7 +21,9 @@ PROBE_INTERVAL_S = 0.5
 """The interval between polls for the leader."""
 PROBE_TIMEOUT_S = 1.0
 _LEADER_PATTERN = re.compile(rb"\]leader: leader in term (\d+), led by ")
-_REQUEST = b"GET /readyz?verbose HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+_REQUEST = (
+    f"GET /readyz?verbose HTTP/1.1\r\nHost: localhost\r\nUser-Agent: {USER_AGENT}\r\nConnection: close\r\n\r\n"
+).encode()
 
 
 async def find_leader(nodes: Iterable[LocalNode]) -> str | None:
