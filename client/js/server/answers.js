@@ -6,7 +6,7 @@ import { ClusterError, createJsonStream, missingHeaderError, readIdentityHeaders
 import { DEFAULT_LEASE_SECONDS, LeaseKeeper } from "./lease-keeper.js";
 import { PendingToolCalls } from "./pending-tool-calls.js";
 import { STOPPED } from "./tanstack/events.js";
-import { toPrompt } from "./tanstack/prompt.js";
+import { removePlaceholders, toPrompt } from "./tanstack/prompt.js";
 import { failIfRunIsTruncated } from "./tanstack/truncation.js";
 import { USER_AGENT } from "./user-agent.js";
 
@@ -154,7 +154,7 @@ export async function protectChatRun(cluster, path, generate, options = {}) {
     lease,
     endHeaders: { "Stream-Lease": "release" },
     finishType: "RUN_FINISHED",
-    toStored: toStoredEvents,
+    toStored: (event) => toStoredEvents(event, messages ?? []),
     storeFailure: () => endRun(cluster, path, identity, epoch, () => RUN_ERROR),
   });
 
@@ -197,10 +197,15 @@ export async function stopChatRun(cluster, path) {
 }
 
 /**
- * Like the official helper, omit the copy of all previous text that a delta can carry.
+ * Like the official helper, omit the copy of all previous text that a delta can carry. Also omit the placeholders of
+ * the prompt from a snapshot.
  * @param {any} event
+ * @param {any[]} messages The messages that the run answers.
  */
-function toStoredEvents(event) {
+function toStoredEvents(event, messages) {
+  if (event.type === "MESSAGES_SNAPSHOT" && Array.isArray(event.messages)) {
+    return [{ ...event, messages: removePlaceholders(event.messages, messages) }];
+  }
   return [event.type === "TEXT_MESSAGE_CONTENT" ? { ...event, content: undefined } : event];
 }
 

@@ -27,3 +27,10 @@ for (const [frontend, { cases }] of Object.entries(VECTORS)) {
     });
   }
 }
+
+test("ai-sdk: text in the step of a tool call is no reply, because the result follows it in the prompt", () => {
+  const build = (rows) => rows.map((row) => buildMessage("ai-sdk", row));
+  const answer = "a step result text step";
+  const prompt = toAiSdkPrompt(build(["q1 text", answer, "q2 text"]));
+  assert.deepEqual(prompt, build(["q1 text", answer, "a-no-reply reply", "q2 text"]));
+});

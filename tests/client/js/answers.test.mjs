@@ -533,3 +533,25 @@ it("protectChatRun gives the model a prompt without the reasoning of a stopped a
   await toDurableChatSessionResponse({ ...safe, mode: "await" });
   assert.deepEqual(received, [{ ...stopped, parts: [text], metadata: { tanstack: {} } }, QUESTION]);
 });
+
+it("protectChatRun stores no placeholder of the prompt from the snapshot that precedes an approval", async () => {
+  const messages = [
+    { ...QUESTION, id: "q1" },
+    { ...QUESTION, id: "q2" },
+    { id: "failed", role: "assistant", parts: [] },
+    { ...QUESTION, id: "q3" },
+    { id: "literal", role: "assistant", parts: [{ type: "text", content: "(No reply.)" }] },
+    { ...QUESTION, id: "q4" },
+  ];
+  async function* generate(_signal, prompt) {
+    const snapshot = prompt.map(({ id, role, parts }) => ({ id, role, content: parts[0].content }));
+    yield { type: "MESSAGES_SNAPSHOT", messages: snapshot };
+    yield FORMATS["TanStack AI"].finish;
+  }
+  const path = newPath();
+  const safe = await protectChatRun(cluster, path, generate, { messages, leaseSeconds: 60 });
+  await toDurableChatSessionResponse({ ...safe, mode: "await" });
+  const snapshots = (await read(path)).filter(({ type }) => type === "MESSAGES_SNAPSHOT");
+  const summaries = snapshots[1].messages.map(({ id, content }) => `${id}:${content ?? ""}`);
+  assert.deepEqual(summaries, ["q1:Hi", "q2:Hi", "failed:", "q3:Hi", "literal:(No reply.)", "q4:Hi"]);
+});

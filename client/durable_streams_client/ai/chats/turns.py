@@ -6,7 +6,7 @@ Joining the questions would lose their IDs and authors, and would not help after
 
 from typing import Any
 
-from durable_streams_client.ai.chats.fields import get_text
+from durable_streams_client.ai.chats.fields import get_object, get_text
 
 Message = dict[str, Any]
 Part = dict[str, Any]
@@ -31,9 +31,17 @@ def add_missing_replies(messages: list[Message], text_field: str) -> list[Messag
                 prompt += _add_reply(prompt.pop(), {"type": "text", text_field: NO_REPLY_TEXT})
             needs_reply = True
         elif content and message["role"] == "assistant":
-            needs_reply = _is_tool(content[-1])
+            needs_reply = _ends_with_call(message["parts"], content[-1])
         prompt.append(message)
     return prompt
+
+
+def _ends_with_call(parts: list[Part], last_content: Part) -> bool:
+    """Return whether an answer ends with a tool call or its result instead of a reply."""
+    # A hosted call, such as one that generates an image, can be the whole reply. An empty step marks an interruption.
+    if _is_hosted(last_content):
+        return parts[-1].get("type") == "step-start"
+    return _is_tool(last_content)
 
 
 def _add_reply(message: Message, reply: Part) -> list[Message]:
@@ -52,6 +60,13 @@ def _is_content(part: Part, text_field: str) -> bool:
     if part.get("type") == "text":
         return bool(part.get(text_field))
     return not get_text(part, "type").startswith(_ANNOTATION_PREFIXES)
+
+
+def _is_hosted(part: Part) -> bool:
+    """Return whether a part is a provider's tool call that adds no tool message to the prompt."""
+    if part.get("providerExecuted"):
+        return True
+    return bool(get_object(part, "metadata").get("providerExecuted")) and "output" not in part
 
 
 def _is_tool(part: Part) -> bool:

@@ -6,7 +6,7 @@
 /** @typedef {Record<string, any>} Part */
 /** @typedef {{id?: string, role: string, parts: Part[]}} Message */
 
-const NO_REPLY_TEXT = "(No reply.)";
+export const NO_REPLY_TEXT = "(No reply.)";
 const ANNOTATION_TYPE = /^(step-start|reasoning|thinking|custom|data-|source-|ui-resource)/;
 const TOOL_TYPE = /^(tool-|dynamic-tool)/;
 
@@ -33,11 +33,26 @@ export function addMissingReplies(messages, textField) {
       }
       needsReply = true;
     } else if (lastContent && message.role === "assistant") {
-      needsReply = isTool(lastContent);
+      needsReply = endsWithCall(message.parts, lastContent);
     }
     prompt.push(message);
   }
   return /** @type {T[]} */ (prompt);
+}
+
+/**
+ * Return whether an answer ends with a tool call or its result instead of a reply.
+ * @param {Part[]} parts
+ * @param {Part} lastContent
+ */
+function endsWithCall(parts, lastContent) {
+  // Unlike the converters for Python, `convertToModelMessages` puts a step's results after all of its text.
+  const earlier = parts.slice(0, parts.lastIndexOf(lastContent));
+  const stepStart = findStepStart(earlier);
+  if (stepStart > 0 && earlier.slice(stepStart).some((part) => isTool(part) && !isHosted(part))) return true;
+  // A hosted call, such as one that generates an image, can be the whole reply. An empty step marks an interruption.
+  if (isHosted(lastContent)) return parts.at(-1)?.type === "step-start";
+  return isTool(lastContent);
 }
 
 /**
@@ -49,11 +64,26 @@ function addReply(message, reply) {
   if (message.role === "assistant") {
     const parts = [...message.parts];
     while (parts.at(-1)?.type === "step-start") parts.pop();
-    const stepStart = parts.map(({ type }) => type).lastIndexOf("step-start") + 1;
     // Frameworks convert a step without content to an assistant's message, so a second one would not alternate.
-    if (!parts.slice(stepStart).some(isTool)) return [{ ...message, parts: [...parts, reply] }];
+    if (!parts.slice(findStepStart(parts)).some(isTool)) return [{ ...message, parts: [...parts, reply] }];
   }
   return [message, { id: `${message.id}-no-reply`, role: "assistant", metadata: {}, parts: [reply] }];
+}
+
+/**
+ * Return the index after the last `step-start` part, or 0 if there is none.
+ * @param {Part[]} parts
+ */
+function findStepStart(parts) {
+  return parts.map(({ type }) => type).lastIndexOf("step-start") + 1;
+}
+
+/**
+ * Return whether a part is a provider's tool call that adds no tool message to the prompt.
+ * @param {Part} part
+ */
+function isHosted(part) {
+  return Boolean(part.providerExecuted || (part.metadata?.providerExecuted && part.output === undefined));
 }
 
 /** @param {Part} part */

@@ -1,7 +1,7 @@
 // The prompt of a TanStack AI chat. An interrupted step contributes only what any provider accepts.
 // This module must not import `@tanstack/ai`, because `protectChatRun` uses it.
 import { replaceLoneSurrogates } from "../chats/json.js";
-import { addMissingReplies } from "../chats/turns.js";
+import { addMissingReplies, NO_REPLY_TEXT } from "../chats/turns.js";
 
 /** @import { Message, Part } from "./transcript.js" */
 
@@ -25,6 +25,23 @@ export function toPrompt(messages) {
     }
   }
   return addMissingReplies(prompt, "content");
+}
+
+/**
+ * Return the messages of a `MESSAGES_SNAPSHOT` without the replies that `toPrompt` has added.
+ * @param {Record<string, any>[]} snapshot AG-UI messages. `chat()` repeats its prompt in them before an interrupt.
+ * @param {Message[]} messages The messages from which the prompt was built.
+ */
+export function removePlaceholders(snapshot, messages) {
+  const storedById = new Map(messages.map((message) => [message.id, message]));
+  const promptIds = new Set(toPrompt(messages).map(({ id }) => id));
+  return snapshot.flatMap((message) => {
+    if (message.content !== NO_REPLY_TEXT || message.role !== "assistant") return [message];
+    const stored = storedById.get(message.id);
+    if (!stored) return promptIds.has(message.id) ? [] : [message];
+    const isModelText = stored.parts.some(({ content }) => content === NO_REPLY_TEXT);
+    return [isModelText ? message : { ...message, content: undefined }];
+  });
 }
 
 /**
