@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -77,17 +76,17 @@ def test_embedded_node_says_that_it_needs_linux(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.loop("asyncio")
 async def test_offset_file_is_read_only_under_the_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Windows cannot replace a file while another thread has it open."""
-    read_text = Path.read_text
+    read_bytes = Path.read_bytes
     was_locked: list[bool] = []
 
-    def record_read(path: Path, **options: Any) -> str:
+    def record_read(path: Path) -> bytes:
         was_locked.append(consumer._THREAD_LOCK.locked())
-        return read_text(path, **options)
+        return read_bytes(path)
 
     store = FileOffsetStore(tmp_path / "offsets.json")
     await store.save("a", "1")
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "win32")
-        patch.setattr(Path, "read_text", record_read)
+        patch.setattr(Path, "read_bytes", record_read)
         assert await store.load("a") == "1"
     assert was_locked == [True]
