@@ -119,7 +119,7 @@ def test_metadata_survives_export_and_import(
     run("export", "meta/1", "-f", "records", "--metadata-file", "metadata")
     run("import", "meta/2", "records", "--json", "--metadata", "@metadata")
     assert run("metadata", "meta/2")[0] == '{"price":1.10}\n'
-    assert run("list", "meta/2", "--long")[0].endswith('{"price": 1.1}\n')
+    assert run("list", "meta/2", "--long")[0].endswith('{"price": 1.10}\n')
 
 
 def test_multiline_message_keeps_number_precision_and_duplicate_keys() -> None:
