@@ -44,7 +44,8 @@ class Job:
         command = [sys.executable, "-m", "tests.e2e.job_worker", self._target, token, self._path, str(silent_after)]
         worker = Process(command, clean_environment(), ROOT, self._folder / f"{uuid4().hex}.log")
         self._cleanup.callback(worker.kill)
-        assert any(len(state.messages) == silent_after for state in self.stream.follow_job()), worker.stderr
+        # LangChain ends an answer with an empty chunk, which can arrive in the same page as the last token.
+        assert any(len(state.messages) >= silent_after for state in self.stream.follow_job()), worker.stderr
         return worker
 
     def assert_viewers_show(self, expected: str) -> None:
