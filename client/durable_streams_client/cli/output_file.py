@@ -1,7 +1,9 @@
 """The destination of a command's output: standard output, a pipe, a device or a regular file."""
 
 import contextlib
+import errno
 import os
+import secrets
 import shutil
 import stat
 import sys
@@ -38,6 +40,8 @@ def open_output(name: str, *, overwrite: bool = True) -> Iterator[BinaryIO]:
         overwrite: Whether to replace a regular file on success, through any symbolic links. Otherwise, a regular
             file must be new.
     """
+    if not os.path.basename(name):  # Path drops a trailing slash, and would then name a file.
+        raise IsADirectoryError(errno.EISDIR, "the path must end with the name of a file", name)
     if is_standard_output(name):
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
@@ -60,7 +64,8 @@ def open_output(name: str, *, overwrite: bool = True) -> Iterator[BinaryIO]:
 def _open_replacement(path: Path) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces ``path`` on success, atomically if its directory is writable."""
     if os.access(path.parent, os.W_OK) or not path.exists():
-        with open_atomic(path, suffix=".part") as file:
+        # The user may have a file with any predictable name.
+        with open_atomic(path, suffix=f".{secrets.token_hex(4)}.part") as file:
             yield file
         return
     with path.open("ab") as target, tempfile.TemporaryFile() as temporary:

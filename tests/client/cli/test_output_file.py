@@ -20,6 +20,20 @@ def write(path: Path | str, *, overwrite: bool = True) -> None:
         output.write(b"new")
 
 
+def test_keeps_file_that_is_named_like_a_temporary_one(tmp_path: Path) -> None:
+    (tmp_path / "out.part").write_bytes(b"mine")
+    write(tmp_path / "out")
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"out": b"new", "out.part": b"mine"}
+
+
+@pytest.mark.parametrize("name", ["file", "missing"])
+def test_rejects_trailing_slash(tmp_path: Path, name: str) -> None:
+    (tmp_path / "file").write_bytes(b"previous")
+    with pytest.raises(IsADirectoryError, match="the name of a file"):
+        write(f"{tmp_path / name}/")
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"file": b"previous"}
+
+
 @posix_only
 @pytest.mark.parametrize("is_dangling", [False, True])
 def test_follows_symlink(tmp_path: Path, is_dangling: bool) -> None:
