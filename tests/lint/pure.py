@@ -53,7 +53,7 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.cli.bench": "format_table format_json",
     f"{CLIENT}.cli.import_export": "default_format encode_page RecordDecoder",
     f"{CLIENT}.cli.output": "printable format_table_lines",
-    f"{CLIENT}.cli.streams": "parse_json_line",
+    f"{CLIENT}.cli.stream_writes": "parse_json_line",
     f"{CLIENT}.streams.producer": "ProducerConfig Accumulator",
     f"{CLIENT}.transport.grpc.codec": (
         "encode_create _fill_append encode_write decode_write decode_create decode_head decode_list decode_page "

@@ -7,8 +7,10 @@ commands through the ``durable_streams.commands`` entry point, so this package n
 - ``argtypes``, ``path_types``: value parsers.
 - ``common``: shared options, credentials, exit codes and input. ``output``: tables and the progress bar.
 - ``input_file``, ``output_file``: the files and standard streams that options name.
-- ``streams``, ``prefixes``, ``import_export``, ``migrate``, ``bench``, ``subscriptions``, ``token``, ``completion``:
-  the client commands. ``migrate_yjs``: the part of ``migrate`` that copies Yjs documents.
+- ``stream_writes``, ``stream_reads``, ``stream_management``: the commands for single streams, and ``list``.
+  ``stream_options``, ``stream_output``: what they share.
+- ``prefixes``, ``import_export``, ``migrate``, ``bench``, ``subscriptions``, ``token``, ``completion``:
+  the other client commands. ``migrate_yjs``: the part of ``migrate`` that copies Yjs documents.
 - ``postgres``: the options of Postgres Sync. ``postgres_sync``, ``postgres_slot``: its actions, which import psycopg.
 - ``admin``, ``backup``, ``membership``, ``admin_output``: the operator commands. Only these import gRPC when they are
   loaded.

@@ -18,15 +18,14 @@ from durable_streams_client.cli.input_file import describe_input, open_input
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.output_file import STANDARD_STREAM, is_same_output, is_standard_output, open_output
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.cli.streams import (
+from durable_streams_client.cli.stream_options import (
     PipedMetadata,
     add_metadata_option,
     add_path_argument,
     add_type_options,
-    append_records,
-    parse_json_line,
     selected_content_type,
 )
+from durable_streams_client.cli.stream_writes import append_records, parse_json_line
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.streams.paging import read_pages

@@ -14,7 +14,9 @@ from durable_streams_client.cli import (
     migrate,
     postgres,
     prefixes,
-    streams,
+    stream_management,
+    stream_reads,
+    stream_writes,
     subscriptions,
     token,
 )
@@ -85,7 +87,19 @@ def build_parser() -> CommandParser:
         epilog=_EPILOG,
     )
     root.add_argument("-V", "--version", action="version", version=f"%(prog)s {version('durable-streams-cluster')}")
-    for module in (streams, prefixes, import_export, migrate, bench, subscriptions, postgres, token, completion):
+    for module in (
+        stream_writes,
+        stream_reads,
+        stream_management,
+        prefixes,
+        import_export,
+        migrate,
+        bench,
+        subscriptions,
+        postgres,
+        token,
+        completion,
+    ):
         module.register(root)
     root.add_command("admin", "inspect a deployment, change its members, back it up", _configure_admin)
     for entry_point in entry_points(group=ENTRY_POINT_GROUP):

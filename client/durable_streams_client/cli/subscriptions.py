@@ -14,7 +14,7 @@ from functools import partial
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.cli.streams import format_page_text
+from durable_streams_client.cli.stream_output import format_page_text
 from durable_streams_client.client import Client
 from durable_streams_client.streams.process_runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
