@@ -243,6 +243,11 @@ def fork_point_range(slot: int, epoch: int, source_id: int) -> tuple[bytes, byte
     return fork_point(slot, epoch, source_id, 0, 0), fork_point(slot, epoch, source_id, MAX_U64, MAX_U64)
 
 
+def fork_point_range_start(key: bytes) -> bytes:
+    """Return the start of the ``fork_point_range`` that holds ``key``. Other kinds of keys yield no such start."""
+    return key[: _META.size] + bytes(_FORK_POINT.size - _META.size)
+
+
 def parse_fork_point(key: bytes) -> tuple[int, int]:
     """Return ``(pinned_upto, fork ID)`` of a fork point key, or raise ``CorruptData``."""
     *_, pinned_upto, fork_id = _unpack(_FORK_POINT, key, "fork point key")

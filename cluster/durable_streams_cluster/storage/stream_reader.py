@@ -11,6 +11,7 @@ from durable_streams_cluster.common.errors import CorruptData, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs, Session
+from durable_streams_cluster.storage.fork_points import ForkPointCache
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.blocks import Block, decode_block
 from durable_streams_cluster.streams.commands import Append, Command, Create, Unpin
@@ -146,6 +147,7 @@ class StreamReader:
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
         self._producers = _ProducerCache()
         self._blocks = _BlockCache()
+        self.fork_points = ForkPointCache(kv)
         self.cold_blocks: OrderedDict[bytes, bytes] = OrderedDict()
         """The downloaded and decrypted blocks by their encryption key. ``service.cold_reader`` maintains them."""
         self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
@@ -269,11 +271,16 @@ class StreamReader:
         ``staged`` overrides the stored keys. None marks a deletion.
         """
         start, end = keys.fork_point_range(ref.slot, self.epoch, ref.id)
-        stored = (key for key, _ in self._kv.scan(_DATA, start, end, reverse=True) if key not in staged)
-        added = (key for key, value in staged.items() if value is not None and start <= key < end)
-        # At most one of the last two stored keys belongs to the excluded fork.
-        points = map(keys.parse_fork_point, (*islice(stored, 2), *added))
-        return max((upto for upto, fork_id in points if fork_id != without_fork_id), default=0)
+
+        def is_other_fork(key: bytes) -> bool:
+            _, fork_id = keys.parse_fork_point(key)
+            return fork_id != without_fork_id
+
+        points = [key for key, value in staged.items() if value is not None and start <= key < end]
+        stored = self.fork_points.find_highest(start, end, lambda key: key not in staged and is_other_fork(key))
+        if stored is not None:
+            points.append(stored)
+        return max((keys.parse_fork_point(key)[0] for key in points if is_other_fork(key)), default=0)
 
     def intents(self, after: ForkIntent | None, limit: int) -> list[ForkIntent]:
         """Return up to ``limit`` intents, starting after ``after``."""
@@ -515,13 +522,13 @@ class StreamReader:
             return RecordTime(record.end, record.size, wall_ms)
         return None
 
-    def _append_ends(self, ref: StreamRef, position: int) -> Sequence[int]:
-        """Return the end position of each append in the first record or block that ends after ``position``."""
+    def _append_edges(self, ref: StreamRef, position: int) -> Sequence[int]:
+        """Return the start of the first record or block that ends after ``position``, and the end of each append."""
         for end, value in self._scan_from(ref, position):
             if isinstance(value, Block):
-                return value.edges[1:]
+                return value.edges
             start, boundaries = codecs.record_boundaries(end, value)
-            return [*(start + boundary for boundary in boundaries), end]
+            return [start, *(start + boundary for boundary in boundaries), end]
         return ()
 
     def _first_end(self, ref: StreamRef, position: int) -> int | None:
@@ -535,14 +542,17 @@ class StreamReader:
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
         """Return whether one of the stream's own appends ends exactly at ``position``."""
         end = self._first_end(ref, position)
-        return end is not None and (end == position or position in self._append_ends(ref, position))
+        return end is not None and (end == position or position in self._append_edges(ref, position)[1:])
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
         """Return the last end position of one of the stream's own appends at or before ``position``, or None."""
-        ends = self._append_ends(ref, position)
-        index = bisect_right(ends, position)
-        if index:
-            return ends[index - 1]
+        edges = self._append_edges(ref, position)
+        index = bisect_right(edges, position)
+        if index > 1:
+            return edges[index - 1]
+        meta = self.meta(ref)
+        if edges and meta is not None and edges[0] <= meta.dropped_upto:
+            return None  # A backward scan would find only the tombstones of the trimmed records.
         return self.last_stored_end(ref, position)
 
     def last_stored_end(self, ref: StreamRef, position: int) -> int | None:
@@ -569,6 +579,7 @@ class StreamReader:
         self._metas.clear()
         self._producers = _ProducerCache()
         self._usages.clear()
+        self.fork_points = ForkPointCache(self._kv)
 
     def update_caches(
         self,

@@ -396,6 +396,7 @@ class StreamStore:
             committed.switch_epoch(self._epoch)
         committed.applied = self._applied
         if self._keyed_values:
+            committed.fork_points.update(self._keyed_values)
             self._keyed_values.clear()
         if self._extents:
             self._extents.clear()
