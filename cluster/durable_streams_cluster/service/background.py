@@ -19,14 +19,14 @@ from durable_streams_cluster.streams.commands import RescheduleExpiry
 from durable_streams_cluster.telemetry.supervisor import Task
 
 INTERVAL_S = 1.0
-"""Seconds between rounds of a leader task, and between checks of whether this node is cut off from the cluster."""
+"""Seconds between rounds of a leader task without a backlog, and between checks of whether this node is isolated."""
 LAG_CHECK_S = 5.0
 """Seconds between a follower's checks for replication lag, and also the timeout of each check."""
 EXPIRY_ENTRIES_PER_ROUND = 500
 """Maximum number of entries that one round of ``expire_streams`` reads from each expiry index.
 
-There are two expiry indexes, each sorted by deadline: one for TTLs and one for Expires-At times. The limit keeps a
-burst of expirations from starving appends.
+There are two expiry indexes, each sorted by deadline: one for TTLs and one for Expires-At times. The limit bounds
+the time for which reading an index blocks the event loop.
 """
 
 
@@ -55,6 +55,7 @@ class BackgroundTasks:
             end_live_reads: Closes all reads that wait for new data, so that their clients reconnect to another node.
             tasks: Tasks that every node runs until they are cancelled, by name.
             leader_tasks: Tasks that the active leader calls once per second unless the shard is read-only, by name.
+                A task returns True if it has made progress and a backlog remains. It is then called again sooner.
             read_only_tasks: The names of the leader tasks that are also called while the shard is read-only.
         """
         self._group = group
@@ -113,14 +114,24 @@ class BackgroundTasks:
                     self._end_live_reads()
 
     async def _run_on_leader(self, name: str, task: Task) -> None:
+        loop = asyncio.get_running_loop()
+        pause_s = INTERVAL_S
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(pause_s)
+            pause_s = INTERVAL_S
             if self._group.is_writable_leader or (name in self._read_only_tasks and self._group.is_active_leader):
-                await task()
+                started_s = loop.time()
+                if await task() is True:
+                    # Leave half of the time to clients. A round that outlasts the interval mostly waits for commits.
+                    pause_s = min(loop.time() - started_s, INTERVAL_S)
 
-    async def expire_streams(self) -> None:
-        """Expire one batch of streams whose deadline has passed, and wait until the proposed commands complete."""
-        await self._streams.expiry.prune_renewals()
+    async def expire_streams(self) -> bool:
+        """Expire one batch of streams whose deadline has passed, and wait until the proposed commands complete.
+
+        Returns:
+            Whether a backlog remains. A batch in which no stream can expire yet does not count as one.
+        """
+        has_backlog = await self._streams.expiry.prune_renewals()
         proposals = ProposalLimiter()
         for is_wall_clock, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):
             # Resume where the previous round stopped. An index entry can be due although its stream cannot expire
@@ -137,8 +148,12 @@ class BackgroundTasks:
             self._expiry_cursors[is_wall_clock] = entries[-1] if may_have_more else None
             await self._group.prefetcher.load_all(plan_stream(self._group.view, entry.path) for entry in entries)
             for entry in entries:
-                await proposals.add(self._expire_or_reschedule(entry))
+                proposal = self._expire_or_reschedule(entry)
+                if may_have_more and proposal is not None:
+                    has_backlog = True
+                await proposals.add(proposal)
         await proposals.drain()
+        return has_backlog
 
     def _expire_or_reschedule(self, entry: ExpiryEntry) -> WriteFuture | None:
         """Propose to expire the stream or, if its TTL was renewed, to move its index entry to the new deadline.

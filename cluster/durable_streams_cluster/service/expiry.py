@@ -91,10 +91,13 @@ class ExpiryManager:
         """Discard the in-memory renewal of a deleted stream."""
         self._renewed.pop(ref, None)
 
-    async def prune_renewals(self) -> None:
+    async def prune_renewals(self) -> bool:
         """Discard the in-memory renewals of deleted streams, checking one batch per call.
 
         ``forget`` alone is not enough: it runs only on the node that received the delete request.
+
+        Returns:
+            Whether a backlog remains, which is assumed if most of a full batch was discarded.
 
         Raises:
             StorageError: The store cannot be read.
@@ -105,6 +108,7 @@ class ExpiryManager:
             renewed_at = self._renewed.pop(ref, None)
             if renewed_at is not None and self._view.meta(ref) is not None:
                 self._renewed[ref] = renewed_at  # Reinsert at the end, so that the next call checks other streams.
+        return len(refs) == STREAMS_PER_ROUND and 2 * sum(ref in self._renewed for ref in refs) < len(refs)
 
     # --------------------------------------------------------------------------------------------------------- reads
 

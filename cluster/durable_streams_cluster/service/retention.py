@@ -43,6 +43,12 @@ A round also yields each time it reads an append from the store, because the app
 """
 MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
+AGE_TOLERANCE = 0.1
+"""The fraction by which an append must exceed its age limit to count as a backlog.
+
+A stream with steady appends always has data that has just reached the limit. If that counted, the scan would never
+slow down.
+"""
 QUERY_WAIT_S = 1.0
 """Time limit for another shard to find a trim position in the data that a fork inherits from it."""
 
@@ -56,6 +62,8 @@ class RetentionManager:
         self._inherited = inherited
         self._can_query_shards = True
         """False for the rest of a round after a failed query, so that a shard that is down delays it only once."""
+        self._has_overdue_trim = False
+        """Whether this round has proposed a trim by size, or a trim by age beyond ``AGE_TOLERANCE``."""
         self._policies = policies
         self._trim_queue: dict[str, None] = {}
         """The paths of the streams that are queued for trimming. The dict serves as an ordered set."""
@@ -112,14 +120,18 @@ class RetentionManager:
             raise BadRequest("offset", f"is inside compacted data; trim at {meta.offset_at(compacted_upto)} or later")
         return replace(command, stream_id=ref.id)
 
-    async def run_round(self) -> None:
+    async def run_round(self) -> bool:
         """Check one batch of streams, and trim those that exceed their size or age limit.
 
         The batch consists of queued streams (from ``on_append`` or an earlier rejected proposal) and the next streams
         of a round-robin scan. The scan covers all streams that have a retention policy.
+
+        Returns:
+            Whether a backlog remains, which is assumed if a full batch had an overdue trim.
         """
         if not self.is_enabled:
-            return
+            return False
+        self._has_overdue_trim = False
         self._can_query_shards = True
         proposals = ProposalLimiter()
         scanned = await self._scanner.next_batch()
@@ -132,6 +144,7 @@ class RetentionManager:
             if count % STREAMS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         await proposals.drain()
+        return self._has_overdue_trim and len(paths) >= STREAMS_PER_ROUND
 
     async def _trim(self, path: str) -> WriteFuture | None:
         """Propose to trim the stream if it exceeds a limit. Return None if nothing was proposed."""
@@ -143,10 +156,22 @@ class RetentionManager:
         if position <= meta.head:
             return None
         try:
-            return self._group.propose(Trim(path, ref.id, position))
+            proposal = self._group.propose(Trim(path, ref.id, position))
         except Overloaded:
             self._trim_queue[path] = None  # Retry in a later round.
             return None
+        self._has_overdue_trim |= self._is_overdue(ref, meta)
+        return proposal
+
+    def _is_overdue(self, ref: StreamRef, meta: StreamMeta) -> bool:
+        """Return whether a stream that ``_trim_position`` has just checked is well beyond one of its limits."""
+        policy = self._policies.for_path(meta.path)
+        if policy.retain_bytes is not None and retention.needs_trim(meta, policy.retain_bytes):
+            return True
+        if policy.retain_age_s is None or ref not in self._oldest_appends:
+            return False
+        _, oldest_ms = self._oldest_appends[ref]
+        return self._group.cluster_time_ms() - oldest_ms > policy.retain_age_s * 1000 * (1 + AGE_TOLERANCE)
 
     async def _trim_position(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:
         """Return the byte position before which data should be discarded, or ``meta.head`` to discard nothing."""

@@ -130,11 +130,28 @@ async def test_streams_in_grace_period_do_not_block_expiry_of_others(
     await restarted.streams.submit(create("c", ttl_s=52))
     await asyncio.sleep(53)
     tasks = restarted.services.background
-    for _ in range(3):
+    assert not await tasks.expire_streams(), "streams that cannot expire yet are no backlog"
+    for _ in range(2):
         await tasks.expire_streams()
     view = restarted.driver.replica.store.committed
     assert view.find("a") is not None
     assert view.find("c") is None
+
+
+@pytest.mark.parametrize("is_wall_clock", [False, True])
+async def test_backlog_expires_without_waiting_for_the_next_interval(
+    is_wall_clock: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.background.EXPIRY_ENTRIES_PER_ROUND", 2)
+    world = await start_node()
+    deadline_ms = world.clock.wall_ms() + 10_000
+    for number in range(40):
+        path = f"s{number}"
+        await world.streams.submit(create(path, expires_at_ms=deadline_ms) if is_wall_clock else create(path, ttl_s=10))
+    running = asyncio.ensure_future(world.services.background.run())
+    await asyncio.sleep(13)
+    running.cancel()
+    assert not world.driver.group.view.paths("", "", 100)
 
 
 async def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
@@ -145,6 +162,18 @@ async def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
     await world.driver.group.propose(Delete("gone"), 100)
     await world.services.background.expire_streams()
     assert len(world.streams.expiry._renewed) == 1
+
+
+async def test_renewals_of_many_deleted_streams_are_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.expiry.STREAMS_PER_ROUND", 2)
+    world = await start_node()
+    for path in "abcd":
+        await world.streams.submit(create(path, ttl_s=100))
+        await world.streams.read(path, OffsetSentinel.NOW)
+    for path in "ab":
+        await world.driver.group.propose(Delete(path), 100)
+    assert await world.services.background.expire_streams()
+    assert not await world.services.background.expire_streams()
 
 
 async def test_wall_clock_jump_expires_nothing_until_trusted() -> None:

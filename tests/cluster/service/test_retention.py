@@ -100,6 +100,25 @@ async def test_scan_trims_streams_that_predate_the_policy() -> None:
     assert await head_position(world, "other") == 0
 
 
+@pytest.mark.parametrize(
+    ("policy", "age_s", "is_backlog"),
+    [("retain-bytes=10", 0, True), ("retain-age=60s", 70, True), ("retain-age=60s", 61, False)],
+)
+async def test_full_batch_with_overdue_trims_is_a_backlog(
+    policy: str, age_s: int, is_backlog: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.retention.STREAMS_PER_ROUND", 2)
+    world = await start_node(prefixes=f"logs/ {policy}")
+    for path in ("logs/a", "logs/b"):
+        await world.streams.submit(create(path))
+        for _ in range(4):
+            await world.streams.submit(append(path, b"0123456789"))
+    await asyncio.sleep(age_s)
+    assert await world.streams.retention.run_round() is is_backlog
+    assert await head_position(world, "logs/a") > 0
+    assert not await world.streams.retention.run_round()
+
+
 async def test_trims_by_age() -> None:
     world = await start_node(prefixes="logs/ retain-age=60s")
     await world.streams.submit(create("logs/a"))
