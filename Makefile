@@ -64,7 +64,7 @@ COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
 POSTGRES = pg_ctlcluster=postgresql
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
-PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server
+PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server nats-server=nats-server
 # Free space that the tests need, in GiB. Each node takes at least 17 MB, some tests write gigabytes,
 # and failed tests keep their data.
 FREE_GIB = 8
@@ -309,7 +309,7 @@ chaos: dev ## Inject faults into a real cluster under load and check its history
 ##@ Benchmarks
 
 bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=all adds other systems (ARGS=--help)
-	@$(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
+	@PATH="$$PATH:/usr/sbin" $(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
 	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
 bench-chart: ## Measure the chats sustained, and update the chart in docs/ and the published figures; six minutes

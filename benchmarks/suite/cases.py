@@ -44,6 +44,8 @@ class Row:
     key: str = "rate"
     """The key of the main result, which is measured in ``unit``."""
     rounds: int = 3
+    baseline: str | None = None
+    """The system to which the table of results relates every other system's main result."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,10 @@ TITLES = {
     "disk": "Synced disk writes",
     "redis": "Redis Streams",
     "etcd": "etcd's JSON gateway",
+    "jetstream": "nats-py on JetStream",
+    "sdk-grpc": "SDK, asyncio over gRPC",
+    "sdk-http": "SDK, asyncio over HTTP",
+    "sdk-blocking": "SDK, blocking over gRPC",
     "short": "This server, 100 appends",
     "one worker": "One worker",
     "healthy": "Healthy cluster",
@@ -37,6 +41,7 @@ DETAILS = {
     "server_cores": "servers {:.2f} cores",
     "backend_cores": "backend {:.2f} cores",
     "client_cores": "clients {:.2f} cores",
+    "client_us": "client CPU {:,.2f} µs per message",
     "leader_cores": "leader {:.2f} cores",
     "follower_cores": "follower {:.2f} cores",
     "gateway_cores": "gateway {:.2f} cores",
@@ -105,6 +110,9 @@ def render_results(rows: Sequence[Row], results: Results) -> str:
     for row in rows:
         for system, values in results[row.name].items():
             details = [text.format(values[key]) for key, text in DETAILS.items() if key != row.key and values.get(key)]
+            if row.baseline and row.baseline != system and row.baseline in results[row.name]:
+                ratio = values[row.key] / results[row.name][row.baseline][row.key]
+                details.insert(0, f"{ratio:.2f} \N{MULTIPLICATION SIGN} {TITLES[row.baseline]}")
             result = f"{format_number(values[row.key])} {row.unit}"
             lines.append([row.name, row.title, TITLES[system], result, ", ".join(details)])
     return _render_table(["Row", "Workload", "System", "Result", "Details"], lines)

@@ -12,7 +12,6 @@ import json
 import os
 import platform
 import re
-import shutil
 import sys
 import tempfile
 import time
@@ -21,13 +20,14 @@ from pathlib import Path
 
 from benchmarks.loadgen import tokens, workloads
 from benchmarks.loadgen.wrk import LoadError
-from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, seek_rows, token_rows
+from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, sdk_rows, seek_rows, token_rows
 from benchmarks.suite.capacity import Rounds
 from benchmarks.suite.cases import Measurement, Row
 from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
+from benchmarks.systems.base import find_program
 
 CACHE = workloads.ROOT / ".cache" / "bench"
-PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd"}
+PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd", "jetstream": "nats-server"}
 """The executable that each peer system requires."""
 GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "throughput": token_rows.throughput,
@@ -43,6 +43,7 @@ GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "reads": read_rows.reads,
     "seek": seek_rows.seek,
     "fan-out": read_rows.fan_out,
+    "sdk": sdk_rows.sdk,
 }
 TARGET_GROUPS = ("throughput", "latency", "large", "small")
 """The groups that ``--rows targets`` selects."""
@@ -79,8 +80,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
 def require_programs(peers: Sequence[str]) -> None:
     """Exit before any measurement if a required program is not installed."""
     programs = ["cc", "wrk", *(PEER_PROGRAMS[peer] for peer in peers if peer in PEER_PROGRAMS)]
-    path = os.environ["PATH"] + os.pathsep + "/usr/sbin"
-    missing = [name for name in programs if shutil.which(name, path=path) is None]
+    missing = [name for name in programs if find_program(name) is None]
     if missing:
         raise SystemExit(f"missing programs: {', '.join(missing)}; install them with `make bench PEERS=all`")
 

@@ -14,13 +14,14 @@ from benchmarks.loadgen.tokens import Endpoint
 from benchmarks.suite.cases import Measurement, Trial
 from benchmarks.systems.base import SystemUnderTest, leader_system
 from benchmarks.systems.etcd import Etcd, running_etcd
+from benchmarks.systems.jetstream import running_jetstream
 from benchmarks.systems.redis import running_redis
 from tests.support import npm
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ReferenceServer, Server, running
 
-PEERS = ("memory", "files", "redis", "etcd")
+PEERS = ("memory", "files", "redis", "etcd", "jetstream")
 """The other systems. Every other system name is a configuration of this server."""
 JIT_WARM_UP_CHATS = 100
 """Extra load for a new reference server, so that Node.js has compiled its hot paths before the measurement."""
@@ -86,6 +87,11 @@ class Testbed:
     @cached_property
     def etcd(self) -> Etcd:
         return self._stack.enter_context(running_etcd(self.directory / "etcd"))
+
+    @cached_property
+    def jetstream(self) -> list[str]:
+        """The addresses of the JetStream nodes."""
+        return self._stack.enter_context(running_jetstream(self.directory / "jetstream"))
 
     @cached_property
     def _redis(self) -> Endpoint:

@@ -2,7 +2,9 @@
 
 import contextlib
 import dataclasses
+import os
 import re
+import shutil
 import socket
 import subprocess
 import urllib.error
@@ -81,6 +83,11 @@ class ClusterNode(Server):
 
 def leader_system(cluster: LocalCluster) -> SystemUnderTest:
     return SystemUnderTest("cluster", ClusterNode(cluster.urls[cluster.names.index(cluster.leader())]))
+
+
+def find_program(name: str) -> str | None:
+    """Return a program's path. Debian installs some servers in /usr/sbin, which only root has on its PATH."""
+    return shutil.which(name, path=os.environ["PATH"] + os.pathsep + "/usr/sbin")
 
 
 @contextlib.contextmanager

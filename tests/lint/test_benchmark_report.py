@@ -42,6 +42,20 @@ def test_tables_show_medians_and_verdicts() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("peer", "details"),
+    [
+        ({"jetstream": {"rate": 200.0}}, ["0.50 x nats-py on JetStream, client CPU 15.00 µs per message", ""]),
+        ({}, ["client CPU 15.00 µs per message"]),
+    ],
+)
+def test_results_show_the_ratio_to_a_measured_baseline(peer: dict[str, Measurement], details: list[str]) -> None:
+    row = Row("sdk", "Writers", "messages/s", {}, baseline="jetstream")
+    table = render_results([row], {"sdk": {"sdk-http": {"rate": 100.0, "client_us": 15.0}, **peer}})
+    lines = table.replace("\N{MULTIPLICATION SIGN}", "x").splitlines()[2:]
+    assert [line.split("|")[-2].strip() for line in lines] == details
+
+
 def test_system_that_fails_one_round_has_no_result() -> None:
     remaining = [{"rate": 1.0}]
 
