@@ -2,14 +2,14 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from random import SystemRandom
 from typing import Self
 
 from durable_streams_client._internal.retry import Backoff
-from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
 from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.transport.live_read import GeneratorRead, LiveRead
 from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import Offset, Page, ReadBounds
@@ -44,8 +44,7 @@ class PageFetcher:
         self._bounds = bounds
         self._retry_timeout_s = retry_timeout_s
         self._stream_id = ""
-        self._pages: AsyncGenerator[Page, None] | None = None
-        self._fetch: asyncio.Future[Page] | None = None
+        self._pages: LiveRead | None = None
         self._abandon_timer: asyncio.TimerHandle | None = None
         self._stopped = False
         """Set by ``aclose`` to end an iteration that runs in another task."""
@@ -63,19 +62,18 @@ class PageFetcher:
         self._session.check_process()
         if self._offset is None:
             self._offset = await self._resolve_start()
-        loop = asyncio.get_running_loop()
         failing_since_s: float | None = None
         while not self._closed and not self._stopped:
             try:
                 page = await self._fetch_page(self._offset)
             except DurableStreamError as error:
-                await self._disconnect()
                 if not error.retryable:
                     raise
                 wait_s = self._backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
                 # Measure from the first failure: the stream may have been idle for hours before it.
-                failing_since_s = failing_since_s if failing_since_s is not None else loop.time()
-                if self._retry_timeout_s is not None and loop.time() + wait_s - failing_since_s > self._retry_timeout_s:
+                now_s = asyncio.get_running_loop().time()
+                failing_since_s = failing_since_s if failing_since_s is not None else now_s
+                if self._retry_timeout_s is not None and now_s + wait_s - failing_since_s > self._retry_timeout_s:
                     raise UnavailableError(f"{error}; waited for {self._retry_timeout_s:g} s") from None
                 self._retry_warning.record_failure(error)
                 await asyncio.sleep(wait_s)
@@ -90,45 +88,36 @@ class PageFetcher:
         raise StopAsyncIteration
 
     async def _fetch_page(self, offset: Offset) -> Page | None:
-        if self._fetch is None:
-            if self._pages is None:
-                self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes, self._bounds)
-            self._fetch = asyncio.create_task(_read_page(self._pages))
-            self._fetch.add_done_callback(discard_exception)
-        fetch = self._fetch
-        await self._wait_for(fetch)
-        if self._fetch is not fetch:  # Another task has taken or discarded the result.
-            return None
-        self._fetch = None
+        """Return the next page, or None if the request has ended without an error."""
+        if self._pages is None:
+            self._pages = self._connect(offset)
+        pages = self._pages
+        self._cancel_abandon_timer()
         try:
-            return None if fetch.cancelled() else fetch.result()
-        except StopAsyncIteration:  # The server ended this call normally.
-            self._pages = None
+            return await anext(pages)
+        except asyncio.CancelledError:
+            self._cancel_abandon_timer()
+            self._abandon_timer = asyncio.get_running_loop().call_later(ABANDON_AFTER_S, pages.abandon)
+            raise
+        except StopAsyncIteration:
+            self._forget(pages)
             return None
         except DurableStreamError:
+            self._forget(pages)
+            raise
+
+    def _connect(self, offset: Offset) -> LiveRead:
+        pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes, self._bounds)
+        return pages if isinstance(pages, LiveRead) else GeneratorRead(pages)
+
+    def _forget(self, pages: LiveRead) -> None:
+        if self._pages is pages:  # Otherwise another task has reconnected.
             self._pages = None
-            raise
-
-    async def _wait_for(self, fetch: asyncio.Future[Page]) -> None:
-        self._cancel_abandon_timer()
-        if fetch.done():
-            return
-        try:
-            await asyncio.wait([fetch])
-        except asyncio.CancelledError:
-            self._abandon_timer = fetch.get_loop().call_later(ABANDON_AFTER_S, self._abandon)
-            raise
-
-    def _abandon(self) -> None:
-        """End the request, but keep a page that has already arrived."""
-        self._abandon_timer = None
-        if self._fetch is not None:
-            self._fetch.cancel()
-            self._pages = None  # The event loop closes a dropped generator.
 
     def _cancel_abandon_timer(self) -> None:
         if self._abandon_timer is not None:
             self._abandon_timer.cancel()
+            self._abandon_timer = None
 
     def _advance(self, page: Page) -> None:
         if self._stream_id and page.stream_id and page.stream_id != self._stream_id:
@@ -141,12 +130,6 @@ class PageFetcher:
     async def aclose(self) -> None:
         """Cancel the underlying request and end any iteration in progress."""
         self._stopped = True
-        while (fetch := self._fetch) is not None:
-            fetch.cancel()
-            await asyncio.wait({fetch})
-            await asyncio.sleep(0)  # Let the iterating task observe the cancellation.
-            if self._fetch is fetch:
-                self._fetch = None
         self._cancel_abandon_timer()
         await self._disconnect()
 
@@ -156,8 +139,3 @@ class PageFetcher:
         if pages is not None:
             with contextlib.suppress(DurableStreamError):
                 await pages.aclose()
-
-
-async def _read_page(pages: AsyncGenerator[Page, None]) -> Page:
-    # A task that ran `anext` directly would still refer to the generator after it has finished.
-    return await anext(pages)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
+from durable_streams_client.transport.live_read import LiveRead
 from durable_streams_client.types import (
     UNBOUNDED,
     AppendRequest,
@@ -163,7 +164,7 @@ class Transport(Protocol):
 
     def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
-    ) -> AsyncGenerator[Page, None]:
+    ) -> LiveRead | AsyncGenerator[Page, None]:
         """Yield pages as data arrives, until the stream is closed.
 
         This is a single attempt on one node. After ``UnavailableError``, resume from the last page's ``next_offset``.

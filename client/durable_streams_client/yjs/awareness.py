@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
@@ -115,10 +115,9 @@ class AwarenessSync:
     async def _receive_loop(self) -> None:
         while True:
             try:
-                async for page in self._transport.follow(self._name, START, 0):
-                    with suppress(ValueError):  # Any client can send malformed data. Peers resend their states soon.
-                        for update in lib0.split(page.data):
-                            self._apply_safely(partial(self._awareness.apply_awareness_update, update, "remote"))
+                async with aclosing(self._transport.follow(self._name, START, 0)) as pages:
+                    async for page in pages:
+                        self._apply_page(page.data)
             except DurableStreamError as error:
                 log.info(
                     "failed to read awareness updates (retrying): %s",
@@ -126,6 +125,11 @@ class AwarenessSync:
                     extra={"fields": {"document": self._name}},
                 )
             await asyncio.sleep(RETRY_DELAY_S)
+
+    def _apply_page(self, data: bytes) -> None:
+        with suppress(ValueError):  # Any client can send malformed data. Peers resend their states soon.
+            for update in lib0.split(data):
+                self._apply_safely(partial(self._awareness.apply_awareness_update, update, "remote"))
 
     async def _renew_loop(self) -> None:
         awareness = self._awareness

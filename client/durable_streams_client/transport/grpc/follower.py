@@ -6,7 +6,8 @@ sends at most ``WINDOW_BYTES`` plus one page that the consumer has not taken.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
@@ -19,6 +20,7 @@ from durable_streams_client.transport.deployment import DEPLOYMENT_KEY
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.liveness import HeartbeatCall
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
+from durable_streams_client.transport.live_read import LiveRead
 from durable_streams_client.types import UNBOUNDED, Offset, Page, ReadBounds
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -46,33 +48,18 @@ class Follower:
         """The call for new reads, by routes, target and metadata. A read never starts with an outdated token."""
         self._running: dict[asyncio.Task[None], _Call] = {}
 
-    async def follow(
-        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
-    ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of one live read. Between two pages, it moves to the stream's shard if that saves a hop.
+    def follow(self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED) -> LiveRead:
+        """Return a live read, which starts with the first wait for a page.
 
-        Raises:
+        Its iteration raises:
             BadRequestError: The path or the offset is far too long.
             ClientClosedError: The client is closed.
             UnavailableError: The call has ended, or the token provider failed.
             DurableStreamError: The node has rejected the read.
         """
-        read = self._start(path, offset, max_bytes, bounds)
-        try:
-            while isinstance(item := await read.items.get(), Page):
-                if read.items.empty():
-                    read.return_credit()
-                    if self._table.slots.shard_count > 1 and self._should_move(read, path, item):
-                        read.cancel()
-                        read = self._start(path, item.next_offset, max_bytes, bounds)
-                yield item
-                del item  # Do not hold the page in memory while waiting for the next one.
-        finally:
-            read.cancel()
-        if item is not None:
-            raise item
+        return _MovingRead(partial(self._start, path, max_bytes, bounds), partial(self._should_move, path), offset)
 
-    def _start(self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds) -> "_LiveRead":
+    def _start(self, path: str, max_bytes: int, bounds: ReadBounds, offset: Offset, inbox: "_Inbox") -> "_Read":
         start = pb.FollowStart(
             path=path,
             offset=offset,
@@ -96,10 +83,12 @@ class Follower:
             call = self._calls[key] = _Call(routes, target, rpc)
             self._running[call.task] = call
             call.task.add_done_callback(partial(self._forget, key))
-        return call.start(start)
+        return call.start(start, inbox)
 
-    def _should_move(self, read: "_LiveRead", path: str, page: Page) -> bool:
-        return not page.closed and self._table.routes_for(path).has_better_reader(read.target, loop_time())
+    def _should_move(self, path: str, read: "_Read") -> bool:
+        if self._table.slots.shard_count == 1:
+            return False
+        return self._table.routes_for(path).has_better_reader(read.target, loop_time())
 
     def retire_calls(self) -> None:
         """Start later reads on new calls. Open reads continue."""
@@ -117,21 +106,100 @@ class Follower:
             del self._calls[key]
 
 
-class _LiveRead:
-    """The handle of one live read.
+class _Inbox:
+    """The responses to one live read that the consumer has not taken.
 
     Attributes:
-        items: The pages that the consumer has not taken. The last item is an error, or None for a closed stream.
+        items: The pages, which an error may follow.
+        has_ended: Whether no further item will arrive.
+        changed: Set when an item arrives or the read ends.
+    """
+
+    __slots__ = ("changed", "has_ended", "items")
+
+    def __init__(self) -> None:
+        self.items: deque[Page | Exception] = deque()
+        self.has_ended = False
+        self.changed = asyncio.Event()
+
+    def put(self, item: Page | Exception) -> None:
+        self.items.append(item)
+        self.has_ended = not isinstance(item, Page) or item.closed
+        self.changed.set()
+
+    def end(self) -> None:
+        self.has_ended = True
+        self.changed.set()
+
+
+class _MovingRead(LiveRead):
+    """A live read that moves to the stream's shard between two pages if that saves a hop."""
+
+    def __init__(
+        self, start: Callable[[Offset, _Inbox], "_Read"], should_move: Callable[["_Read"], bool], offset: Offset
+    ) -> None:
+        self._start = start
+        self._should_move = should_move
+        self._offset = offset
+        self._inbox = _Inbox()
+        self._read: _Read | None = None
+
+    async def __anext__(self) -> Page:
+        inbox = self._inbox
+        if inbox.items:
+            await asyncio.sleep(0)
+        while not inbox.items:
+            if inbox.has_ended:
+                raise StopAsyncIteration
+            if self._read is None:
+                self._read = self._start(self._offset, inbox)
+            inbox.changed.clear()
+            await inbox.changed.wait()
+        item = inbox.items.popleft()
+        if not isinstance(item, Page):
+            raise item
+        if self._read is not None and not inbox.items and not inbox.has_ended:
+            self._read.return_credit()
+            if self._should_move(self._read):
+                self._read.cancel()
+                self._read = None
+                self._offset = item.next_offset
+                inbox.changed.set()  # Another task that waits must start the next read.
+        return item
+
+    def abandon(self) -> None:
+        if self._read is not None:
+            self._read.cancel()
+            self._read = None
+        while len(self._inbox.items) > 1:
+            self._inbox.items.pop()
+        self._inbox.end()
+
+    async def aclose(self) -> None:
+        self.abandon()
+        self._inbox.items.clear()
+        await asyncio.sleep(0)  # Let a waiting task observe the end.
+
+    def __del__(self) -> None:
+        if self._read is not None and not self._inbox.has_ended:
+            self._read.cancel_threadsafe()
+
+
+class _Read:
+    """The handle of one live read on one call.
+
+    Attributes:
+        inbox: The destination of the responses.
         received_bytes: The cost of the received pages that has not been returned as credit.
     """
 
-    __slots__ = ("_call", "_id", "_window_bytes", "items", "received_bytes")
+    __slots__ = ("_call", "_id", "_window_bytes", "inbox", "received_bytes")
 
-    def __init__(self, call: "_Call", read_id: int, window_bytes: int) -> None:
+    def __init__(self, call: "_Call", read_id: int, window_bytes: int, inbox: _Inbox) -> None:
         self._call = call
         self._id = read_id
         self._window_bytes = window_bytes
-        self.items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
+        self.inbox = inbox
         self.received_bytes = 0
 
     @property
@@ -150,6 +218,11 @@ class _LiveRead:
         if self._call.remove(self._id):
             self._call.send(pb.FollowRequest(read_id=self._id, cancel=True))
 
+    def cancel_threadsafe(self) -> None:
+        """Schedule ``cancel`` from any thread."""
+        with suppress(RuntimeError):  # The loop is closed.
+            self._call.task.get_loop().call_soon_threadsafe(self.cancel)
+
 
 class _Call:
     """One ``Follow`` call. It ends with its last read."""
@@ -158,7 +231,7 @@ class _Call:
         self._routes = routes
         self.target = target
         self._rpc = rpc
-        self._reads: dict[int, _LiveRead] = {}
+        self._reads: dict[int, _Read] = {}
         self._unanswered_ids: set[int] = set()
         """The reads that await their first page, which the node sends at once."""
         self._read_ids = count(1)
@@ -171,9 +244,9 @@ class _Call:
     def is_full(self) -> bool:
         return len(self._reads) >= MAX_READS_PER_CALL
 
-    def start(self, start: pb.FollowStart) -> _LiveRead:
+    def start(self, start: pb.FollowStart, inbox: _Inbox) -> _Read:
         read_id = next(self._read_ids)
-        read = self._reads[read_id] = _LiveRead(self, read_id, start.window_bytes)
+        read = self._reads[read_id] = _Read(self, read_id, start.window_bytes, inbox)
         self._unanswered_ids.add(read_id)
         self.send(pb.FollowRequest(read_id=read_id, start=start))
         return read
@@ -194,7 +267,7 @@ class _Call:
         """End the call, and fail each read with an exception of its own."""
         self._stop()
         while self._reads:
-            self._reads.popitem()[1].items.put_nowait(create_error())
+            self._reads.popitem()[1].inbox.put(create_error())
 
     def _stop(self) -> None:
         self.has_ended = True
@@ -257,20 +330,19 @@ class _Call:
             if index % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
 
-    def _deliver(self, read_id: int, read: _LiveRead, response: pb.FollowResponse) -> None:
+    def _deliver(self, read_id: int, read: _Read, response: pb.FollowResponse) -> None:
         if not response.HasField("page"):
             error = codec.decode_error(response.error)
             self._mark_if_unavailable(error)
             self.remove(read_id)
-            read.items.put_nowait(error)
+            read.inbox.put(error)
             return
         self._unanswered_ids.discard(read_id)
         page = codec.decode_page(response.page)
-        read.items.put_nowait(page)
+        read.inbox.put(page)
         read.received_bytes += response.cost_bytes
         if page.closed:
             self.remove(read_id)
-            read.items.put_nowait(None)
 
     def _mark_if_unavailable(self, error: Exception) -> None:
         if isinstance(error, errors.UnavailableError):

@@ -31,6 +31,7 @@ from durable_streams_client.transport.grpc.process import find_grpc_obstacle, pr
 from durable_streams_client.transport.grpc.routing import Endpoint, MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import HeartbeatWriter, Writer, WriterPool
+from durable_streams_client.transport.live_read import LiveRead
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.retry_warning import warn_of_interrupted_prefix
 from durable_streams_client.transport.tls import Tls
@@ -260,9 +261,7 @@ class GrpcTransport:
             else:
                 return codec.decode_page(page)
 
-    def follow(
-        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
-    ) -> AsyncGenerator[Page, None]:
+    def follow(self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED) -> LiveRead:
         """Yield the pages of one read on the ``Follow`` RPC."""
         return self._follower.follow(path, offset, max_bytes, bounds)
 
