@@ -41,7 +41,7 @@ MAX_BATCH_RESPONSES = 1000
 """Maximum number of responses in one message."""
 QUEUED_RESPONSE_BYTES = 512
 """Estimated average memory of a response that has not been sent yet."""
-YIELD_INTERVAL = 100
+YIELD_INTERVAL = 256
 """Number of requests that are submitted before yielding to the event loop."""
 
 Lookup = Callable[[], Awaitable[WriteCommand | Created]]
