@@ -1,4 +1,4 @@
-"""Lookups that must not scan the same tombstones again and again, and the cache of fork points that prevents it."""
+"""The cost of lookups that pass tombstones, and the cache of fork points."""
 
 from collections.abc import Iterator
 from random import Random
