@@ -1,6 +1,7 @@
 """Private helpers that the SDK's packages share.
 
 - ``encoding``: converts user data and tokens to their wire form.
+- ``lines``: splits blocks of bytes into lines.
 - ``processes``: detects forks and gevent.
 - ``retry``: the retry rules, and exponential backoff with jitter.
 - ``tasks``: runs coroutines until the first one ends.

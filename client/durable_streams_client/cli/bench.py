@@ -13,9 +13,9 @@ from uuid import uuid4
 
 from durable_streams_client import errors
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.import_export import MAX_RECORD_BYTES
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.stream_writes import MAX_RECORD_BYTES
 from durable_streams_client.client import Client
 from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.producer import ProducerConfig

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import BinaryIO
 
 from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
+from durable_streams_client._internal.lines import LineSplitter
 from durable_streams_client.cli import common, path_types
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.input_file import describe_input, open_input
@@ -25,15 +26,13 @@ from durable_streams_client.cli.stream_options import (
     add_type_options,
     selected_content_type,
 )
-from durable_streams_client.cli.stream_writes import append_records, parse_json_line
+from durable_streams_client.cli.stream_writes import MAX_RECORD_BYTES, append_records, check_input_size, parse_json_line
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.types import START, Page, is_json
 
 FORMATS = ("raw", "jsonl", "delimited")
-MAX_RECORD_BYTES = 64 * 1024 * 1024
-"""An upper bound on the size of one append."""
 _LENGTH = struct.Struct(">I")
 
 _FORMAT_HELP = """\
@@ -153,7 +152,9 @@ class RecordDecoder:
         self._format = format_
         self._source = source
         self._is_json_stream = json_stream
-        self._buffer = b""
+        self._buffer = bytearray()
+        """The unfinished record of the delimited format."""
+        self._lines = LineSplitter()
         self._line_number = 0
 
     def feed(self, block: bytes) -> Iterator[bytes]:
@@ -162,25 +163,22 @@ class RecordDecoder:
             if block:
                 yield block
             return
-        self._buffer += block
         if self._format == "delimited":
+            self._buffer += block
             yield from self._decode_delimited()
             return
-        *lines, self._buffer = self._buffer.split(b"\n")
-        for line in lines:
+        for line in self._lines.feed(block):
             yield from self._decode_line(line)
-        if len(self._buffer) > MAX_RECORD_BYTES:
-            raise ValueError(f"line {self._line_number + 1} is longer than {MAX_RECORD_BYTES} bytes")
+        name = f"line {self._line_number + 1} of {self._source}"
+        check_input_size(self._lines.unfinished_bytes, name, "Split it into several values, one on each line")
 
     def finish(self) -> Iterator[bytes]:
         """Yield the last record at end of file. Raises ValueError if it is truncated or malformed."""
-        if self._buffer and self._format == "delimited":
+        if self._buffer:
             raise ValueError(
                 f"truncated record: the file ends {len(self._buffer)} bytes after the last complete record"
             )
-        rest = self._buffer
-        self._buffer = b""
-        yield from self._decode_line(rest)
+        yield from self._decode_line(self._lines.finish())
 
     def _decode_delimited(self) -> Iterator[bytes]:
         position = 0
@@ -192,9 +190,9 @@ class RecordDecoder:
             if end > len(self._buffer):
                 break
             if size:
-                yield self._check_record(self._buffer[position + _LENGTH.size : end])
+                yield self._check_record(bytes(self._buffer[position + _LENGTH.size : end]))
             position = end
-        self._buffer = self._buffer[position:]
+        del self._buffer[:position]
 
     def _check_record(self, record: bytes) -> bytes:
         if not self._is_json_stream:

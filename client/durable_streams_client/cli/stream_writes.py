@@ -10,6 +10,7 @@ from durable_streams_client._internal.encoding import (
     SerializedJson,
     check_json,
 )
+from durable_streams_client._internal.lines import LineSplitter
 from durable_streams_client.cli import argtypes
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.parser import CommandParser
@@ -30,6 +31,10 @@ from durable_streams_client.types import AppendResult, WriterLease, is_json
 from durable_streams_common.text_files import decode_text
 
 TEXT = "text/plain"
+MAX_RECORD_BYTES = 64 * 1024 * 1024
+"""The largest value of a node's ``max-append-bytes``."""
+_MAX_INPUT_BYTES = MAX_RECORD_BYTES + 1024
+"""The input of a record can also have bytes that are not stored, such as a byte order mark and CRLF."""
 _ESCAPES = {b"\\n": b"\n", b"\\r": b"\r", b"\\t": b"\t", b"\\\\": b"\\"}
 _BACKSLASH_SEQUENCE = re.compile(rb"\\.?", re.DOTALL)
 
@@ -164,7 +169,7 @@ async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
         if options.create:
             await stream.create()
         producer = stream.producer(lease=lease, renew_stream_lease=lease is None and await _has_stream_lease(stream))
-    lines = split_lines(read_blocks(sys.stdin.buffer.fileno()))
+    lines = _read_lines()
     records = _parse_json_lines(lines) if is_json(content_type) else lines
     async with producer:
         await append_records(producer, records)
@@ -231,7 +236,20 @@ async def _read_data(options: argparse.Namespace) -> bytes:
         return os.fsencode(" ".join(options.data))  # The original bytes, even if they are not UTF-8.
     if options.close and sys.stdin.isatty():
         return b""
-    return b"".join([block async for block in read_blocks(sys.stdin.buffer.fileno())])
+    data = bytearray()
+    async for block in read_blocks(sys.stdin.buffer.fileno()):
+        data += block
+        check_input_size(len(data), "standard input", "To store it as several appends, use --lines or import")
+    return bytes(data)
+
+
+def check_input_size(size_bytes: int, name: str, advice: str) -> None:
+    """Raise ValueError if no node accepts the input of a record, so that the rest of it need not be read."""
+    if size_bytes > _MAX_INPUT_BYTES:
+        raise ValueError(
+            f"cannot append {name}: it is larger than {MAX_RECORD_BYTES >> 20} MiB, "
+            f"the largest value of max-append-bytes. {advice}"
+        )
 
 
 def _check_json(data: bytes) -> None:
@@ -263,13 +281,15 @@ def _expand_escapes(data: bytes) -> bytes:
     return _BACKSLASH_SEQUENCE.sub(lambda match: _ESCAPES[match[0]], data)
 
 
-async def split_lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Split a byte stream into lines, keeping the line terminators."""
-    rest = b""
-    async for block in source:
-        complete, newline, rest = (rest + block).rpartition(b"\n")
-        if newline:
-            for line in complete.split(b"\n"):
-                yield line + b"\n"
-    if rest:
+async def _read_lines() -> AsyncIterator[bytes]:
+    """Yield the lines of standard input, with their terminators."""
+    splitter = LineSplitter()
+    line_count = 0
+    advice = "Split it into shorter lines, or use import, which needs no newlines unless the stream is JSON"
+    async for block in read_blocks(sys.stdin.buffer.fileno()):
+        for line in splitter.feed(block):
+            line_count += 1
+            yield line + b"\n"
+        check_input_size(splitter.unfinished_bytes, f"line {line_count + 1} of standard input", advice)
+    if rest := splitter.finish():
         yield rest

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar, cast
 
 from durable_streams_client._internal.encoding import SerializedJson
+from durable_streams_client._internal.lines import LineSplitter
 from durable_streams_client.ai.chats.json_text import encode_json, repair_text
 
 log = logging.getLogger(__name__)
@@ -164,15 +165,13 @@ class SseParser:
     """The input that completes a last event that lacks its terminator."""
 
     def __init__(self) -> None:
-        self._partial_line: list[bytes] = []
+        self._lines = LineSplitter()
         self._data: list[bytes] = []
 
     def feed(self, text: str | bytes) -> Iterator[Chunk]:
         """Consume more input and yield the events that it completes."""
-        *line_ends, rest = (text.encode() if isinstance(text, str) else text).split(b"\n")
-        for line_end in line_ends:
-            line = b"".join((*self._partial_line, line_end)).removeprefix(BOM_UTF8).removesuffix(b"\r")
-            self._partial_line.clear()
+        for raw_line in self._lines.feed(text.encode() if isinstance(text, str) else text):
+            line = raw_line.removeprefix(BOM_UTF8).removesuffix(b"\r")
             if line.startswith(b"data:"):
                 self._data.append(line[5:])
             elif not line:
@@ -180,7 +179,6 @@ class SseParser:
                 self._data = []
                 if data not in (b"", b"[DONE]"):
                     yield from _parse_object(data)
-        self._partial_line.append(rest)
 
 
 def _parse_object(data: bytes) -> Iterator[Chunk]:

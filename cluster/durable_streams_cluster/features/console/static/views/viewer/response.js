@@ -58,7 +58,8 @@ export class ResponseText {
 
   #split(page) {
     if (this.#isJson) return splitMessages(page).map((record) => decode(record));
-    const lines = (this.#incompleteLine + this.#decoder.decode(page.bytes, { stream: true })).split("\n");
+    const lines = this.#decoder.decode(page.bytes, { stream: true }).split("\n");
+    lines[0] = this.#incompleteLine + lines[0]; // Joining after the split scans a long line only once.
     this.#incompleteLine = lines.pop() ?? "";
     return lines;
   }
