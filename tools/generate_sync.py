@@ -75,7 +75,7 @@ ASYNC_ONLY = {
     "Client": "session",
     "Consumer": "commit_offset",
     "Producer": "replace_last",
-    "Rows": "apply_committed collect_changes committed index notify set_optimistic",
+    "Rows": "apply_committed apply_optimistic collect_changes committed index notify",
     "Stream": "get_content_type",
     "StreamDB": "failure is_live offset preload stream write_optimistic",
     "Worker": "run",

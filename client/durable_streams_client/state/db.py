@@ -5,7 +5,7 @@ import json
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from random import SystemRandom
 from typing import Any, Self, TypeVar, cast
 from uuid import uuid4
@@ -22,8 +22,9 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     TxidNotObservedError,
 )
-from durable_streams_client.state.events import Change, Event, Malformed, Message, parse_events
+from durable_streams_client.state.events import Change, Malformed, Message, parse_events
 from durable_streams_client.state.materialize import ChangeBatch, InvalidRows, MalformedHandler
+from durable_streams_client.state.optimistic import OptimisticWrites
 from durable_streams_client.state.rows import Index, Rows, Watch
 from durable_streams_client.state.schema import Collection, StateSchema
 from durable_streams_client.streams.stream import Stream
@@ -109,8 +110,7 @@ class StreamDB:
         self._on_malformed = _MalformedLogger(stream.path) if on_malformed is None else on_malformed
         self._observed_txids: OrderedDict[str, None] = OrderedDict()
         self._waiters: dict[str, set[asyncio.Future[None]]] = {}
-        self._optimistic_events: dict[str, Sequence[Event]] = {}
-        """The events of optimistic writes that have not been read back yet, by transaction ID, in write order."""
+        self._optimistic = OptimisticWrites(self._collections, self._rows, self._invalid_rows)
         self._reader: asyncio.Task[None] | None = None
         self._loaded: asyncio.Future[None] | None = None
         self._live_queries: list[Callable[[], None]] = []
@@ -259,10 +259,7 @@ class StreamDB:
         self.offset = page.next_offset
         self._stream_id = page.stream_id or self._stream_id
         self._store_rows(batch)
-        if self._optimistic_events:
-            for txid in batch.txids:
-                self._optimistic_events.pop(txid, None)
-            self._update_optimistic_rows()
+        self._optimistic.rebase(batch)
         self._notify()
         for txid in batch.txids:
             self._observed_txids[txid] = None
@@ -276,14 +273,6 @@ class StreamDB:
         batch.commit_invalid()
         for type_, rows in self._rows.items():
             rows.apply_committed(batch.changed[type_], reset=batch.is_reset)
-
-    def _update_optimistic_rows(self) -> None:
-        """Recompute the optimistic rows, which depend on the committed rows that they overlay."""
-        overlay = self._new_batch(lambda _: None)
-        for events in self._optimistic_events.values():
-            overlay.apply_events(events)
-        for type_, rows in self._rows.items():
-            rows.set_optimistic(overlay.changed[type_])
 
     def _notify(self) -> None:
         """Notify listeners and live queries, after updating the indexes of every collection."""
@@ -415,8 +404,7 @@ class StreamDB:
         txid, payload = _encode_transaction(events)
         parsed = parse_events(payload)
         self._new_batch(_raise_invalid_row).apply_events(parsed)
-        self._optimistic_events[txid] = parsed
-        self._update_optimistic_rows()
+        self._optimistic.add(txid, parsed)
         self._notify()
         try:
             if send is None:
@@ -425,8 +413,8 @@ class StreamDB:
                 await send(payload)
             await self.wait_for_txid(txid, timeout_s=timeout_s)
         finally:
-            if self._optimistic_events.pop(txid, None) is not None:
-                self._update_optimistic_rows()
+            if txid in self._optimistic:
+                self._optimistic.roll_back(txid)
                 self._notify()
         return txid
 

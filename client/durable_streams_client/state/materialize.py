@@ -4,7 +4,7 @@
 standalone map of the latest values, without a schema or a stream.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -25,7 +25,9 @@ from durable_streams_client.state.rows import MISSING
 from durable_streams_client.state.schema import Collection
 
 MalformedHandler = Callable[[Malformed], None]
-InvalidRows = dict[tuple[str, str], dict[str, Any]]
+RowId = tuple[str, str]
+"""The type and key of a row."""
+InvalidRows = dict[RowId, dict[str, Any]]
 """The JSON values of the rows that do not match their model, by type and key."""
 
 
@@ -59,7 +61,7 @@ class ChangeBatch:
         """
         self.changed: dict[str, dict[str, Any]] = {type_: {} for type_ in collections}
         """The new rows, by type and key. ``MISSING`` marks a deleted row."""
-        self._changed_invalid: dict[tuple[str, str], dict[str, Any] | None] = {}
+        self._changed_invalid: dict[RowId, dict[str, Any] | None] = {}
         """The changes to ``invalid``. None removes an entry."""
         self.is_reset = reset
         """True if all rows that are not in ``changed`` are deleted."""
@@ -148,6 +150,13 @@ class ChangeBatch:
             else:  # The value replaces all fields, as it does in the server's compaction.
                 self._changed_invalid[type_, key] = None
             raise
+
+    def changed_row_ids(self) -> Iterator[RowId]:
+        """Yield the IDs of the changed rows, including dropped ones. An ID may occur twice."""
+        for type_, rows in self.changed.items():
+            for key in rows:
+                yield type_, key
+        yield from self._changed_invalid
 
     def commit_invalid(self) -> None:
         """Update ``invalid`` in place. Call this when the batch is committed."""

@@ -5,7 +5,7 @@
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
 from weakref import WeakValueDictionary
 
 T = TypeVar("T")
@@ -34,6 +34,15 @@ CallbackRunner = Callable[[Callable[[], object]], None]
 """A function that runs a user callback and catches its exceptions."""
 
 
+class OptimisticRow(NamedTuple):
+    """A row that is shown in place of the committed one."""
+
+    position: int
+    """The position of the row's first pending change. It orders the rows and their notifications."""
+    row: Any
+    """The row, or ``MISSING`` to hide the committed one."""
+
+
 class Rows(Mapping[str, T]):
     """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe.
 
@@ -43,8 +52,10 @@ class Rows(Mapping[str, T]):
     def __init__(self, run_callback: CallbackRunner) -> None:
         self.committed: dict[str, T] = {}
         """The committed rows, without optimistic changes."""
-        self._optimistic: Mapping[str, T] = {}
+        self._optimistic: dict[str, OptimisticRow] = {}
         """Optimistic changes, which take precedence over the committed rows."""
+        self._added_count = 0
+        """The number of rows that the optimistic changes add, minus the number that they hide."""
         self._run_callback = run_callback
         self._listeners: dict[int, Listener[T]] = {}
         self._indexes: WeakValueDictionary[int, Index[Any, T]] = WeakValueDictionary()
@@ -57,13 +68,15 @@ class Rows(Mapping[str, T]):
     # --------------------------------------------------------------------------------------------------------- reading
 
     def _get_visible(self, key: object) -> Any:
-        row = self._optimistic.get(key) if self._optimistic else None  # type: ignore[call-overload]
-        return row if row is not None else self.committed.get(key, MISSING)  # type: ignore[call-overload]
+        if key in self._optimistic:
+            return self._optimistic[key].row
+        return self.committed.get(key, MISSING)  # type: ignore[call-overload]
 
     def _snapshot(self) -> dict[str, T]:
         if not self._optimistic:
             return dict(self.committed)
-        return {key: row for key, row in {**self.committed, **self._optimistic}.items() if row is not MISSING}
+        overlay = {key: self._optimistic[key].row for key in _sort_keys(self._optimistic, self._optimistic)}
+        return {key: row for key, row in {**self.committed, **overlay}.items() if row is not MISSING}
 
     def __getitem__(self, key: str) -> T:
         row: T = self._get_visible(key)
@@ -78,8 +91,7 @@ class Rows(Mapping[str, T]):
         return iter(self._snapshot())
 
     def __len__(self) -> int:
-        added = sum((row is not MISSING) - (key in self.committed) for key, row in self._optimistic.items())
-        return len(self.committed) + added
+        return len(self.committed) + self._added_count
 
     def items(self) -> Any:
         """Take a snapshot of the keys and rows.
@@ -155,22 +167,36 @@ class Rows(Mapping[str, T]):
         if reset:
             self._record_previous(self.committed, skip_if_equal=True)
             self.committed = {}
+            self._added_count = self._count_added(self._optimistic)
         self._record_previous(changed, skip_if_equal=reset)
+        self._added_count -= self._count_added(changed)
         for key, row in changed.items():
             if row is not MISSING:
                 self.committed[key] = row
             else:
                 self.committed.pop(key, None)
+        self._added_count += self._count_added(changed)
 
-    def set_optimistic(self, overlay: Mapping[str, T]) -> None:
-        """Replace the optimistic changes. For use by ``StreamDB`` only.
+    def apply_optimistic(self, changed: Mapping[str, OptimisticRow | None]) -> None:
+        """Update the optimistic rows. For use by ``StreamDB`` only.
 
         Args:
-            overlay: The rows to show in place of the committed ones, by key. ``MISSING`` hides a row.
+            changed: The rows to show in place of the committed ones, by key. None shows the committed row again.
         """
-        self._record_previous(self._optimistic, skip_if_equal=True)
-        self._record_previous(overlay, skip_if_equal=True)
-        self._optimistic = overlay
+        overlay = {key: row for key, row in changed.items() if row is not None}
+        self._record_previous(_sort_keys(changed, self._optimistic), skip_if_equal=True)
+        self._record_previous(_sort_keys(changed, overlay), skip_if_equal=True)
+        self._added_count -= self._count_added(changed)
+        for key in changed:
+            self._optimistic.pop(key, None)
+        self._optimistic.update(overlay)
+        self._added_count += self._count_added(changed)
+
+    def _count_added(self, keys: Iterable[str]) -> int:
+        """Return the part of ``_added_count`` that is due to ``keys``."""
+        if not self._optimistic:
+            return 0
+        return sum((key in self) - (key in self.committed) for key in keys)
 
     def _record_previous(self, keys: Iterable[str], *, skip_if_equal: bool) -> None:
         if self._listeners or self._indexes:
@@ -211,6 +237,11 @@ class Rows(Mapping[str, T]):
             return
         for listener in list(self._listeners.values()):
             self._run_callback(lambda listener=listener: listener(changes))  # type: ignore[misc]
+
+
+def _sort_keys(keys: Iterable[str], overlay: Mapping[str, OptimisticRow]) -> list[str]:
+    """Return those of ``keys`` that are in ``overlay``, in the order of their positions."""
+    return sorted((key for key in keys if key in overlay), key=lambda key: overlay[key].position)
 
 
 def _change_kind(old: object, new: object) -> Literal["insert", "update", "delete"]:

@@ -6,7 +6,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_client.state.rows import MISSING, RowChange, Rows
+from durable_streams_client.state.rows import MISSING, OptimisticRow, RowChange, Rows
 
 KEYS = st.sampled_from("abcd")
 VALUES = st.integers(0, 3) | st.just(MISSING)
@@ -48,7 +48,8 @@ def test_rows_index_and_notifications_match_model(
             for subject in (rows, unobserved):
                 subject.apply_committed(changed, reset=reset)
                 if optimistic is not None:
-                    subject.set_optimistic(optimistic)
+                    added = {key: OptimisticRow(0, row) for key, row in optimistic.items()}
+                    subject.apply_optimistic(dict.fromkeys(overlay) | added)
                 subject.notify(subject.collect_changes())
             stored = ({} if reset else stored) | changed
             overlay = overlay if optimistic is None else optimistic
