@@ -35,7 +35,7 @@ _MODULES_BY_PACKAGE = {
     PROTO: "lib0 proxy_headers scopes slots",
     CLIENT: "errors types",
     f"{CLIENT}._internal": "encoding json_text lines retry tenants",
-    f"{CLIENT}.cli": "admin_output argtypes",
+    f"{CLIENT}.cli": "admin_output argtypes records",
     f"{CLIENT}.transport": "http.codec",
     f"{CLIENT}.yjs": "updates",
 }
@@ -53,7 +53,6 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.cli.bench": "format_table format_json",
     f"{CLIENT}.cli.import_export": "default_format encode_page RecordDecoder",
     f"{CLIENT}.cli.output": "printable format_table_lines",
-    f"{CLIENT}.cli.stream_writes": "check_input_size parse_json_line",
     f"{CLIENT}.streams.producer": "ProducerConfig Accumulator",
     f"{CLIENT}.transport.grpc.codec": (
         "encode_create _fill_append encode_write decode_write decode_create decode_head decode_list decode_page "

@@ -15,7 +15,7 @@ from durable_streams_client import errors
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.cli.stream_writes import MAX_RECORD_BYTES
+from durable_streams_client.cli.records import MAX_RECORD_BYTES
 from durable_streams_client.client import Client
 from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.producer import ProducerConfig

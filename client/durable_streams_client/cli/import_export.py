@@ -19,6 +19,7 @@ from durable_streams_client.cli.input_file import describe_input, open_input
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.output_file import STANDARD_STREAM, is_same_output, is_standard_output, open_output
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.records import MAX_RECORD_BYTES, check_input_size, parse_json_line
 from durable_streams_client.cli.stream_options import (
     PipedMetadata,
     add_metadata_option,
@@ -26,7 +27,7 @@ from durable_streams_client.cli.stream_options import (
     add_type_options,
     selected_content_type,
 )
-from durable_streams_client.cli.stream_writes import MAX_RECORD_BYTES, append_records, check_input_size, parse_json_line
+from durable_streams_client.cli.stream_writes import append_records
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.streams.paging import read_pages

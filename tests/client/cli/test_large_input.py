@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 from durable_streams_client._internal.lines import LineSplitter
-from durable_streams_client.cli import main, stream_writes
+from durable_streams_client.cli import main, records, stream_writes
 from durable_streams_client.cli.import_export import RecordDecoder
 from durable_streams_cluster.common.limits import MAX_APPEND_BYTES, MIB
 from tests.support.server_process import LOOPBACK, Server
@@ -52,8 +52,8 @@ def test_unfinished_record_is_not_copied_for_each_block(format_: str, start: byt
 
 
 def test_accepts_largest_record_of_any_node() -> None:
-    assert stream_writes.MAX_RECORD_BYTES == MAX_APPEND_BYTES
-    stream_writes.check_input_size(MAX_APPEND_BYTES + len("\ufeff\r\n".encode()), "line 1", "")
+    assert records.MAX_RECORD_BYTES == MAX_APPEND_BYTES
+    records.check_input_size(MAX_APPEND_BYTES + len("\ufeff\r\n".encode()), "line 1", "")
 
 
 def test_import_refuses_endless_line() -> None:
