@@ -4,10 +4,10 @@
 // one: its requests are retried until they succeed, and a permanent error destroys it. It also drops updates that it
 // cannot send. It therefore works on a replica of the server's document, and local updates go through an outbox.
 
-import { YjsProvider } from "@durable-streams/y-durable-streams";
 import * as Y from "yjs";
 import { DocumentError } from "./errors.js";
 import { Outbox } from "./outbox.js";
+import { BatchingProvider, PROVIDER_ORIGIN } from "./provider.js";
 import { ignoreRequest, interceptRequests } from "./provider-fetch.js";
 import { DocumentClient } from "./requests.js";
 import { encodeSource, readSources } from "./sources.js";
@@ -18,8 +18,6 @@ import { encodeSource, readSources } from "./sources.js";
 const CLOSE_TIMEOUT_MS = 5000;
 const SERVICE_PATTERN = /^(?!\.\.?$)[\w.-]+$/;
 const NAME_PATTERN = /^[\w-]+(\/[\w-]+)*$/;
-/** The provider does not send updates with this origin. */
-const PROVIDER_ORIGIN = "server";
 
 /**
  * @typedef {object} YjsOptions
@@ -113,7 +111,7 @@ class Session {
 
     const { providerOptions, release } = interceptRequests((url, init) => this.#serveProvider(url.searchParams, init));
     this.#releaseRequests = release;
-    this.#provider = new YjsProvider({
+    this.#provider = new BatchingProvider({
       ...providerOptions,
       doc: this.#replica,
       docId: name,

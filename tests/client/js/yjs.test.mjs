@@ -613,3 +613,24 @@ for (let seed = Number(firstSeed); seed < Number(firstSeed) + Number(seedCount);
     for (const page of editors) assert.deepEqual(describe(page.doc), describe(newcomer.doc));
   });
 }
+
+test("a backlog of updates takes few transactions, and stays out of the undo history", async (context) => {
+  const author = new Y.Doc();
+  const updates = [];
+  author.on("update", (update) => updates.push(update.length, ...update));
+  const reader = await open("backlog");
+  const undo = new Y.UndoManager(reader.text);
+  reader.text.insert(0, "local");
+  await reader.session.whenSynced();
+  for (let index = 0; index < 500; index++) author.getText("text").insert(index, "x");
+
+  const { mock } = context.mock.method(Y.Doc.prototype, "emit");
+  const headers = { authorization: `Bearer ${adminToken}`, "content-type": "application/octet-stream" };
+  await plainFetch(`${origin}/v1/yjs/test/docs/backlog`, { method: "POST", headers, body: Uint8Array.from(updates) });
+  await eventually(() => assert.equal(reader.text.length, 505));
+  const late = await open("backlog");
+  assert.equal(late.text.toString(), reader.text.toString());
+  assert.ok(mock.calls.filter((call) => call.arguments[0] === "afterTransaction").length < 50);
+  undo.undo();
+  assert.equal(reader.text.toString(), "x".repeat(500));
+});
