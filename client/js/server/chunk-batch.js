@@ -17,6 +17,29 @@ const TEXT_FIELDS = new Map([
   ["TOOL_CALL_CHUNK", "delta"],
 ]);
 
+/**
+ * Return one delta with the text of two, or undefined if a `ChunkBatch` would not merge them.
+ * @template {Chunk} T
+ * @param {T | undefined} first
+ * @param {T} second
+ * @returns {T | undefined}
+ */
+export function mergeDeltas(first, second) {
+  const field = TEXT_FIELDS.get(String(second.type));
+  if (!field || typeof first?.[field] !== "string" || typeof second[field] !== "string") return undefined;
+  if (mergeKeyOf(first, field) !== mergeKeyOf(second, field)) return undefined;
+  return { ...first, [field]: `${first[field]}${second[field]}` };
+}
+
+/**
+ * @param {Chunk} chunk
+ * @param {string} field
+ */
+function mergeKeyOf(chunk, field) {
+  const isAgUiEvent = chunk.type === String(chunk.type).toUpperCase();
+  return JSON.stringify({ ...chunk, [field]: undefined, timestamp: isAgUiEvent ? undefined : chunk.timestamp });
+}
+
 /** Serialized chunks. A delta is merged into the previous one if they differ only in text and in AG-UI's timestamp. */
 export class ChunkBatch {
   /** The approximate size of the batch, in characters. */
@@ -57,12 +80,10 @@ export class ChunkBatch {
    * @param {string} text
    */
   #addDelta(chunk, field, text) {
-    const otherFields = { ...chunk, [field]: undefined };
-    const isAgUiEvent = chunk.type === String(chunk.type).toUpperCase();
-    const mergeKey = JSON.stringify(isAgUiEvent ? { ...otherFields, timestamp: undefined } : otherFields);
+    const mergeKey = mergeKeyOf(chunk, field);
     if (this.#delta?.mergeKey !== mergeKey) {
       this.#endDelta();
-      const head = `${JSON.stringify(otherFields).slice(0, -1)},"${field}":`;
+      const head = `${JSON.stringify({ ...chunk, [field]: undefined }).slice(0, -1)},"${field}":`;
       this.#delta = { mergeKey, head, text: "" };
       this.length += head.length;
     }

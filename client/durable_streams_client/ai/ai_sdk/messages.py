@@ -15,6 +15,7 @@ from durable_streams_client.ai.ai_sdk.interruptions import (
 )
 from durable_streams_client.ai.ai_sdk.progress import progress_key
 from durable_streams_client.ai.chats.chunks import Chunk
+from durable_streams_client.ai.chats.fields import append_text
 from durable_streams_client.ai.chats.throttled_log import ThrottledLog
 
 TERMINAL_STATUSES = {"finish": "finished", "abort": "stopped", "error": "failed"}
@@ -122,6 +123,14 @@ class UIMessageBuilder:
         self._open_texts: dict[tuple[str, str], Part] = {}
         """The text and reasoning parts that have not ended, by type and ID."""
         self._streamed_call_ids: set[str] = set()
+        self._step_start = 0
+        """The index of the first part of the current step."""
+        self._indexes: dict[tuple[str, str], list[int]] = {}
+        """The indexes of the parts that have each key of ``_part_key``, in ascending order."""
+        self._approvals: dict[str, list[int]] = {}
+        """The indexes of the calls that have had each approval ID. A reset step can leave obsolete ones."""
+        for index in range(len(self._parts)):
+            self._index_part(index)
 
     def feed(self, chunks: list[Chunk], *, is_last: bool) -> list[Chunk]:
         """Apply stored chunks, and return the chunks that bring a page to the same state.
@@ -158,7 +167,7 @@ class UIMessageBuilder:
         for kind, part_id in self._open_texts:
             yield {"type": f"{kind}-end", "id": part_id}
         yield from self._step.markers()
-        for part in filter(is_tool, self._parts[self._step_start() :]):
+        for part in filter(is_tool, self._parts[self._step_start :]):
             if part["state"] == "input-streaming":  # Discard the partial input that the page has parsed.
                 yield {"type": "tool-input-start", **_call_fields(part)}
         for part in filter(is_unfinished_tool, self._parts):
@@ -173,20 +182,17 @@ class UIMessageBuilder:
         elif kind == "tool-input-delta" and chunk["toolCallId"] not in self._streamed_call_ids:
             raise KeyError(chunk["toolCallId"])
         elif kind == "tool-approval-response":
-            calls = {part["approval"]["id"]: part for part in filter(is_tool, self._parts) if "approval" in part}
-            part = calls[chunk["approvalId"]]
+            part = self._find_approval(chunk["approvalId"])
             part["approval"].update(pick(chunk, "approved", "reason"))
             part.update(pick(chunk, "providerExecuted"), state="approval-responded")
         elif kind.startswith("data-"):
             self._apply_data(chunk)
         elif kind in ("file", "reasoning-file", "source-url", "source-document", "custom", "steering-message"):
-            self._parts.append(dict(chunk))
+            self._add_part(dict(chunk))
         elif kind == "start-step":
-            self._parts.append({"type": "step-start"})
+            self._add_part({"type": "step-start"})
         elif kind == "reset-step":
-            del self._parts[self._step_start() :]
-            self._open_texts.clear()
-            self._streamed_call_ids.clear()
+            self._reset_step()
         elif kind in TERMINAL_STATUSES:
             self.terminal = chunk
         if isinstance(metadata := chunk.get("messageMetadata"), dict):
@@ -198,30 +204,28 @@ class UIMessageBuilder:
         if phase == "start":
             part_id = pick(chunk, "id") if kind == "reasoning" else {}
             self._open_texts[key] = {"type": kind, **part_id, "text": "", "state": "streaming"}
-            self._parts.append(self._open_texts[key])
+            self._add_part(self._open_texts[key])
         part = self._open_texts[key]
         part.update(pick(chunk, "providerMetadata", "citations"))
         if phase == "delta" and isinstance(chunk["delta"], str):
-            # CPython extends a string in place only if one local variable refers to it. Otherwise, each delta would
-            # copy the whole text.
-            text = part.pop("text")
-            text += chunk["delta"]
-            part["text"] = text
+            append_text(part, "text", chunk["delta"])
         elif phase == "end":
             self._open_texts.pop(key)["state"] = "done"
 
     def _apply_tool(self, chunk: Chunk) -> None:
         state = _TOOL_STATES[chunk["type"]]
         is_input = chunk["type"].startswith("tool-input-")
-        # Some providers reuse a call ID in a later step.
-        candidates = self._parts[self._step_start() if is_input else 0 :]
         call_id = chunk["toolCallId"]
-        calls = [part for part in filter(is_tool, candidates) if part["toolCallId"] == call_id]
-        if is_input and not calls:
+        index = self._indexes.get(("tool", repr(call_id)), [-1])[-1]
+        # Some providers reuse a call ID in a later step.
+        if is_input and index < self._step_start:
             name = chunk["toolName"]
-            calls = [{"type": "dynamic-tool", "toolName": name} if chunk.get("dynamic") else {"type": f"tool-{name}"}]
-            self._parts += calls
-        part = calls[-1]
+            call = {"type": "dynamic-tool", "toolName": name} if chunk.get("dynamic") else {"type": f"tool-{name}"}
+            index = len(self._parts)
+            self._add_part(call | pick(chunk, "input", "toolCallId"))
+        if index < 0:
+            raise KeyError(call_id)
+        part = self._parts[index]
         if state == "input-streaming":
             self._streamed_call_ids.add(call_id)
         for field in _RESULT_FIELDS:
@@ -232,20 +236,66 @@ class UIMessageBuilder:
             part[field] = chunk["providerMetadata"]
         if state == "approval-requested":
             part["approval"] = {name: chunk[field] for field, name in _APPROVAL_FIELDS.items() if field in chunk}
+            self._index_approval(index)
 
     def _apply_data(self, chunk: Chunk) -> None:
         if chunk.get("transient"):
             return
-        if chunk.get("id") is not None:
-            for part in self._parts:
-                if (part["type"], part.get("id")) == (chunk["type"], chunk["id"]):
-                    part["data"] = chunk["data"]
-                    return
-        self._parts.append(dict(chunk))
+        part = dict(chunk)
+        key = _part_key(part)
+        if key in self._indexes:
+            self._parts[self._indexes[key][0]]["data"] = chunk["data"]
+        else:
+            self._add_part(part)
 
-    def _step_start(self) -> int:
-        """Return the index of the first part of the current step."""
-        return max((index + 1 for index, part in enumerate(self._parts) if part["type"] == "step-start"), default=0)
+    def _add_part(self, part: Part) -> None:
+        self._parts.append(part)
+        self._index_part(len(self._parts) - 1)
+
+    def _index_part(self, index: int) -> None:
+        part = self._parts[index]
+        if part["type"] == "step-start":
+            self._step_start = index + 1
+        if key := _part_key(part):
+            self._indexes.setdefault(key, []).append(index)
+        self._index_approval(index)
+
+    def _index_approval(self, index: int) -> None:
+        if (approval_id := _approval_id(self._parts[index])) is not None:
+            self._approvals.setdefault(approval_id, []).append(index)
+
+    def _find_approval(self, approval_id: str) -> Part:
+        """Return the last call that has an approval. Raise ``KeyError`` if there is none."""
+        for index in sorted(self._approvals[approval_id], reverse=True):
+            if index < len(self._parts) and _approval_id(self._parts[index]) == approval_id:
+                return self._parts[index]
+        raise KeyError(approval_id)
+
+    def _reset_step(self) -> None:
+        while len(self._parts) > self._step_start:
+            if key := _part_key(self._parts.pop()):
+                self._indexes[key].pop()
+                if not self._indexes[key]:
+                    del self._indexes[key]
+        self._open_texts.clear()
+        self._streamed_call_ids.clear()
+
+
+def _part_key(part: Part) -> tuple[str, str] | None:
+    """Return the key by which chunks refer to a tool call or a data part. A malformed ID can be any JSON value."""
+    if is_tool(part):
+        return "tool", repr(part.get("toolCallId"))
+    if str(part["type"]).startswith("data-") and part.get("id") is not None:
+        return part["type"], repr(part["id"])
+    return None
+
+
+def _approval_id(part: Part) -> str | None:
+    match part:
+        case {"approval": {"id": str(approval_id)}} if is_tool(part):
+            return approval_id
+        case _:
+            return None
 
 
 def replay_chunks(message: Message, sdk_version: int) -> Iterator[Chunk]:

@@ -52,3 +52,14 @@ def describe_error(error: object) -> str:
     """Return the message of a provider's error, which is an object or a string."""
     message = get_text(error, "message", "error_message", "error_code") if isinstance(error, Mapping) else ""
     return message or to_text(error) or "the provider reported an error without a message"
+
+
+def append_text(target: dict[str, Any], name: str, delta: str) -> None:
+    """Append to a text field, without copying its text."""
+    # CPython extends a string in place only if one local variable refers to it.
+    text = target[name]
+    target[name] = ""
+    try:
+        text += delta
+    finally:
+        target[name] = text

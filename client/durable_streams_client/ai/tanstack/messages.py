@@ -14,7 +14,7 @@ from typing import Any
 from uuid import uuid4
 
 from durable_streams_client.ai.chats.chunks import Chunk
-from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
+from durable_streams_client.ai.chats.fields import append_text, get_object, get_objects, get_text
 from durable_streams_client.ai.chats.json import exceeds_depth
 from durable_streams_client.ai.chats.json_text import parse_json
 from durable_streams_client.ai.chats.throttled_log import ThrottledLog
@@ -59,6 +59,19 @@ class _Draft:
     """Whether text deltas belong to the structured output."""
     is_removed: bool = False
 
+    def add_text(self, delta: str) -> None:
+        """Extend the current text, which replaces a text part at the end of the message."""
+        if not isinstance(delta, str):
+            raise TypeError(f"a text delta must be a string, not {type(delta).__name__}")
+        parts = self.message["parts"]
+        if parts and parts[-1].get("type") == "text":
+            parts.pop()
+        part = {"type": "text", "content": self.text}
+        self.text = None  # A second reference would make `append_text` copy the text.
+        append_text(part, "content", delta)
+        self.text = part["content"]
+        parts.append(part)
+
     def reset(self) -> None:
         """Forget the state for adding deltas."""
         self.text = None
@@ -84,6 +97,8 @@ class MessageBuilder:
         """The last call with each ID."""
         self._call_stacks: dict[str, list[tuple[_Draft, Part]]] = {}
         """All calls with each ID, because a model can reuse one."""
+        self._answered_call_ids: set[str] = set()
+        """The call IDs that have had a result in any message."""
         self._subagent_owners: dict[str, _Draft] = {}
         """The first message that contains each subagent, at any depth."""
         self._changed_drafts: set[_Draft] = set()
@@ -118,6 +133,7 @@ class MessageBuilder:
             self._by_id[message["id"]] = draft
             for call in _find_calls(message):
                 self._index_call(draft, call)
+            self._answered_call_ids.update(_find_result_ids(message))
             for subagent in _iter_subagents(message):
                 self._index_subagent(draft, get_text(subagent, "id"))
 
@@ -247,7 +263,7 @@ class MessageBuilder:
                 self._start_call(event)
             case {"type": "TOOL_CALL_ARGS" | "TOOL_CALL_END" | "TOOL_CALL_RESULT", "toolCallId": str(call_id)}:
                 if call_id in self._calls:
-                    _update_call(*self._calls[call_id], event)
+                    self._update_call(*self._calls[call_id], event)
             case {"type": "REASONING_MESSAGE_START" | "REASONING_MESSAGE_CONTENT" | "REASONING_ENCRYPTED_VALUE"}:
                 self._apply_reasoning(event)
             case {"type": "RUN_STARTED"}:
@@ -344,13 +360,9 @@ class MessageBuilder:
             if "name" in event:
                 draft.message["name"] = event["name"]
         elif draft.is_structured:
-            _structured_part(draft)["raw"] += get_text(event, "delta")
+            append_text(_structured_part(draft), "raw", get_text(event, "delta"))
         elif delta := event.get("delta"):
-            draft.text += delta
-            parts = draft.message["parts"]
-            if parts and parts[-1].get("type") == "text":
-                parts.pop()
-            parts.append({"type": "text", "content": draft.text})
+            draft.add_text(delta)
 
     def _start_call(self, event: Chunk) -> None:
         draft = self._draft(event.get("parentMessageId"))
@@ -365,6 +377,18 @@ class MessageBuilder:
             draft.message["parts"].append(call)
             self._index_call(draft, call)
 
+    def _update_call(self, message: Message, call: Part, event: Chunk) -> None:
+        if event["type"] == "TOOL_CALL_RESULT":
+            _add_result(message, call, event, is_first=call["id"] not in self._answered_call_ids)
+            self._answered_call_ids.add(call["id"])
+        elif event["type"] == "TOOL_CALL_END":
+            _end_call(call, event)
+        elif call.get("state") in _OPEN_CALL_STATES:
+            _merge_metadata(call, event.get("metadata"))
+            if delta := event.get("delta"):
+                append_text(call, "arguments", delta)
+                call["state"] = "input-streaming"
+
     def _apply_reasoning(self, event: Chunk) -> None:
         if event["type"] == "REASONING_MESSAGE_START":
             if self._run_drafts or event.get("metadata") is not None:
@@ -372,7 +396,7 @@ class MessageBuilder:
                 draft.thinking = None
                 _merge_metadata(draft.message, event.get("metadata"))
         elif event["type"] == "REASONING_MESSAGE_CONTENT":
-            self._thinking_part(str(event.get("messageId")), event)["content"] += event.get("delta") or ""
+            append_text(self._thinking_part(str(event.get("messageId")), event), "content", event.get("delta") or "")
         elif signature := event.get("encryptedValue"):
             entity_id = str(event.get("entityId"))
             if event.get("subtype") != "tool-call":
@@ -437,6 +461,12 @@ def _find_calls(message: Message) -> list[Part]:
     if message["role"] == "user":  # A page can repeatedly move a question that has very many parts.
         return []
     return [part for part in message["parts"] if part.get("type") == "tool-call"]
+
+
+def _find_result_ids(message: Message) -> list[str]:
+    if message["role"] == "user":
+        return []
+    return [get_text(part, "toolCallId") for part in message["parts"] if part.get("type") == "tool-result"]
 
 
 def _get_final_text(message: Message) -> str:
@@ -529,18 +559,6 @@ def _parse_json(text: str) -> Any:
     raise ValueError(f"the JSON text is nested more than {MAX_EVENT_DEPTH} levels deep")
 
 
-def _update_call(message: Message, call: Part, event: Chunk) -> None:
-    if event["type"] == "TOOL_CALL_RESULT":
-        _add_result(message, call, event)
-    elif event["type"] == "TOOL_CALL_END":
-        _end_call(call, event)
-    elif call.get("state") in _OPEN_CALL_STATES:
-        _merge_metadata(call, event.get("metadata"))
-        if delta := event.get("delta"):
-            call["arguments"] += delta
-            call["state"] = "input-streaming"
-
-
 def _end_call(call: Part, event: Chunk) -> None:
     if call.get("state") not in _OPEN_CALL_STATES:
         return
@@ -555,8 +573,11 @@ def _end_call(call: Part, event: Chunk) -> None:
         call["arguments"] = json.dumps(final_input, ensure_ascii=False, separators=(",", ":"))
 
 
-def _add_result(message: Message, call: Part, event: Chunk) -> Part:
-    """Record a ``TOOL_CALL_RESULT`` in its call, and add its part to the message."""
+def _add_result(message: Message, call: Part, event: Chunk, *, is_first: bool = False) -> Part:
+    """Record a ``TOOL_CALL_RESULT`` in its call, and add its part to the message.
+
+    ``is_first`` states that the call has no earlier result, which saves the search for it.
+    """
     fields = {**_tanstack_metadata(event), **event}
     output = content = event.get("content", "")
     if isinstance(content, str) and fields.get("toolResultKind") != "text":
@@ -575,7 +596,8 @@ def _add_result(message: Message, call: Part, event: Chunk) -> Part:
         result["error"] = error if isinstance(error, str) else "Tool execution failed"
     result |= {key: value for key, value in (("outcome", outcome), ("metadata", metadata)) if value}
     parts = message["parts"]
-    index = next((index for index, part in enumerate(parts) if _is_result_of(part, call["id"])), len(parts))
+    candidates = [] if is_first else parts
+    index = next((index for index, part in enumerate(candidates) if _is_result_of(part, call["id"])), len(parts))
     parts[index : index + 1] = [result]
     return result
 

@@ -1,9 +1,9 @@
 // Conversion between the messages of the AI SDK and the chunks that build them, without I/O.
 import { asSchema, readUIMessageStream, uiMessageChunkSchema } from "ai";
-import { copyJson, isSame } from "../chats/json.js";
+import { copyJson } from "../chats/json.js";
 import { createThrottledWarn } from "../warnings.js";
-import { CallTracker } from "./calls.js";
 import { INTERRUPTED_TOOL_TEXT, isTool, isUnfinishedTool, StepTracker } from "./interruptions.js";
+import { PartRouter } from "./part-router.js";
 import { isTransient, progressKeyOf } from "./progress.js";
 
 /** @typedef {Record<string, any>} Chunk */
@@ -77,14 +77,12 @@ export function endChunks(terminal) {
  * part, and any other chunk is skipped.
  */
 export class MessageBuilder {
-  /** @type {Chunk[]} Adjacent deltas are merged, because the SDK copies the whole message after each chunk. */
-  #chunks = [];
   /** @type {Map<string, Chunk>} The chunks that would end the open text and reasoning parts. */
   #textEnds = new Map();
-  /** @type {Map<string, Chunk>} The progress updates of the current step in `#chunks`, by key. */
+  /** @type {Map<string, Chunk>} The progress updates of the current step in `#router`, by key. */
   #progress = new Map();
   #step = new StepTracker();
-  #calls;
+  #router;
   hasProgress = false;
   /** @type {Chunk | undefined} The chunk that has ended the response. */
   terminal;
@@ -92,7 +90,7 @@ export class MessageBuilder {
   /** @param {Message} message The message that the response extends. */
   constructor(message) {
     this.initial = message;
-    this.#calls = new CallTracker(message.parts);
+    this.#router = new PartRouter(message);
   }
 
   /**
@@ -110,12 +108,12 @@ export class MessageBuilder {
       const isInterruption = ["stopped", "failed"].includes(stored.messageMetadata?.responseStatus);
       const prerequisites = isInterruption ? await this.#endOpenParts() : this.#startMissingText(stored);
       for (const chunk of [...prerequisites, stored]) {
-        if (!this.#accept(chunk)) {
+        if (!this.#route(chunk)) {
           warn(`skipping a malformed ${chunk.type} chunk of message ${JSON.stringify(this.initial.id)}`);
           continue;
         }
         added.push(chunk);
-        this.#add(chunk);
+        this.#observe(chunk);
       }
     }
     if (isLast && !this.terminal) added.push(...(await this.feed(endChunks(ABORT_CHUNK), false)));
@@ -124,35 +122,17 @@ export class MessageBuilder {
 
   /** Return the message. */
   async build() {
-    // `finish-step` does not change the message, but it makes version 6 forget the open text parts.
-    const chunks = structuredClone([...this.#chunks.filter(({ type }) => type !== "finish-step"), PUBLISH_CHUNK]);
-    const stream = new ReadableStream({
-      pull(controller) {
-        for (const chunk of chunks) controller.enqueue(chunk);
-        controller.close();
-      },
-    });
-    // The SDK clones the whole message for each chunk, so placeholders stand in for the outputs, which can be large.
-    const outputs = new Map();
-    const parts = this.initial.parts.map((part) => {
-      if (part.output === undefined) return part;
-      const placeholder = crypto.randomUUID();
-      outputs.set(placeholder, part.output);
-      return { ...part, output: placeholder };
-    });
-    /** @type {any} */
-    let latest = structuredClone({ ...this.initial, parts });
-    const onError = (/** @type {any} */ error) => {
-      // The SDK also reports the error chunk of a failed response here.
-      if (error.message === (this.terminal?.errorText ?? "")) return;
-      warn(`skipping the rest of the message ${JSON.stringify(this.initial.id)}: ${error.message}`);
-    };
-    for await (const snapshot of readUIMessageStream({ message: latest, stream, onError })) latest = snapshot;
-    for (const part of latest.parts) {
-      if (outputs.has(part.output)) part.output = outputs.get(part.output);
+    const empty = { ...this.initial, parts: [] };
+    const parts = [];
+    // More chunks can arrive while the SDK works.
+    const drafts = this.#router.drafts.map(({ part, chunks }) => ({ part, chunks: structuredClone(chunks) }));
+    const built = await this.#applyChunks(empty, structuredClone([...this.#router.messageChunks, PUBLISH_CHUNK]));
+    for (const { part, chunks } of drafts) {
+      const draft = { id: empty.id, role: "assistant", parts: part ? [part] : [] };
+      parts.push(...(await this.#applyChunks(draft, chunks)).parts);
     }
     /** @type {Message} */
-    const message = copyJson(latest);
+    const message = copyJson({ ...built, parts });
     if (this.terminal) message.metadata.responseStatus = TERMINAL_STATUSES.get(this.terminal.type);
     // The versions of the SDK differ in when they set `rawInput`, and a replay cannot restore it.
     for (const part of message.parts.filter(isTool)) {
@@ -160,6 +140,31 @@ export class MessageBuilder {
       delete part.rawInput;
     }
     return message;
+  }
+
+  /**
+   * Return the message that the SDK builds from another one and from chunks, which it may modify.
+   * @param {Message} message
+   * @param {Chunk[]} chunks
+   * @returns {Promise<Message>}
+   */
+  async #applyChunks(message, chunks) {
+    if (chunks.length === 0) return message;
+    const stream = new ReadableStream({
+      pull(controller) {
+        for (const chunk of chunks) controller.enqueue(chunk);
+        controller.close();
+      },
+    });
+    /** @type {any} */
+    let latest = structuredClone(message);
+    const onError = (/** @type {any} */ error) => {
+      // The SDK also reports the error chunk of a failed response here.
+      if (error.message === (this.terminal?.errorText ?? "")) return;
+      warn(`skipping chunks of the message ${JSON.stringify(this.initial.id)}: ${error.message}`);
+    };
+    for await (const snapshot of readUIMessageStream({ message: latest, stream, onError })) latest = snapshot;
+    return latest;
   }
 
   /**
@@ -172,16 +177,26 @@ export class MessageBuilder {
   }
 
   /**
-   * Return false if a chunk refers to a missing part.
+   * Add a chunk to its part. Return false if that part is missing.
    * @param {Chunk} chunk
    */
-  #accept(chunk) {
-    const [, kind] = /^(text|reasoning)-end$/.exec(chunk.type) ?? [];
-    return kind ? this.#textEnds.has(`${kind} ${chunk.id}`) : this.#calls.accept(chunk);
+  #route(chunk) {
+    const key = progressKeyOf(chunk);
+    const copy = { ...chunk };
+    if (key === undefined) return this.#router.add(copy);
+    const replaced = this.#progress.get(key);
+    if (replaced) {
+      Object.assign(replaced, chunk.type.startsWith("data-") ? { data: chunk.data } : chunk);
+    } else if (!isTransient(chunk)) {
+      if (!this.#router.add(copy)) return false;
+      this.#progress.set(key, copy);
+    }
+    this.hasProgress = true;
+    return true;
   }
 
   /** @param {Chunk} chunk */
-  #add(chunk) {
+  #observe(chunk) {
     const [, kind, phase] = /^(text|reasoning)-(start|end)$/.exec(chunk.type) ?? [];
     if (phase === "start") this.#textEnds.set(`${kind} ${chunk.id}`, { type: `${kind}-end`, id: chunk.id });
     if (phase === "end") this.#textEnds.delete(`${kind} ${chunk.id}`);
@@ -189,34 +204,6 @@ export class MessageBuilder {
     if (TERMINAL_STATUSES.has(chunk.type)) this.terminal = chunk;
     if (chunk.type === "start-step" || chunk.type === "reset-step") this.#progress.clear();
     this.#step.observe(chunk);
-
-    const progressKey = progressKeyOf(chunk);
-    const previous = this.#chunks.at(-1);
-    const field = DELTA_FIELDS.get(chunk.type);
-    if (progressKey !== undefined) {
-      this.#addProgress(progressKey, chunk);
-    } else if (previous && field && isSame({ ...previous, [field]: "" }, { ...chunk, [field]: "" })) {
-      previous[field] += chunk[field];
-    } else {
-      this.#chunks.push({ ...chunk });
-    }
-  }
-
-  /**
-   * @param {string} key
-   * @param {Chunk} chunk
-   */
-  #addProgress(key, chunk) {
-    this.hasProgress = true;
-    if (isTransient(chunk)) return;
-    const replaced = this.#progress.get(key);
-    if (replaced) {
-      Object.assign(replaced, chunk.type.startsWith("data-") ? { data: chunk.data } : chunk);
-    } else {
-      const copy = { ...chunk };
-      this.#progress.set(key, copy);
-      this.#chunks.push(copy);
-    }
   }
 
   async #endOpenParts() {

@@ -3,6 +3,7 @@ import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
 import { TERMINAL_TYPES } from "../../tanstack/events.js";
 import { isSame } from "../chats/json.js";
 import { selectRemoved } from "../chats/versions.js";
+import { mergeDeltas } from "../chunk-batch.js";
 import { createThrottledWarn } from "../warnings.js";
 import { customName, MESSAGES_REPLACED, OpenRuns, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
 import { countEventValues } from "./input.js";
@@ -47,6 +48,9 @@ const warn = createThrottledWarn();
 /** The number of messages of the last turn that the processor gets before an event refers to an earlier one. */
 const PRELOADED_MESSAGE_COUNT = 10;
 
+/** The deltas that neither start nor end a tool call, so that the arguments of a call can move past them. */
+const CONTENT_TYPES = ["TEXT_MESSAGE_CONTENT", "REASONING_MESSAGE_CONTENT", "TOOL_CALL_ARGS"];
+
 /** The messages and responses of a chat. Messages are never modified, so a changed message is another object. */
 export class Transcript {
   /** @type {Message[]} */
@@ -85,7 +89,7 @@ export class Transcript {
 
   /** @param {Event[]} events */
   extend(events) {
-    for (const event of moveEndsAfterRuns(events)) this.#apply(event);
+    for (const event of moveEndsAfterRuns(coalesceDeltas(events))) this.#apply(event);
     this.#applyResults();
     this.messages = toArray(this.#collect());
   }
@@ -340,6 +344,31 @@ export class Transcript {
     }
     return link;
   }
+}
+
+/**
+ * Merge adjacent deltas, and the interleaved arguments of parallel calls. For each delta, the processor copies or
+ * parses the whole text.
+ * @param {Event[]} events
+ */
+function coalesceDeltas(events) {
+  /** @type {Event[]} */
+  const result = [];
+  /** @type {Map<string, number>} The index in `result` of the latest arguments of each call. */
+  const argumentIndexes = new Map();
+  for (const event of events) {
+    if (!CONTENT_TYPES.includes(event.type)) argumentIndexes.clear();
+    const isArguments = event.type === "TOOL_CALL_ARGS";
+    const index = (isArguments ? argumentIndexes.get(event.toolCallId) : undefined) ?? result.length - 1;
+    const merged = mergeDeltas(result[index], event);
+    if (merged) {
+      result[index] = merged;
+    } else {
+      if (isArguments) argumentIndexes.set(event.toolCallId, result.length);
+      result.push(event);
+    }
+  }
+  return result;
 }
 
 /**

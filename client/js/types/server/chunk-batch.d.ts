@@ -1,4 +1,12 @@
 export type Chunk = Record<string, unknown>;
+/**
+ * Return one delta with the text of two, or undefined if a `ChunkBatch` would not merge them.
+ * @template {Chunk} T
+ * @param {T | undefined} first
+ * @param {T} second
+ * @returns {T | undefined}
+ */
+export declare function mergeDeltas<T extends Chunk>(first: T | undefined, second: T): T | undefined;
 /** Serialized chunks. A delta is merged into the previous one if they differ only in text and in AG-UI's timestamp. */
 export declare class ChunkBatch {
     #private;
