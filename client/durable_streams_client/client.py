@@ -383,12 +383,12 @@ def _create_transport(
     headers: RequestHeaders | None,
     tls: Tls | None,
 ) -> Transport:
-    # Each transport is imported on demand: httpx is optional, and grpc is slow to import.
+    # Each transport is imported on demand: aiohttp is optional, and both it and grpc are slow to import.
     if callable(target):
-        from durable_streams_client.transport.http.asgi import ASGI_URL, create_asgi_client
+        from durable_streams_client.transport.http.asgi import ASGI_URL, AsgiClient
         from durable_streams_client.transport.http.transport import HttpTransport
 
-        return HttpTransport(ASGI_URL, token, headers, client=create_asgi_client(target))
+        return HttpTransport(ASGI_URL, token, headers, client=AsgiClient(target))
     targets = [target] if isinstance(target, str) else target
     addresses = [address.strip() for item in targets for address in item.split(",") if address.strip()]
     if not addresses:
@@ -414,11 +414,11 @@ def create_http_transport(
     unescaped: str = "",
     follow_redirects: bool = False,
 ) -> Transport:
-    """Create an ``HttpTransport``, or raise ``ValueError`` if httpx is not installed."""
+    """Create an ``HttpTransport``, or raise ``ValueError`` if the ``[http]`` extra is not installed."""
     try:
         from durable_streams_client.transport.http.transport import HttpTransport
     except ModuleNotFoundError as error:
-        if error.name != "httpx":
+        if str(error.name).partition(".")[0] not in ("aiohttp", "backports", "certifi", "yarl"):
             raise
-        raise ValueError(f"a URL needs httpx: pip install 'durable-streams-cluster[http]' ({error})") from error
+        raise ValueError(f"a URL needs aiohttp: pip install 'durable-streams-cluster[http]' ({error})") from error
     return HttpTransport(url, token, headers, tls, unescaped=unescaped, follow_redirects=follow_redirects)

@@ -8,10 +8,10 @@ import httpx
 
 from durable_streams_client import Client
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, HeadResult, Page, ReadBounds
+from tests.support.httpx_bridge import HttpxClient, create_asgi_client
 
 
 class FakeTransport:
@@ -98,7 +98,7 @@ class MisroutingProxy(httpx.AsyncBaseTransport):
         self._faults_left = count
 
     def create_transport(self) -> HttpTransport:
-        return HttpTransport("http://node", client=httpx.AsyncClient(transport=self))
+        return HttpTransport("http://node", client=HttpxClient(httpx.AsyncClient(transport=self)))
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if self._forwards_left > 0:

@@ -19,7 +19,7 @@ from durable_streams_client.state import sync as state_sync
 from durable_streams_client.state.rows import Watch
 from durable_streams_client.subscriptions import webhooks
 
-OPTIONAL_DEPENDENCIES = ("httpx", "cryptography", "pycrdt", "pydantic", "msgspec", "starlette", "pytest")
+OPTIONAL_DEPENDENCIES = ("aiohttp", "httpx", "cryptography", "pycrdt", "pydantic", "msgspec", "starlette", "pytest")
 PUBLIC_MODULES = (sdk, sync, webhooks, admin, ai, state, state_sync, yjs)
 UNEXPORTED_RESULT_TYPES = (Checkpoint, Watch)
 CONSTRUCTED_BY_USERS = (
@@ -97,10 +97,10 @@ def test_every_exception_is_exported() -> None:
         and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
     }
     assert "OutcomeUnknownError" in defined
-    # Callers never see these, because the chat backends and Postgres Sync handle them.
+    # Callers never see these, because the chat backends, Postgres Sync and the HTTP transport handle them.
     chat_errors = {"RequestError", "ForeignAnswerError", "ResponseEndedError", "UserLimitError"}
     postgres_errors = {"IncompleteChangeError", "SessionInterruptedError"}
-    assert defined - set(sdk.__all__) == chat_errors | postgres_errors
+    assert defined - set(sdk.__all__) == chat_errors | postgres_errors | {"ExchangeError"}
 
 
 @pytest.mark.integration

@@ -9,10 +9,10 @@ import httpx
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from tests.client.fake_transport import make_client
 from tests.client.integrations.embedded import embedded_client
+from tests.support.httpx_bridge import HttpxClient, create_asgi_client
 from tests.support.server_process import ROOT
 from tests.support.virtual_time_node import start_node
 
@@ -68,7 +68,10 @@ async def test_stores_total_after_long_outage_without_another_reading() -> None:
 
     http = create_asgi_client((await start_node()).app)
     http.event_hooks["request"].append(fail_producers_while_down)
-    async with make_client(HttpTransport("http://node", client=http)) as client, running_aggregator(client):
+    async with (
+        make_client(HttpTransport("http://node", client=HttpxClient(http))) as client,
+        running_aggregator(client),
+    ):
         await send_reading(client, 5)
         await wait_for_total(client, 5)
         is_down = True

@@ -186,7 +186,7 @@ def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict
     installer.install(venv, f"{DISTRIBUTION}[cluster] @ {url}")
     check_serves(InstalledServer(tmp_path / "server", venv))
     output = run(venv / "bin" / "durable-streams", "list", "--target", "http://127.0.0.1:1", code=1)
-    assert "cannot connect to" in output, "the extra must include httpx, which a URL target needs"
+    assert "cannot connect to" in output, "the extra must include aiohttp, which a URL target needs"
     installer.install(venv, "pytest")
     check_fixtures(venv, tmp_path / "test_mine.py")
 

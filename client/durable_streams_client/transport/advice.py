@@ -1,6 +1,6 @@
 """Advice for connection failures that a wrong port or wrong TLS options cause.
 
-gRPC and httpx report the cause only as text, so this module matches that text.
+The transports report the cause only as text, so this module matches that text.
 """
 
 import re
@@ -13,7 +13,7 @@ _ADVICE = (
         "Except for admin commands and gateways, an http:// or https:// URL also works",
     ),
     (
-        "illegal (request|status) line",
+        "invalid HTTP response: .*(Bad status line|Expected HTTP/)",
         "This is not an HTTP port. Next step: use the node's --http address (port 4437 by default), or write its "
         "--grpc address as HOST:PORT",
     ),

@@ -23,6 +23,8 @@ from durable_streams_client import InvalidJsonError, Stream, tokens
 from durable_streams_client.cli import main
 from durable_streams_client.cli.migrate import APPEND_BYTES
 from durable_streams_client.sync import Client
+from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
+from durable_streams_client.transport.http.exchange import Request, StreamedResponse
 from tests.support.server_process import LOOPBACK, ReferenceServer, Server, clean_environment, running, running_server
 
 pytestmark = pytest.mark.integration
@@ -206,18 +208,18 @@ def test_each_server_receives_only_its_own_token(
 ) -> None:
     migration.source.stream(path).create(content_type=TEXT, body="data")
     (tmp_path / "token").write_text("source-token\n")
-    send = httpx.AsyncClient.send
-    sent = set[tuple[bool, str | None]]()
+    send = AiohttpClient.send
+    sent = set[tuple[bool, bytes | None]]()
 
-    async def record(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:
-        sent.add((request.url.port == reference.ports["http"], request.headers.get("authorization")))
-        return await send(client, request, **options)
+    async def record(client: AiohttpClient, request: Request) -> StreamedResponse:
+        sent.add((request.url.startswith(f"{reference.url}/"), dict(request.headers).get(b"authorization")))
+        return await send(client, request)
 
-    monkeypatch.setattr(httpx.AsyncClient, "send", record)
+    monkeypatch.setattr(AiohttpClient, "send", record)
     assert migration.run(path) == 0
     assert migration.run(path, "--source-token-file", str(tmp_path / "token")) == 0
-    assert {header for is_source, header in sent if is_source} == {None, "Bearer source-token"}
-    assert (False, "Bearer source-token") not in sent
+    assert {header for is_source, header in sent if is_source} == {None, b"Bearer source-token"}
+    assert (False, b"Bearer source-token") not in sent
 
 
 def test_copies_from_root_of_source(migration: Migration, reference: Server, path: str) -> None:

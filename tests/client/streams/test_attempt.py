@@ -24,11 +24,11 @@ from durable_streams_client import (
     StreamNotFoundError,
     WriterLease,
 )
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.types import AppendRequest, AppendResult
 from tests.client.fake_transport import MisroutingProxy, hide_stream_id, make_client
 from tests.client.streams.test_lease import JSON, LONG_S, contents, new_stream, on_every_route
+from tests.support.httpx_bridge import HttpxClient, create_asgi_client
 from tests.support.virtual_time_node import start_node
 
 LEASE_S = 3
@@ -466,7 +466,7 @@ async def test_interleaved_attempts_leave_one_copy_of_the_output(seed: int) -> N
 async def test_refuses_to_start_if_proxy_hides_stream_id() -> None:
     http_client = create_asgi_client((await start_node()).app)
     http_client.event_hooks["response"] = [hide_stream_id]
-    async with make_client(HttpTransport("http://node", client=http_client)) as client:
+    async with make_client(HttpTransport("http://node", client=HttpxClient(http_client))) as client:
         stream = client.stream("job", content_type=JSON)
         await stream.create()
         with pytest.raises(DurableStreamError, match="lacks the Stream-Id header"):

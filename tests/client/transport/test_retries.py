@@ -17,6 +17,7 @@ from durable_streams_client.types import SubscriptionLeaseRef, SubscriptionSpec
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1 import subscriptions_pb2
 from tests.client.fake_transport import make_client
+from tests.support.httpx_bridge import HttpxClient
 from tests.support.virtual_time_node import simulate
 
 Call = Callable[[Client], Awaitable[object]]
@@ -64,7 +65,7 @@ def run_over_http(call: Call, *responses: httpx.Response | Exception) -> tuple[o
 
     async def main() -> object:
         http_client = httpx.AsyncClient(transport=httpx.MockTransport(server))
-        async with make_client(HttpTransport("http://x", client=http_client)) as client:
+        async with make_client(HttpTransport("http://x", client=HttpxClient(http_client))) as client:
             return (await asyncio.gather(call(client), return_exceptions=True))[0]
 
     return simulate(main), requests

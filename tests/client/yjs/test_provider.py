@@ -5,6 +5,7 @@ import contextlib
 import json
 import logging
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,8 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     UnavailableError,
 )
+from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
+from durable_streams_client.transport.http.exchange import ExchangeError, Request, StreamedResponse
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from durable_streams_client.yjs import provider as module
@@ -155,18 +158,18 @@ async def test_keeps_copy_apart_from_new_document_until_old_one_is_uploaded(url:
 
 
 async def test_fails_without_record_or_upload_if_proxy_hides_stream_id(url: str) -> None:
-    send = httpx.AsyncClient.send
+    send = AiohttpClient.send
 
-    async def send_and_hide(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:
-        response = await send(client, request, **options)
-        response.headers.pop("stream-id", None)
-        return response
+    async def send_and_hide(client: AiohttpClient, request: Request) -> StreamedResponse:
+        response = await send(client, request)
+        headers = {name: value for name, value in response.headers.items() if name != "stream-id"}
+        return replace(response, headers=headers)
 
     name = next(_names)
     participant = Participant(url, name)
     participant.text += "draft"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(httpx.AsyncClient, "send", send_and_hide)
+        patch.setattr(AiohttpClient, "send", send_and_hide)
         with pytest.raises(DurableStreamError, match="lacks the Stream-Id header"):
             async with participant.provider:
                 await participant.provider.wait_synced()
@@ -190,19 +193,19 @@ async def test_opening_a_document_writes_nothing(url: str) -> None:
 
 def lose_next_response(monkeypatch: pytest.MonkeyPatch, method: str, *concurrent_methods: str) -> None:
     """Drop the response to the next ``method`` request, after another client has sent requests to the same URL."""
-    send = httpx.AsyncClient.send
+    send = AiohttpClient.send
 
-    async def send_and_drop(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:
-        response = await send(client, request, **options)
+    async def send_and_drop(client: AiohttpClient, request: Request) -> StreamedResponse:
+        response = await send(client, request)
         if request.method != method:
             return response
         await response.aclose()
-        monkeypatch.setattr(httpx.AsyncClient, "send", send)
+        monkeypatch.setattr(AiohttpClient, "send", send)
         for concurrent_method in concurrent_methods:
-            (await client.request(concurrent_method, request.url)).raise_for_status()
-        raise httpx.ReadError("connection reset")
+            (await asyncio.to_thread(httpx.request, concurrent_method, request.url)).raise_for_status()
+        raise ExchangeError("connection reset")
 
-    monkeypatch.setattr(httpx.AsyncClient, "send", send_and_drop)
+    monkeypatch.setattr(AiohttpClient, "send", send_and_drop)
     monkeypatch.setattr("durable_streams_client.yjs.document.RETRY_DELAY_S", 0)
 
 

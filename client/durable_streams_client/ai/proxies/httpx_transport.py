@@ -11,8 +11,8 @@ from uuid import uuid4
 
 from durable_streams_client._internal.tasks import wait_shielded
 from durable_streams_client.ai.chats.remote_calls import REMOTE_CALLS, RemoteCall
+from durable_streams_client.ai.proxies import httpx_bodies
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.transport.http import bodies
 from durable_streams_client.transport.http.missing_route import is_bare_not_found
 from durable_streams_common.user_agent import USER_AGENT
 from durable_streams_proto.proxy_headers import REQUEST_NAME, restore_headers
@@ -110,7 +110,7 @@ class DurableTransport(_Transport):
         http = importlib.import_module(type(request).__module__.partition(".")[0])
         if self._client is None:
             self._client = self._create_client(http)
-            bodies.restrict_codings(self._client)
+            httpx_bodies.restrict_codings(self._client)
         response = await self._send(http, await self._build_proxy_request(http, request))
         if response.status_code != 201:
             # Return the upstream server's error, or the proxy's own if there was no upstream response.
@@ -213,7 +213,7 @@ class DurableTransport(_Transport):
         while True:
             request = self._client.build_request("GET", http.URL(url).copy_merge_params({"offset": offset, **mode}))
             try:
-                response, content = await bodies.fetch(self._client, request)
+                response, content = await httpx_bodies.fetch(self._client, request)
                 if response.status_code not in (200, 204):
                     # The message of raise_for_status() would disclose the signed URL.
                     message = f"the proxy returned status {response.status_code}"

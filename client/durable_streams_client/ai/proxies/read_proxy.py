@@ -22,6 +22,7 @@ from durable_streams_client._internal.tenants import find_tenant
 from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.download import send_in_parts
 from durable_streams_client.ai.chats.errors import NO_STORE, UserLimitError
+from durable_streams_client.ai.proxies.httpx_bodies import is_close_delimited
 from durable_streams_client.ai.proxies.multiplex_filter import (
     FORWARDED_PARAMS,
     MultiplexFilter,
@@ -31,7 +32,6 @@ from durable_streams_client.ai.proxies.multiplex_filter import (
 from durable_streams_client.ai.proxies.user_limits import BufferMeter, Usage, UserLimits
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.clock import loop_time
-from durable_streams_client.transport.http.bodies import is_close_delimited
 from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
 from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.http.tls_reloader import TlsReloader

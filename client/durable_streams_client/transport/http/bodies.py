@@ -1,66 +1,115 @@
-"""Detection of truncated response bodies, for httpx and httpx2.
+"""Decompression of response bodies, and detection of truncated ones.
 
-A page's next offset is in a header, so a reader that accepts a truncated body skips data. httpx verifies
-``Content-Length``, chunked encoding and zstd. It accepts incomplete gzip, deflate and Brotli data, and ignores all gzip
-members after the first.
+A page's next offset is in a header, so a reader that accepts a truncated body skips data. HTTP libraries verify
+``Content-Length`` and chunked encoding, but accept incomplete compressed data.
 """
 
-import contextlib
-import gzip
+import sys
 import zlib
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from typing import Any
 
 from durable_streams_client._internal import json_text
 from durable_streams_client.errors import DurableStreamError, UnavailableError
+from durable_streams_client.transport.http.exchange import ExchangeError, StreamedResponse
 from durable_streams_client.types import is_json
 
-_VERIFIED_CODINGS = ("gzip", "zstd", "identity")
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+MAX_CHUNK_BYTES = 1024 * 1024
+"""The most data that one step of decompression produces."""
+
+_DECOMPRESSORS: Mapping[str, Callable[[], Any]] = {
+    "gzip": partial(zlib.decompressobj, zlib.MAX_WBITS | 16),
+    "zstd": zstd.ZstdDecompressor,
+}
+CODINGS = tuple(_DECOMPRESSORS)
+"""The content codings that a request may accept."""
 
 
-def restrict_codings(client: Any) -> None:
-    """Make a client accept only the content codings that ``fetch`` can verify."""
-    offered = client.headers["accept-encoding"]
-    client.headers["accept-encoding"] = ", ".join(coding for coding in _VERIFIED_CODINGS if coding in offered)
+def is_page(method: str, status: int, headers: Mapping[str, str]) -> bool:
+    """Return whether a response carries data of a stream."""
+    return method == "GET" and status == 200 and "stream-next-offset" in headers
 
 
-async def fetch(client: Any, request: Any) -> tuple[Any, bytes]:
-    """Send a request, and return the response and its decoded body.
+def iter_decoded(response: StreamedResponse) -> AsyncIterator[bytes]:
+    """Return the decompressed chunks of a body. The iteration raises ``ExchangeError`` if the body is incomplete."""
+    coding = _coding(response)
+    return _decompress(response.chunks, coding) if coding in CODINGS else response.chunks
+
+
+async def read(response: StreamedResponse) -> bytes:
+    """Return the decompressed body. Raise ``ExchangeError`` if it is incomplete."""
+    return b"".join([chunk async for chunk in iter_decoded(response)])
+
+
+async def read_page(response: StreamedResponse, host: str) -> bytes:
+    """Return the decompressed body of a page from ``host``.
 
     Raises:
-        UnavailableError: The response is a page that is truncated or corrupt.
-        DurableStreamError: The response is a page whose truncation could not be detected.
+        ExchangeError: The connection has failed.
+        UnavailableError: The page is truncated or corrupt.
+        DurableStreamError: A truncation of the page could not be detected.
     """
-    async with contextlib.aclosing(await client.send(request, stream=True)) as response:
-        is_page = request.method == "GET" and response.status_code == 200 and "stream-next-offset" in response.headers
-        if not is_page:
-            return response, await response.aread()
-        try:
-            return response, await _read_page(response)
-        except (EOFError, gzip.BadGzipFile, zlib.error, ValueError) as error:
-            raise UnavailableError(f"the response from {request.url.host} is truncated or corrupt: {error}") from None
-
-
-async def _read_page(response: Any) -> bytes:
-    coding = response.headers.get("content-encoding", "").lower() or "identity"
-    if coding not in _VERIFIED_CODINGS:
+    coding = _coding(response)
+    if coding != "identity" and coding not in CODINGS:
         raise DurableStreamError(f"the response has the unsupported Content-Encoding {coding}; use gzip or identity")
-    if coding == "gzip":
-        body = gzip.decompress(b"".join([chunk async for chunk in response.aiter_raw()]))
-    else:
-        body = await response.aread()
-    if coding != "identity" and not response.num_bytes_downloaded:
-        raise EOFError(f"the {coding} data is missing")
-    if coding == "identity" and is_close_delimited(response):
-        if not is_json(response.headers.get("content-type", "")):
-            raise DurableStreamError(
-                "the response may be truncated, because it has neither Content-Length nor chunked encoding; "
-                "configure the server or its proxy to send one of them"
-            )
-        json_text.validate(body.decode(), any_depth=True)  # A truncated array is never valid JSON.
+    chunks = [chunk async for chunk in response.chunks]
+    if coding != "identity" and not any(chunks):
+        raise UnavailableError(f"the response from {host} is truncated: the {coding} data is missing")
+    try:
+        if coding != "identity":
+            return b"".join([chunk async for chunk in _decompress(iterate(chunks), coding)])
+        body = b"".join(chunks)
+        if response.is_close_delimited:
+            _verify_json(response, body)
+    except (ExchangeError, ValueError) as error:
+        raise UnavailableError(f"the response from {host} is truncated or corrupt: {error}") from None
     return body
 
 
-def is_close_delimited(response: Any) -> bool:
-    """Return whether only the end of the connection marks the end of the body (RFC 9112 6.3)."""
-    is_http1 = response.extensions.get("http_version") in (b"HTTP/1.0", b"HTTP/1.1")  # An ASGI call has no version.
-    return is_http1 and "content-length" not in response.headers and "transfer-encoding" not in response.headers
+async def iterate(chunks: list[bytes]) -> AsyncIterator[bytes]:
+    """Yield the chunks of a body that is in memory."""
+    for chunk in chunks:
+        yield chunk
+
+
+def _coding(response: StreamedResponse) -> str:
+    return response.headers.get("content-encoding", "").lower() or "identity"
+
+
+def _verify_json(response: StreamedResponse, body: bytes) -> None:
+    if not is_json(response.headers.get("content-type", "")):
+        raise DurableStreamError(
+            "the response may be truncated, because it has neither Content-Length nor chunked encoding; "
+            "configure the server or its proxy to send one of them"
+        )
+    json_text.validate(body.decode(), any_depth=True)  # A truncated array is never valid JSON.
+
+
+async def _decompress(chunks: AsyncIterator[bytes], coding: str) -> AsyncIterator[bytes]:
+    """Decompress a sequence of gzip members or zstd frames."""
+    decompressor = None
+    async for chunk in chunks:
+        unread = chunk
+        has_more = bool(unread)
+        while has_more:
+            decompressor = decompressor or _DECOMPRESSORS[coding]()
+            try:
+                data = decompressor.decompress(unread, MAX_CHUNK_BYTES)
+            except (zlib.error, zstd.ZstdError) as error:
+                raise ExchangeError(f"invalid {coding} data: {error}") from None
+            if decompressor.eof:
+                unread = decompressor.unused_data
+                has_more = bool(unread)
+                decompressor = None
+            else:
+                unread = decompressor.unconsumed_tail if coding == "gzip" else b""  # zstd buffers its input.
+                has_more = len(data) == MAX_CHUNK_BYTES
+            yield data
+    if decompressor is not None:
+        raise ExchangeError(f"the {coding} data is incomplete")

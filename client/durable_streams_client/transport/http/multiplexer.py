@@ -242,7 +242,7 @@ class _Group:
         try:
             async with asyncio.timeout(FIRST_EVENT_TIMEOUT_S) as timeout, aclosing(self._send(body)) as events:
                 async for event in events:
-                    if not self._reads:  # httpx can lose a cancellation while it connects.
+                    if not self._reads:  # An HTTP client can lose a cancellation while it connects.
                         return
                     if timeout.when() is not None and not timeout.expired():
                         timeout.reschedule(None)

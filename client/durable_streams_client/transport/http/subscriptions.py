@@ -1,4 +1,4 @@
-"""Subscription operations over HTTP (PROTOCOL 6, 7). Does not import httpx."""
+"""Subscription operations over HTTP (PROTOCOL 6, 7)."""
 
 import base64
 import json

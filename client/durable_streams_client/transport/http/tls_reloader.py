@@ -4,13 +4,11 @@ import contextlib
 import ssl
 from typing import Any
 
-import httpx
-
 from durable_streams_client.transport.tls import Tls
 
 
 class TlsReloader:
-    """An httpx request hook that reloads changed TLS files before each new connection.
+    """The source of SSL contexts for new connections, which reloads changed TLS files. Also an httpx request hook.
 
     A certificate is always loaded into a new context, because a failed ``load_cert_chain`` would leave the current one
     without a certificate. The files are small, and are read on the event loop: the application may keep every thread
@@ -25,17 +23,24 @@ class TlsReloader:
         self._tls = tls
         self._contents = tls.read()
         self.context = tls.for_http()
+        self.context.set_alpn_protocols(["http/1.1"])
         self._current = self.context
 
-    async def __call__(self, request: httpx.Request) -> None:
-        """Make the request reload the files if it opens a connection."""
-        if request.url.scheme != "https" or self._tls == Tls():
+    def load_context(self) -> ssl.SSLContext:
+        """Return the context for a new connection."""
+        if self._tls != Tls():
+            self._reload()
+        return self._current
+
+    async def __call__(self, request: Any) -> None:
+        """Make an httpx request reload the files if it opens a connection."""
+        if request.url.scheme != "https":
             return
         previous_trace = request.extensions.get("trace")
 
         async def trace(event: str, info: dict[str, Any]) -> None:
             if event.endswith(".connect_tcp.started"):
-                self._reload()
+                self.load_context()
             if previous_trace is not None:
                 await previous_trace(event, info)
 
@@ -62,7 +67,7 @@ class TlsReloader:
 
     def _create_context(self) -> ssl.SSLContext:
         context = Tls(self._tls.ca).for_http()
-        context.set_alpn_protocols(["http/1.1"])  # httpx sets this only on the context that it was given.
+        context.set_alpn_protocols(["http/1.1"])
         if self._tls.certificate is not None:
             # Without a password, OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(self._tls.certificate, self._tls.key, password="")

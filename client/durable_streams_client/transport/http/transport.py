@@ -1,19 +1,15 @@
-"""The HTTP transport, built on httpx. Requires the ``[http]`` extra."""
+"""The HTTP transport. Requires the ``[http]`` extra."""
 
 import asyncio
 import contextlib
 import json
-import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
-from importlib import import_module
+from functools import partial
 from itertools import chain, repeat
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 from weakref import WeakValueDictionary
-
-import httpx
 
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import RequestKind
@@ -23,11 +19,14 @@ from durable_streams_client.transport.base import EmitEvent, OnChange
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
+from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
+from durable_streams_client.transport.http.connector import default_ssl_context
+from durable_streams_client.transport.http.exchange import ExchangeError, HttpClient, Request
 from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
 from durable_streams_client.transport.http.multiplexer import Multiplexer
-from durable_streams_client.transport.http.pool import PooledClient
 from durable_streams_client.transport.http.prefix import PrefixRead, Send, ends_outage, read_changes, starts_outage
+from durable_streams_client.transport.http.redirects import RedirectingClient
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.http.tls_reloader import TlsReloader
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
@@ -51,7 +50,6 @@ from durable_streams_client.types import (
     TrimRequest,
 )
 
-CONNECT_TIMEOUT_S = 5.0
 ATTEMPT_TIMEOUT_S = 40.0
 """The timeout of one request. It allows for the server to wait for a leader and for a long poll."""
 FAILOVER_TIMEOUT_S = 5.0
@@ -62,41 +60,22 @@ MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
 
-LAZY_IMPORTS = ("anyio._backends._asyncio", "concurrent.futures.thread", "sniffio")
-"""The modules that httpx and asyncio import during the first request."""
-
 T = TypeVar("T")
 
-# Import them now. If one thread forks while another is importing a module, the child waits forever for its lock.
-for _module in LAZY_IMPORTS:
-    with contextlib.suppress(ImportError):
-        import_module(_module)
+
+async def _fetch(client: HttpClient, request: Request) -> codec.Response:
+    """Send a request, and read the whole response."""
+    async with contextlib.aclosing(await client.send(request)) as response:
+        if bodies.is_page(request.method, response.status, response.headers):
+            body = await bodies.read_page(response, urlsplit(request.url).hostname or "")
+        else:
+            body = await bodies.read(response)
+    return codec.Response(response.status, response.headers, body)
 
 
-@cache
-def _default_ssl_context() -> ssl.SSLContext:
-    """Return the default SSL context. Loading the CAs takes about 100 ms, so all clients share it."""
-    return httpx.create_ssl_context()
-
-
-def _create_client(ssl_context: ssl.SSLContext, max_connections: int | None) -> httpx.AsyncClient:
-    return PooledClient(ssl_context, httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S), max_connections)
-
-
-def _check_redirect(request: httpx.Request, response: httpx.Response) -> None:
-    """Raise an error if a redirect has removed something that the request needs."""
-    location = response.url.copy_with(query=None)  # The query may contain a signature.
-    is_token_removed = "authorization" in request.headers and "authorization" not in response.request.headers
-    if is_token_removed and response.status_code in (401, 403):
-        raise errors.AuthenticationError(
-            f"the server redirected to {location}, which responded {response.status_code}. The token is not sent to "
-            "another origin. Next step: if you trust that server, use its URL instead"
-        )
-    if "offset" in request.url.params and "offset" not in response.url.params:
-        # The response repeats the start of the stream.
-        raise DurableStreamError(
-            f"the server redirected to {location} without the offset. Next step: use that server's URL instead"
-        )
+def _request_target(url: str) -> str:
+    """Return the path and the query of a URL."""
+    return urlsplit(url)._replace(scheme="", netloc="").geturl()
 
 
 class HttpTransport:
@@ -113,7 +92,7 @@ class HttpTransport:
         token: Token | None = None,
         headers: codec.RequestHeaders | None = None,
         tls: Tls | None = None,
-        client: httpx.AsyncClient | None = None,
+        client: HttpClient | None = None,
         params: Mapping[str, str] | None = None,
         *,
         unescaped: str = "",
@@ -127,11 +106,10 @@ class HttpTransport:
             token: A bearer token, or a function that provides one.
             headers: Extra headers for every request, or a function that provides them.
             tls: The CA and client certificate, or None for the system's CAs.
-            client: An httpx client to use instead of a new one.
+            client: A client to use instead of a new one.
             params: Extra query parameters for every request.
             unescaped: The characters of stream paths that are not percent-encoded in request URLs.
-            follow_redirects: Whether to follow redirects. The token is not sent to another origin. Use this only for
-                reads, because a redirect can turn a write into a GET.
+            follow_redirects: Whether to follow the redirects of reads. The token is not sent to another origin.
 
         Raises:
             ValueError: A URL is invalid, the URLs differ in their paths, or a header is malformed or reserved.
@@ -145,23 +123,16 @@ class HttpTransport:
         self._build_headers = partial(codec.common_headers, token, headers or {})
         self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
         """The common headers, or None if a function provides them for each request."""
-        self._ssl_context: ssl.SSLContext | None = None
         if client is None:
-            reloader = TlsReloader(tls) if tls is not None else None
-            ssl_context = reloader.context if reloader is not None else _default_ssl_context()
-            self._ssl_context = ssl_context
-            self._client = _create_client(ssl_context, MAX_CONNECTIONS)
-            lease_client = _create_client(ssl_context, MAX_CONNECTIONS)
-            live_client = _create_client(ssl_context, None)
-            if reloader is not None:
-                for pool in (self._client, lease_client, live_client):
-                    pool.event_hooks["request"].append(reloader)
+            get_ssl_context = TlsReloader(tls).load_context if tls is not None else default_ssl_context
+            if any(base.startswith("https:") for base in self._bases):
+                get_ssl_context()  # Load the CAs before the first request's timeout starts.
+            client = AiohttpClient(get_ssl_context, MAX_CONNECTIONS)
+            lease_client: HttpClient = AiohttpClient(get_ssl_context, MAX_CONNECTIONS)
+            live_client: HttpClient = AiohttpClient(get_ssl_context, None)
         else:
-            self._client = lease_client = live_client = client
-        if follow_redirects:
-            self._client.follow_redirects = True
-        bodies.restrict_codings(self._client)
-        bodies.restrict_codings(live_client)
+            lease_client = live_client = client
+        self._client = RedirectingClient(client) if follow_redirects else client
         self._lease_client = lease_client
         """A separate pool, because appends can occupy every connection of the main one."""
         self._live_client = live_client
@@ -414,27 +385,21 @@ class HttpTransport:
     async def _read_multiplexed(
         self, base: str, headers: codec.Headers, body: bytes
     ) -> AsyncGenerator[sse.Event, None]:
-        request = self._live_client.build_request(
-            "POST",
-            f"{base}/",
-            params={**self._params, "live": "sse"},
-            headers=[*headers, (b"content-type", b"application/json")],
-            content=body,
-            timeout=httpx.Timeout(SILENCE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
-        )
+        url = self._add_query(f"{base}/", {"live": "sse"})
+        request = Request("POST", url, [*headers, (b"content-type", b"application/json")], body, SILENCE_TIMEOUT_S)
         try:
-            async with contextlib.aclosing(await self._live_client.send(request, stream=True)) as response:
-                self._check_deployment(response)
-                if self._missing_routes.detect("POST", "", response.status_code, response.headers):
+            async with contextlib.aclosing(await self._live_client.send(request)) as response:
+                self._check_deployment("POST", response.status, response.headers)
+                if self._missing_routes.detect("POST", "", response.status, response.headers):
                     raise errors.UnavailableError(f"cannot read from {base}: {MISSING_ROUTE_TEXT}")
                 if not response.headers.get("content-type", "").startswith("text/event-stream"):
-                    result = codec.Response(response.status_code, response.headers, await response.aread())
-                    raise decode_error(result, "POST", request.url.raw_path.decode(), [])
+                    result = codec.Response(response.status, response.headers, await bodies.read(response))
+                    raise decode_error(result, "POST", _request_target(url), [])
                 self._missing_routes.confirm_server()  # Through a ReadProxy, the response has no deployment ID.
-                async for events in sse.split_events(response.aiter_bytes()):
+                async for events in sse.split_events(bodies.iter_decoded(response)):
                     for event in map(sse.parse_event, events):
                         yield event
-        except httpx.RequestError as error:
+        except ExchangeError as error:
             raise errors.UnavailableError(f"no response from {base}: {self._describe(error)}") from None
 
     def _track_outage(self, event: sse.Event, timeout: asyncio.Timeout) -> None:
@@ -458,7 +423,7 @@ class HttpTransport:
         *,
         params: Mapping[str, str] | None = None,
         is_deduplicated: bool = False,
-        client: httpx.AsyncClient | None = None,
+        client: HttpClient | None = None,
     ) -> codec.Response:
         """Send a request, and retry it until the deadline if the retry rules allow it."""
         if method not in WRITE_METHODS:
@@ -486,7 +451,7 @@ class HttpTransport:
         body: bytes,
         params: Mapping[str, str] | None,
         deadline_s: float,
-        client: httpx.AsyncClient | None = None,
+        client: HttpClient | None = None,
     ) -> codec.Response:
         with self._fail_over_on_error(self._base):
             return await self._send(method, path, headers, body, params, deadline_s, client)
@@ -509,7 +474,7 @@ class HttpTransport:
         body: bytes,
         params: Mapping[str, str] | None,
         deadline_s: float,
-        client: httpx.AsyncClient | None,
+        client: HttpClient | None,
     ) -> codec.Response:
         self._check_open()
         base = self._base
@@ -518,17 +483,9 @@ class HttpTransport:
             common = [header for header in common if header[0] != b"authorization"]
         url = f"{base}/{codec.quote_path(path, self._unescaped)}" if path else base
         remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - loop_time()), 0.001)
-        client = client or self._client
-        request = client.build_request(
-            method,
-            url,
-            headers=[*common, *headers],
-            content=body,
-            params={**self._params, **(params or {})} or None,
-            timeout=httpx.Timeout(remaining_s, connect=min(CONNECT_TIMEOUT_S, remaining_s)),
-        )
+        request = Request(method, self._add_query(url, params), [*common, *headers], body, remaining_s)
         try:
-            response, content = await self._start_request(bodies.fetch(client, request))
+            response = await self._start_request(_fetch(client or self._client, request))
         except asyncio.CancelledError:
             if not self._closed:
                 raise  # The caller was cancelled.
@@ -537,30 +494,22 @@ class HttpTransport:
                     "the client was closed; the request may or may not have taken effect"
                 ) from None
             raise errors.ClientClosedError("this client was closed") from None
-        except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
-            raise errors.UnavailableError(
-                with_advice(f"cannot connect to {self._name_peer(base, request, error)}: {self._describe(error)}")
-            ) from None
-        except httpx.RequestError as error:  # Includes a response that cannot be decompressed.
-            message = f"no response from {self._name_peer(base, request, error)}: {self._describe(error)}"
-            if method not in WRITE_METHODS:
-                raise errors.UnavailableError(with_advice(message)) from None
-            message += "; the request may or may not have taken effect"
-            raise errors.OutcomeUnknownError(with_advice(message)) from None
+        except ExchangeError as error:
+            raise self._convert_failure(base, method, error) from None
         self._has_response = True
         self._last_failure = ""
-        if response.history:
-            _check_redirect(request, response)
-        self._check_deployment(response)
-        result = codec.Response(response.status_code, response.headers, content)
+        self._check_deployment(method, response.status, response.headers)
         is_subscription = codec.is_subscription_path(path)
-        if is_subscription and self._missing_routes.detect(method, path, result.status, result.headers):
+        if is_subscription and self._missing_routes.detect(method, path, response.status, response.headers):
             raise codec.create_proxy_error(f"{method} {url} failed: {MISSING_ROUTE_TEXT}", method)
-        if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
-            raw_path = response.request.url.raw_path.decode()
+        if response.status >= 300 and not codec.is_subscription_client_error(path, response.status):
             is_own_server = self._expects_own_server or bool(self._pin.deployment)
-            raise decode_error(result, method, raw_path, headers, is_own_server=is_own_server)
-        return result
+            raise decode_error(response, method, _request_target(request.url), headers, is_own_server=is_own_server)
+        return response
+
+    def _add_query(self, url: str, params: Mapping[str, str] | None) -> str:
+        query = {**self._params, **(params or {})}
+        return f"{url}?{urlencode(query)}" if query else url
 
     def _common_headers(self, method: str) -> codec.Headers:
         headers = self._build_headers() if self._static_headers is None else self._static_headers
@@ -572,28 +521,24 @@ class HttpTransport:
 
     def _start_request(self, request: Awaitable[T]) -> "asyncio.Future[T]":
         """Run a request in a task that ``aclose`` cancels."""
-        if self._ssl_context is not None and type(self._ssl_context) in ssl.SSLContext.__bases__:
-            # gevent has replaced the class since the context was created. For a context of any other class, anyio
-            # starts the handshake in a worker thread, which would be a greenlet that blocks this event loop.
-            self._ssl_context.__class__ = ssl.SSLContext
         task = asyncio.ensure_future(request)
         self._requests.add(task)
         task.add_done_callback(self._requests.discard)
         return task
 
-    def _check_deployment(self, response: httpx.Response) -> None:
+    def _check_deployment(self, method: str, status: int, headers: Mapping[str, str]) -> None:
         """Pin the first deployment that responds. Raise BadRequestError if the response is from another one.
 
         Another deployment rejects every request that carries the pinned ID. A HEAD does not carry it.
         """
-        if "age" in response.headers:  # A cached response may be from an earlier deployment.
+        if "age" in headers:  # A cached response may be from an earlier deployment.
             return
-        deployment = response.headers.get("stream-deployment", "")
+        deployment = headers.get("stream-deployment", "")
         if deployment:
             self._missing_routes.confirm_server()
         if self._pin.accept(deployment):
             return
-        if response.status_code == 400 or response.request.method == "HEAD":
+        if status == 400 or method == "HEAD":
             raise errors.BadRequestError(
                 f"this client has used deployment {self._pin.deployment}, but this server belongs to deployment "
                 f"{deployment}, which has other data. Next step: check {self._base}. If the deployment was restored, "
@@ -601,21 +546,25 @@ class HttpTransport:
                 "Stream-Deployment",
             )
 
-    def _name_peer(self, base: str, request: httpx.Request, error: httpx.RequestError) -> str:
-        """Return the URL of the server that a request failed to reach."""
-        if not self._client.follow_redirects or error.request.url == request.url:
-            return base
-        return f"{error.request.url.copy_with(query=None)} (redirected from {base})"
+    def _convert_failure(self, base: str, method: str, error: ExchangeError) -> DurableStreamError:
+        """Return the error for an attempt without a response. Only a write that was sent has an unknown outcome."""
+        peer = f"{error.redirected_to} (redirected from {base})" if error.redirected_to else base
+        if not error.was_sent:
+            return errors.UnavailableError(with_advice(f"cannot connect to {peer}: {self._describe(error)}"))
+        message = f"no response from {peer}: {self._describe(error)}"
+        if method not in WRITE_METHODS:
+            return errors.UnavailableError(with_advice(message))
+        return errors.OutcomeUnknownError(with_advice(f"{message}; the request may or may not have taken effect"))
 
-    def _describe(self, error: httpx.RequestError) -> str:
+    def _describe(self, error: ExchangeError) -> str:
         """Return the cause of a failed attempt."""
-        cause = str(error) or type(error).__name__
+        cause = str(error)
         if self._has_response:
             return cause
-        if isinstance(error, httpx.TimeoutException):
+        if error.is_timeout:
             # The deadline often cuts the last attempt short. That must not hide why the earlier ones failed.
             return f"{cause}, after: {self._last_failure}" if self._last_failure else cause
-        if isinstance(error, httpx.ReadError | httpx.WriteError) or cause.startswith("Server disconnected"):
+        if error.is_disconnect:
             cause = "the server closed the first connection without responding"
         self._last_failure = cause
         return cause

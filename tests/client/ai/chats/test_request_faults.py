@@ -15,12 +15,12 @@ import pytest
 from durable_streams_client import Client, DurableStreamError, Page
 from durable_streams_client.ai import AiSdkChats, TanStackChats, ag_ui_events, ui_message_chunks
 from durable_streams_client.ai.chats.answer_writer import LEASE_DURATION_S
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.types import AsgiApp
 from tests.client.fake_transport import MisroutingProxy, hide_stream_id, make_client
 from tests.client.integrations.embedded import list_paths
 from tests.support.chats import TENANT, Helper, dispatch, get_history, post_messages, post_stop, read_prompt
+from tests.support.httpx_bridge import HttpxClient, create_asgi_client
 from tests.support.virtual_time_node import start_node
 
 pytestmark = [pytest.mark.loop("virtual", timeout_s=3600), pytest.mark.usefixtures("inline_threads")]
@@ -147,7 +147,7 @@ async def test_new_chat_gets_nothing_from_deleted_one(
             http_client.event_hooks["request"] = [replacer]
             if is_id_hidden:
                 http_client.event_hooks["response"] = [hide_stream_id]
-            transport = HttpTransport("http://node", client=http_client)
+            transport = HttpTransport("http://node", client=HttpxClient(http_client))
             async with make_client(transport) as client, backend(client) as chats:
                 with allow_refusal(is_id_hidden and backend is TanStackChats):
                     if action == "send":
@@ -170,7 +170,7 @@ async def test_empty_new_chat_gets_no_refused_question_and_no_endless_answer(bac
             await replacer.replace("first")
             http_client = create_asgi_client(app)
             http_client.event_hooks["request"] = [replacer]
-            transport = HttpTransport("http://node", client=http_client)
+            transport = HttpTransport("http://node", client=HttpxClient(http_client))
             async with make_client(transport) as client, backend(client) as chats:
                 status = await ask(chats)
                 await asyncio.sleep(SETTLE_S)
@@ -192,7 +192,7 @@ async def test_answer_survives_any_lost_reply(backend: type[Helper]) -> None:
             dropper = ReplyDropper(reply_count)
             http_client = create_asgi_client(app)
             http_client.event_hooks["response"] = [dropper]
-            transport = HttpTransport("http://node", client=http_client)
+            transport = HttpTransport("http://node", client=HttpxClient(http_client))
             async with make_client(transport) as client, backend(client) as chats:
                 assert await ask(chats) in (200, 202)
                 await asyncio.sleep(SETTLE_S)

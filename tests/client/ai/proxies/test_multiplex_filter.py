@@ -13,12 +13,12 @@ from durable_streams_client import Client
 from durable_streams_client.ai import ReadProxy
 from durable_streams_client.ai.proxies.multiplex_filter import MultiplexFilter
 from durable_streams_client.ai.proxies.read_proxy import MAX_BODY_BYTES
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.sse import Event, parse_event
 from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import browser_for
 from tests.client.ai.proxies.test_read_proxy import FailingTransport, make_app
 from tests.client.streams.test_prefix import take
+from tests.support.httpx_bridge import create_asgi_client
 
 pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
 

@@ -12,9 +12,9 @@ from fastapi import FastAPI, HTTPException
 from starlette.requests import Request
 
 from durable_streams_client.ai import ReadProxy
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import browser_for, chat_client
+from tests.support.httpx_bridge import create_asgi_client
 from tests.support.server_process import Server, running_server
 
 

@@ -20,10 +20,10 @@ from durable_streams_client.ai.tanstack.transcript import Transcript
 from durable_streams_client.errors import OutcomeUnknownError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import FakeResponse, chat_client
 from tests.support.chats import create_context, dispatch, get_history, post_messages, post_stop
+from tests.support.httpx_bridge import create_asgi_client
 from tests.support.server_process import Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]

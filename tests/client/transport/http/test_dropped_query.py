@@ -11,6 +11,7 @@ from durable_streams_client import DurableStreamError, Stream
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.types import NOW
 from tests.client.fake_transport import make_client
+from tests.support.httpx_bridge import HttpxClient
 from tests.support.server_process import Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
@@ -37,7 +38,7 @@ async def proxied_stream(node: Server, *, drops_etag: bool = False) -> AsyncIter
     http_client = httpx.AsyncClient(event_hooks={"request": [drop_query]}, trust_env=False)
     if drops_etag:
         http_client.event_hooks["response"] = [drop_etag]
-    async with make_client(HttpTransport(node.url, client=http_client)) as client:
+    async with make_client(HttpTransport(node.url, client=HttpxClient(http_client))) as client:
         stream = client.stream(uuid4().hex, content_type="text/plain")
         await stream.create()
         yield stream

@@ -12,12 +12,15 @@ import pytest
 
 from durable_streams_client import Client, OutcomeUnknownError, UnavailableError
 from durable_streams_client.transport.http.transport import HttpTransport
+from tests.support.httpx_bridge import HttpxClient
 
 pytestmark = pytest.mark.loop(kind="virtual")
 
 
 def connect(respond: Callable[[httpx.Request], Any]) -> HttpTransport:
-    return HttpTransport(["http://a", "http://b"], client=httpx.AsyncClient(transport=httpx.MockTransport(respond)))
+    return HttpTransport(
+        ["http://a", "http://b"], client=HttpxClient(httpx.AsyncClient(transport=httpx.MockTransport(respond)))
+    )
 
 
 def create_transport(first_failure: Exception, hosts: list[str]) -> HttpTransport:

@@ -19,6 +19,7 @@ from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import browser_for
 from tests.client.fake_transport import MisroutingProxy, make_client
 from tests.client.streams.test_prefix import take
+from tests.support.httpx_bridge import HttpxClient
 from tests.support.virtual_time_node import start_node
 
 in_virtual_time = pytest.mark.loop("virtual", timeout_s=3600)
@@ -127,7 +128,7 @@ async def test_follow_prefix_outlasts_outage_without_deployment_id() -> None:
 
     proxy = MisroutingProxy((await start_node()).app)
     http_client = httpx.AsyncClient(transport=proxy, event_hooks={"response": [hide_deployment]})
-    async with make_client(HttpTransport("http://node", client=http_client)) as client:
+    async with make_client(HttpTransport("http://node", client=HttpxClient(http_client))) as client:
         for outage_length in (0, 10):
             proxy.misroute(outage_length)
             async with aclosing(client.follow_prefix("runs/")) as events:

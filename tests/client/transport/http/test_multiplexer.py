@@ -12,11 +12,11 @@ import pytest
 from durable_streams_client import Client, Page
 from durable_streams_client import errors as e
 from durable_streams_client.transport.http import multiplexer
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from tests.client.fake_transport import make_client
 from tests.cluster.auth.factories import POLICY
 from tests.cluster.http_api.test_auth import start_authenticated_app, token
+from tests.support.httpx_bridge import HttpxClient, create_asgi_client
 from tests.support.virtual_time_node import append, create, start_node
 
 pytestmark = pytest.mark.loop("virtual", timeout_s=3600, tasks_end_within_s=40)
@@ -79,7 +79,7 @@ async def connect(app: Any, *paths: str, credentials: Any = None) -> AsyncIterat
     proxy = Proxy(app)
     # The server compresses in a thread, for which virtual time does not wait.
     http_client = httpx.AsyncClient(transport=proxy, headers={"accept-encoding": "identity"})
-    transport = HttpTransport(["http://a", "http://b"], credentials, client=http_client)
+    transport = HttpTransport(["http://a", "http://b"], credentials, client=HttpxClient(http_client))
     async with make_client(transport) as client:
         for path in paths:
             await client.stream(path).create(content_type="text/plain")

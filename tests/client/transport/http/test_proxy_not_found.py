@@ -8,10 +8,10 @@ import httpx
 import pytest
 
 from durable_streams_client import BadRequestError, OutcomeUnknownError, Stream, StreamNotFoundError, UnavailableError
-from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.transport.session import Session
 from tests.client.fake_transport import MisroutingProxy, make_client
+from tests.support.httpx_bridge import HttpxClient, create_asgi_client
 from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("virtual", timeout_s=3600)
@@ -128,7 +128,7 @@ async def test_head_refuses_other_deployment(path: str) -> None:
         response.headers["stream-deployment"] = "other"
 
     http_client = create_asgi_client((await start_node()).app)
-    async with make_client(HttpTransport("http://node", client=http_client)) as client:
+    async with make_client(HttpTransport("http://node", client=HttpxClient(http_client))) as client:
         await client.stream("s").create()
         http_client.event_hooks["response"] = [report_other_deployment]
         with pytest.raises(BadRequestError, match="this server belongs to deployment other"):

@@ -8,6 +8,7 @@ import pytest
 
 from durable_streams_client import errors
 from durable_streams_client.transport.http.transport import HttpTransport
+from tests.support.httpx_bridge import HttpxClient
 
 PAGE_HEADERS = {"content-type": "text/plain", "stream-next-offset": "9", "stream-up-to-date": "true"}
 
@@ -21,7 +22,9 @@ async def read_through_redirect(
         return respond(request)
 
     client = httpx.AsyncClient(transport=httpx.MockTransport(handle))
-    transport = HttpTransport("https://source/old", "secret", client=client, follow_redirects=follow_redirects)
+    transport = HttpTransport(
+        "https://source/old", "secret", client=HttpxClient(client), follow_redirects=follow_redirects
+    )
     async with contextlib.aclosing(transport):
         assert (await transport.read("chat", "5", 1000, 1)).next_offset == "9"
 

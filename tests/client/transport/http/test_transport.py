@@ -14,6 +14,7 @@ from durable_streams_client.transport.http import codec, transport
 from durable_streams_client.transport.http.transport import HttpTransport
 from tests.client.fake_transport import make_client, settle
 from tests.cluster.http_server.harness import wait_until
+from tests.support.httpx_bridge import HttpxClient
 
 pytestmark = pytest.mark.loop("asyncio", timeout_s=20)
 
@@ -23,7 +24,7 @@ STORED = httpx.Response(204, headers={"stream-next-offset": "1"})
 
 def mock_client(handler: Handler) -> Client:
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(handler))
-    return make_client(HttpTransport("http://x/v1/stream/", client=http_client))
+    return make_client(HttpTransport("http://x/v1/stream/", client=HttpxClient(http_client)))
 
 
 @pytest.mark.parametrize("status", [500, 502, 503, 504])
@@ -158,7 +159,7 @@ async def test_retries_failing_token_provider() -> None:
         return STORED
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(server))
-    async with make_client(HttpTransport("http://x", token, client=http_client)) as client:
+    async with make_client(HttpTransport("http://x", token, client=HttpxClient(http_client))) as client:
         await client.stream("s", content_type="a/b").append("x")
     assert received == ["Bearer fresh"]
 
@@ -266,7 +267,7 @@ async def test_resolves_base_url(url: str, base: str) -> None:
         return httpx.Response(201, headers={"content-type": "text/plain", "stream-next-offset": "1"})
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(server))
-    async with make_client(HttpTransport(url, client=http_client)) as client:
+    async with make_client(HttpTransport(url, client=HttpxClient(http_client))) as client:
         await client.stream("a/1").fork("b")
     assert str(requests[0].url) == f"{base}/b"
     assert requests[0].headers["stream-forked-from"] == f"{httpx.URL(base).path}/a/1"
@@ -283,7 +284,7 @@ async def test_refreshes_custom_headers_per_request() -> None:
     fresh = (f"Bearer {number}" for number in range(9))
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(server))
     transport = HttpTransport(
-        "http://x", "token", lambda: {"Authorization": next(fresh), "X-Key": "k"}, client=http_client
+        "http://x", "token", lambda: {"Authorization": next(fresh), "X-Key": "k"}, client=HttpxClient(http_client)
     )
     async with make_client(transport) as client:
         await client.stream("s").head()
@@ -308,7 +309,7 @@ async def test_rejects_invalid_custom_headers() -> None:
         raise KeyError("TOKEN")
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(server))
-    async with make_client(HttpTransport("http://x", None, failing_headers, client=http_client)) as client:
+    async with make_client(HttpTransport("http://x", None, failing_headers, client=HttpxClient(http_client))) as client:
         with pytest.raises(KeyError, match="TOKEN"):
             await client.stream("s", content_type="text/plain").append("x")
 
@@ -325,7 +326,7 @@ async def test_consumer_fails_behind_proxy_that_drops_query_string() -> None:
         return httpx.Response(200, headers=headers, content=b"data")
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(read_from_start))
-    async with make_client(HttpTransport("http://x", None, client=http_client)) as client:
+    async with make_client(HttpTransport("http://x", None, client=HttpxClient(http_client))) as client:
         consumer = client.stream("s").consume()
         assert (await anext(consumer)).data == b"data"
         with pytest.raises(e.DurableStreamError, match="drops the query string") as raised:
