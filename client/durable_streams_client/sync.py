@@ -1191,7 +1191,7 @@ class Attempt(_blocking.Attempt):
             LeaseExpiredError: This attempt has lost its lease, and no later one has started.
             DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
         """
-        self.loop.run(self.inner.append(message))
+        self._append(message)
 
     def extend(self, messages: Sequence[Any]) -> None:
         """Add several messages to the output in one call. Waits for buffer space, but not for the commit.
@@ -1203,7 +1203,7 @@ class Attempt(_blocking.Attempt):
             TypeError, ValueError: A message has no JSON form. None of them was added.
             DurableStreamError: The attempt has stopped, as for ``append``.
         """
-        self.loop.run(self.inner.extend(messages))
+        self._extend(messages)
 
     def write(self, data: bytes | str) -> None:
         """Add data to the attempt's log, for ``Stream.follow_log``. Waits for buffer space, but not for the commit.
@@ -1214,7 +1214,7 @@ class Attempt(_blocking.Attempt):
         Raises:
             DurableStreamError: The attempt has stopped, as for ``append``.
         """
-        self.loop.run(self.inner.write(data))
+        self._write(data)
 
     def run_process(
         self,

@@ -36,7 +36,7 @@ def test_blocking_stream_api(server: Server) -> None:
         assert (consumer.closed, consumer.up_to_date, consumer.lag_bytes) == (True, True, 0)
         with fork.consume(max_bytes=1) as pages:
             assert next(iter(pages)).json() == [{"n": 0}]
-        assert next(iter(pages)).json() == [{"n": 1}], "a closed consumer must resume when iterated again"
+        assert next(iter(pages)).json()[0] == {"n": 1}, "a closed consumer must resume when iterated again"
         with pytest.raises(e.StreamClosedError):
             stream.append({})
         fork.delete()

@@ -5,16 +5,18 @@ for each public method of the wrapped asyncio class. That method calls ``_NAME``
 otherwise runs the asyncio method on the loop. A special method that a base class defines is not generated.
 """
 
-import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from os import PathLike
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
 from durable_streams_client._blocking.loop_thread import Handoff, LoopThread
+from durable_streams_client._blocking.record_queue import Record, RecordQueue
 from durable_streams_client._blocking.threads import ThreadFuture
-from durable_streams_client.errors import ClientClosedError
+from durable_streams_client._internal.encoding import encode_record
+from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import attempt, consumer, producer, stream
 from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker
@@ -144,26 +146,25 @@ class Producer(Wrapper[producer.Producer]):
     Callbacks on the futures from ``append`` run on the client's background thread and must not call blocking methods.
     """
 
+    def __init__(self, loop: LoopThread, inner: producer.Producer) -> None:
+        super().__init__(loop, inner)
+        self._queue = RecordQueue(loop, inner)
+
     def _append(self, record: Any) -> "Future[AppendResult]":
-        return self.loop.run(self._enqueue(self.inner.append, record))
+        return self._enqueue(self.inner._add_record, encode_record(record, self._get_content_type()))
 
     def _append_batch(self, data: Any) -> "Future[AppendResult]":
-        return self.loop.run(self._enqueue(self.inner.append_batch, data))
+        return self._enqueue(self.inner._add_batch, producer.encode_batch(data, self._get_content_type()))
 
-    async def _enqueue(
-        self, append: Callable[[Any], Awaitable[producer.Acknowledgement]], data: Any
-    ) -> "Future[AppendResult]":
+    def _get_content_type(self) -> str:
+        self.loop.check_usable()
+        handle = self.inner._stream
+        return handle.content_type or self.loop.run(handle.get_content_type())
+
+    def _enqueue(self, add: Callable[[bytes], producer.Acknowledgement], data: bytes) -> "Future[AppendResult]":
         acknowledged: Future[AppendResult] = ThreadFuture()
         acknowledged.set_running_or_notify_cancel()  # Make the future uncancellable.
-
-        def on_done(ack: "asyncio.Future[AppendResult]") -> None:
-            if (error := ack.exception()) is not None:
-                acknowledged.set_exception(error)
-            else:
-                acknowledged.set_result(ack.result())
-
-        (await append(data)).add_done_callback(on_done)
-        self.loop.track(acknowledged)
+        self._queue.put([Record(add, data, acknowledged)])
         return acknowledged
 
 
@@ -177,6 +178,35 @@ class Attempt(Wrapper[attempt.Attempt]):
     Python cannot interrupt a blocking call. Pass the asynchronous form of a long call to ``run`` or ``iterate``, so
     that a cancellation stops it. It runs on the client's background thread, and must not call blocking methods.
     """
+
+    def __init__(self, loop: LoopThread, inner: attempt.Attempt) -> None:
+        super().__init__(loop, inner)
+        self._queue: RecordQueue | None = None
+
+    def _append(self, message: Any) -> None:
+        self._extend([message])
+
+    def _extend(self, messages: Sequence[Any]) -> None:
+        self._send(self._get_queue(), self.inner._encode_output(messages))
+
+    def _write(self, data: bytes | str) -> None:
+        self._send(self._get_queue(), self.inner._encode_log(data))
+
+    def _get_queue(self) -> RecordQueue:
+        self.loop.check_usable()
+        return self._queue or self.loop.call(self._create_queue)
+
+    def _create_queue(self) -> RecordQueue:
+        if self._queue is None:  # Another thread may have been first.
+            self._queue = RecordQueue(self.loop, self.inner._check_running())
+        return self._queue
+
+    def _send(self, queue: RecordQueue, records: Sequence[bytes]) -> None:
+        add = self.inner._check_running()._add_record
+        try:
+            queue.put([Record(add, record) for record in records])
+        except DurableStreamError as error:
+            raise self.loop.call(partial(self.inner._stop, error)) from None
 
     def _run(self, work: Awaitable[T]) -> T:
         return self.loop.run(self.inner.run(work))

@@ -20,6 +20,7 @@ from durable_streams_client._blocking.threads import (
 )
 from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
+from durable_streams_client.streams.iterators import ShieldedIterator
 
 T = TypeVar("T")
 
@@ -145,7 +146,7 @@ class LoopThread:
 
     async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and await its result. The caller may be on any event loop, including this one."""
-        if self._is_current_thread():
+        if self.is_current_thread():
             return await coroutine
         return await asyncio.wrap_future(self.submit(coroutine))
 
@@ -155,15 +156,20 @@ class LoopThread:
         async def invoke() -> T:
             return function()
 
-        return function() if self._is_current_thread() else self.run(invoke())
+        return function() if self.is_current_thread() else self.run(invoke())
 
     def iterate(self, iterable: AsyncIterable[T]) -> Iterator[T]:
-        """Yield the items of an async iterable, fetching each one on the loop."""
+        """Yield the items of an async iterable, fetching them on the loop without reading ahead.
+
+        The items that a ``ShieldedIterator`` has fetched together cost one thread switch.
+        """
         iterator = aiter(iterable)
 
-        async def fetch() -> T:
+        async def fetch() -> list[T]:
             try:
-                return await anext(iterator)
+                if isinstance(iterator, ShieldedIterator):
+                    return await iterator.next_batch()
+                return [await anext(iterator)]
             except asyncio.CancelledError:
                 if isinstance(iterator, AsyncGenerator):  # A shielded one would continue after the interrupt.
                     await iterator.aclose()
@@ -171,7 +177,23 @@ class LoopThread:
 
         with contextlib.suppress(StopAsyncIteration):
             while True:
-                yield self.run(fetch())
+                for item in self.run(fetch()):
+                    yield item
+                    self.check_usable()
+
+    def check_usable(self) -> None:
+        """Raise the error that ``run`` would raise in a forked child, on the loop's thread, or after ``close``."""
+        self._check_caller()
+        self._check_open()
+        if self._loop is not None:
+            self._prepare_for_late_patch(self._loop)
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """Schedule a callback without waiting. It runs before any later call, and before the loop closes."""
+        loop = self._start()
+        with self._lock:
+            self._check_open()
+            loop.call_soon_threadsafe(callback)
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
@@ -197,10 +219,11 @@ class LoopThread:
     def _check_caller(self) -> None:
         if self._pid != os.getpid():
             raise ClientClosedError(INHERITED_OBJECT)
-        if self._is_current_thread():
+        if self.is_current_thread():
             raise RuntimeError("an acknowledgement callback must not call blocking methods; use another thread")
 
-    def _is_current_thread(self) -> bool:
+    def is_current_thread(self) -> bool:
+        """Return whether the caller runs on this loop."""
         try:
             return asyncio.get_running_loop() is self._loop and self._pid == os.getpid()
         except RuntimeError:

@@ -160,6 +160,12 @@ def create_hub() -> None:
     import_module("gevent").get_hub()
 
 
+def yield_to_greenlets() -> None:
+    """Let other greenlets run, if there are any. A loop of calls that never wait would also defer gevent's timeouts."""
+    if is_gevent_patched():
+        sys.modules["gevent"].sleep(0)
+
+
 def call_in_thread(function: Callable[..., T], *args: Any) -> Future[T]:
     """Call a function in a new operating-system thread, and return the future of its result."""
     future: ThreadFuture[T] = ThreadFuture()

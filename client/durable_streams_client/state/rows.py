@@ -56,6 +56,8 @@ class Rows(Mapping[str, T]):
         """Optimistic changes, which take precedence over the committed rows."""
         self._added_count = 0
         """The number of rows that the optimistic changes add, minus the number that they hide."""
+        self._read_permit: object | None = None
+        """Set by the blocking API while other threads may read ``committed``. Each change revokes it first."""
         self._run_callback = run_callback
         self._listeners: dict[int, Listener[T]] = {}
         self._indexes: WeakValueDictionary[int, Index[Any, T]] = WeakValueDictionary()
@@ -164,6 +166,7 @@ class Rows(Mapping[str, T]):
             changed: The new rows, by key. ``MISSING`` deletes a row.
             reset: Also delete every row that is not in ``changed``.
         """
+        self._read_permit = None
         if reset:
             self._record_previous(self.committed, skip_if_equal=True)
             self.committed = {}

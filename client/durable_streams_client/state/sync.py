@@ -31,17 +31,8 @@ __all__ = ["Rows", "StreamDB"]
 class Rows(_blocking.Rows[T]):
     """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe."""
 
-    def __getitem__(self, key: str) -> T:
-        return self.loop.call(lambda: self.inner.__getitem__(key))
-
-    def __contains__(self, key: object) -> bool:
-        return self.loop.call(lambda: self.inner.__contains__(key))
-
     def __iter__(self) -> Iterator[str]:
         return self.loop.call(self.inner.__iter__)
-
-    def __len__(self) -> int:
-        return self.loop.call(self.inner.__len__)
 
     def items(self) -> Any:
         """Take a snapshot of the keys and rows.

@@ -121,7 +121,7 @@ class Attempt:
             TypeError, ValueError: A message has no JSON form. None of them was added.
             DurableStreamError: The attempt has stopped, as for ``append``.
         """
-        await self._send([escape_output(self.number, message) for message in messages])
+        await self._send(self._encode_output(messages))
 
     async def write(self, data: bytes | str) -> None:
         """Add data to the attempt's log, for ``Stream.follow_log``. Waits for buffer space, but not for the commit.
@@ -132,7 +132,7 @@ class Attempt:
         Raises:
             DurableStreamError: The attempt has stopped, as for ``append``.
         """
-        await self._send(build_log_messages(self.number, data.encode() if isinstance(data, str) else data))
+        await self._send(self._encode_log(data))
 
     async def run_process(
         self,
@@ -235,9 +235,18 @@ class Attempt:
         finally:
             self._stop(ClientClosedError("this attempt has ended"))
 
-    async def _send(self, messages: list[Any]) -> None:
+    def _encode_output(self, messages: Sequence[Any]) -> list[SerializedJson]:
+        return self._encode([escape_output(self.number, message) for message in messages])
+
+    def _encode_log(self, data: bytes | str) -> list[SerializedJson]:
+        return self._encode(build_log_messages(self.number, data.encode() if isinstance(data, str) else data))
+
+    def _encode(self, messages: list[Any]) -> list[SerializedJson]:
+        self._check_running()  # The end of the job takes precedence over an invalid message.
+        return [SerializedJson(encode_json(message)) for message in messages]
+
+    async def _send(self, records: list[SerializedJson]) -> None:
         producer = self._check_running()
-        records = [SerializedJson(encode_json(message)) for message in messages]
         try:
             for record in records:
                 await producer.append(record)

@@ -46,6 +46,12 @@ class ShieldedIterator(AsyncGenerator[T, None]):
         finally:
             del self  # Otherwise the traceback of a cancellation would keep the iterator and its requests alive.
 
+    async def next_batch(self) -> list[T]:
+        """Return the next item, and all later ones that are already fetched. Raises StopAsyncIteration."""
+        batch = [await anext(self), *self._items]
+        self._items.clear()
+        return batch
+
     def asend(self, _value: None, /) -> Coroutine[Any, Any, T]:
         """Return the next item."""
         return self.__anext__()

@@ -10,7 +10,7 @@ gets fewer, larger appends instead of a longer queue.
 import asyncio
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from types import TracebackType
@@ -211,6 +211,8 @@ class Producer:
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None
         self._closed = False
+        self._before_close: Callable[[], None] = lambda: None
+        """Called just before the producer starts to reject records. The blocking API then adds its queued ones."""
         self._closes_stream = False
         self._last_ack: Acknowledgement | None = None
         """The future of the batch that closes the stream or releases the lease."""
@@ -248,27 +250,11 @@ class Producer:
             DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
         """
         data = encode_record(record, self._stream.content_type or await self._stream.get_content_type())
-        size = len(data)
-        cost = size + BUFFERED_RECORD_OVERHEAD_BYTES
+        cost = len(data) + BUFFERED_RECORD_OVERHEAD_BYTES
         if self._buffered_bytes + cost > self._config.buffered_bytes:
             await self._wait_for_buffer(cost)
         self._check_open()
-        accumulator = self._accumulator
-        if not accumulator.fits(size):
-            self._seal_batch()
-            self._check_open()
-        ack: Acknowledgement = asyncio.get_running_loop().create_future()
-        self._acks.append(ack)
-        self._buffered_bytes += cost
-        self._unflushed.add()
-        if accumulator.add(data):
-            self._seal_batch()
-        elif len(self._acks) == 1:
-            if self._config.linger_s:
-                self._start_linger()
-            else:
-                self._request_slot()
-        return ack
+        return self._add_record(data)
 
     def replace_last(self, ack: Acknowledgement, record: Any) -> bool:
         """Replace the last record while it is still waiting for its batch, for example to merge two text deltas.
@@ -313,20 +299,10 @@ class Producer:
             ClientClosedError: The producer is closed.
             DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
         """
-        body = encode(data, await self._stream.get_content_type())
-        if not body:
-            raise ValueError("a batch must not be empty")
-        cost = len(body) + BUFFERED_RECORD_OVERHEAD_BYTES
-        await self._wait_for_buffer(cost)
-        self._seal_batch()
+        body = encode_batch(data, await self._stream.get_content_type())
+        await self._wait_for_buffer(len(body) + BUFFERED_RECORD_OVERHEAD_BYTES)
         self._check_open()
-        ack: Acknowledgement = asyncio.get_running_loop().create_future()
-        self._buffered_bytes += cost
-        self._unflushed.add()
-        self._unacknowledged.append(_Batch(self._seq, body, [ack], cost))
-        self._seq += 1
-        self._send_queued()
-        return ack
+        return self._add_batch(body)
 
     async def flush(self) -> None:
         """Wait until all records appended so far are committed.
@@ -446,6 +422,7 @@ class Producer:
         """
         if self._has_producer_lease and not self._closed:
             await self.release_lease()
+        self._before_close()
         self._closed = True
         try:
             await self.flush()
@@ -480,6 +457,7 @@ class Producer:
             if self._lease is None:
                 await self.flush()
         if self._last_ack is None:  # Another task may have started to close during the flush.
+            self._before_close()
             # With a lease, the unsent records join the last batch, so that the final message cannot follow them.
             if self._lease is None or encoded:
                 self._seal_batch()
@@ -502,6 +480,39 @@ class Producer:
             raise
 
     # --------------------------------------------------------------------------------------------------------- sending
+
+    def _add_record(self, data: bytes) -> Acknowledgement:
+        """Add an encoded record. The caller has checked that the producer is not closed and has buffer space."""
+        size = len(data)
+        accumulator = self._accumulator
+        if not accumulator.fits(size):
+            self._seal_batch()
+        self._raise_if_failed()
+        ack: Acknowledgement = asyncio.get_running_loop().create_future()
+        self._acks.append(ack)
+        self._buffered_bytes += size + BUFFERED_RECORD_OVERHEAD_BYTES
+        self._unflushed.add()
+        if accumulator.add(data):
+            self._seal_batch()
+        elif len(self._acks) == 1:
+            if self._config.linger_s:
+                self._start_linger()
+            else:
+                self._request_slot()
+        return ack
+
+    def _add_batch(self, body: bytes) -> Acknowledgement:
+        """Add an encoded batch, under the same conditions as ``_add_record``."""
+        self._seal_batch()
+        self._raise_if_failed()
+        ack: Acknowledgement = asyncio.get_running_loop().create_future()
+        cost = len(body) + BUFFERED_RECORD_OVERHEAD_BYTES
+        self._buffered_bytes += cost
+        self._unflushed.add()
+        self._unacknowledged.append(_Batch(self._seq, body, [ack], cost))
+        self._seq += 1
+        self._send_queued()
+        return ack
 
     async def _wait_for_buffer(self, cost: int) -> None:
         while (
@@ -607,7 +618,7 @@ class Producer:
         try:
             response = self._session.transport.begin_append(request, self._config.delivery_timeout_s)
         except Exception as error:
-            self._fail(_as_stream_error(error))
+            self._fail(as_stream_error(error))
             return
         batch.is_sent = True
         batch.needs_resend = False
@@ -631,7 +642,7 @@ class Producer:
         elif isinstance(error, ProducerFencedError) and self._can_claim_epoch and not self._has_producer_lease:
             self._claim_epoch(error.epoch + 1)
         else:
-            failure = _as_stream_error(error)
+            failure = as_stream_error(error)
             self._fail(to_unknown_outcome(failure) if batch.maybe_applied else failure, batch)
 
     def _on_cancelled(self, batch: _Batch) -> None:
@@ -758,7 +769,15 @@ class Producer:
         self._changed.set()
 
 
-def _as_stream_error(error: BaseException) -> DurableStreamError:
+def encode_batch(data: Any, content_type: str) -> bytes:
+    """Encode the argument of ``Producer.append_batch``. Raise TypeError or ValueError if it is invalid."""
+    body = encode(data, content_type)
+    if not body:
+        raise ValueError("a batch must not be empty")
+    return body
+
+
+def as_stream_error(error: BaseException) -> DurableStreamError:
     """Return an SDK error unchanged, and convert any other exception to ``OutcomeUnknownError``."""
     if isinstance(error, DurableStreamError):
         return error

@@ -24,11 +24,11 @@ class UnflushedRecords:
         self.pid = os.getpid()
         self.count = 0
 
-    def add(self) -> None:
-        """Count an appended record."""
+    def add(self, count: int = 1) -> None:
+        """Count appended records."""
         if not self.count:
             _unflushed.add(self)
-        self.count += 1
+        self.count += count
 
     def acknowledge(self, count: int) -> None:
         """Subtract committed records."""
