@@ -8,9 +8,9 @@
 //
 // A writer whose timers are late stops reading from the model until its chunks are stored. A backlog is read through
 // promises alone, so the writers would otherwise drain it in one turn of the event loop, during which no request renews
-// a lease. The pause ends with the flush even if the timers are still late, so every answer progresses under overload.
-// The writer then reads for its share of a budget before it pauses again. Other work may be the cause of the lag, and
-// one chunk per commit would not keep up with the model.
+// a lease. After the flush, the overdue timers run once. The pause then ends even if they are late again, so every
+// answer progresses under overload. The writer reads for its share of a budget before it pauses again. Other work may
+// be the cause of the lag, and one chunk per commit would not keep up with the model.
 import { sleep } from "../connection/abort.js";
 import { ChunkBatch } from "./chunk-batch.js";
 import { ClusterError } from "./cluster.js";
@@ -207,6 +207,8 @@ export class AnswerWriter {
         else this.#enqueue(stored);
         if (this.#format.needsCommit?.(chunk) || (lagProbe.isLagging && hasUsedReadShare(resumedAtMs))) {
           await this.#waitForCommit();
+          // While many sockets are ready, Node.js polls them up to 48 times before it runs a heartbeat's timer.
+          if (lagProbe.isLagging && !signal.aborted) await sleep(0);
           resumedAtMs = performance.now();
         } else if (this.#queue.length > MAX_QUEUED_LENGTH) {
           await this.#flushing;

@@ -2,6 +2,7 @@
 import { sleep } from "../connection/abort.js";
 import { createConnection } from "../connection/connect.js";
 import { isPlainAppend, MISSING_ROUTE_TEXT, MissingRouteDetector } from "../connection/missing-route.js";
+import { AttemptTimer } from "./attempt-timer.js";
 import { ConnectError } from "./connection-pool.js";
 import { exchange } from "./exchange.js";
 import { encodePath, tenantPrefix } from "./paths.js";
@@ -42,7 +43,8 @@ const TOKEN_RENEWAL_MS = 1_800_000;
  * @property {string | Uint8Array<ArrayBuffer>} [body] Its content type is JSON, unless `headers` has another one.
  * @property {AbortSignal} [signal] Ends the request and its retries, which then throw the signal's reason.
  * @property {number} [timeoutMs] How long to retry. The default is 30 seconds. With 0, there is only one attempt.
- * @property {number} [attemptTimeoutMs] How long to wait for one complete response. The default is 10 seconds.
+ * @property {number} [attemptTimeoutMs] How long to wait for one complete response. The default is 10 seconds. One
+ *   turn of a busy event loop counts for at most a third of it.
  */
 
 /** A request that the cluster has rejected or has not answered. */
@@ -277,13 +279,14 @@ export class Cluster {
     signal?.throwIfAborted();
     const controller = new AbortController();
     const abort = () => controller.abort(new Error(`no response within ${attemptTimeoutMs} ms`));
-    const timer = setTimeout(abort, attemptTimeoutMs);
+    const timer = new AttemptTimer(attemptTimeoutMs, abort);
     signal?.addEventListener("abort", abort);
     const operation = `${method} ${url.origin}${url.pathname}`;
     const isRepeatable = this.#isRepeatable(method, url, headers);
     let reply;
     try {
-      reply = await exchange(url, { method, headers, body, signal: controller.signal }, this.#options.fetch);
+      const init = { method, headers, body, signal: controller.signal, onConnect: () => timer.recordConnection() };
+      reply = await exchange(url, init, this.#options.fetch);
     } catch (/** @type {any} */ failure) {
       signal?.throwIfAborted();
       const isUnsent = failure instanceof ConnectError;
@@ -292,7 +295,7 @@ export class Cluster {
       const error = new ClusterError(message, { status: 0, code: "unreachable", cause });
       throw isRepeatable || isUnsent ? error : new OutcomeUnknownError(error);
     } finally {
-      clearTimeout(timer);
+      timer.stop();
       signal?.removeEventListener("abort", abort);
     }
     const isRouteMissing = this.#detectMissingRoute(method, url, reply);

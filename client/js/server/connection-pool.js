@@ -11,6 +11,12 @@ const { process, Buffer } = /** @type {any} */ (globalThis);
  * TLS handshakes prolong the delay. The number of connections has no limit, so slow requests do not block others.
  */
 export const MAX_HANDSHAKES = 2;
+/**
+ * Each such period by which the timers are late allows one more handshake. A connection serves at most one request in
+ * a turn of the event loop, so long turns need many connections. A handshake takes much less CPU time than this, so the
+ * additional ones cannot sustain the lag.
+ */
+const LAG_PER_HANDSHAKE_MS = 10;
 /** It is below the idle timeouts of nodes and of common load balancers. */
 const IDLE_TIMEOUT_MS = 50_000;
 
@@ -33,13 +39,15 @@ export class ConnectionPool {
   #handshakeCount = 0;
   /** @type {Set<() => void>} The functions that send the waiting requests, oldest first. */
   #waiting = new Set();
+  #isMeasuringLag = false;
 
   /** @param {string} protocol */
   constructor(protocol) {
     const isSecure = protocol === "https:";
     this.#http = process.getBuiltinModule(isSecure ? "node:https" : "node:http");
     this.#connectedEvent = isSecure ? "secureConnect" : "connect";
-    this.#agent = new this.#http.Agent({ keepAlive: true, timeout: IDLE_TIMEOUT_MS });
+    // In a long turn, all connections become idle together, and the next turn needs them again.
+    this.#agent = new this.#http.Agent({ keepAlive: true, timeout: IDLE_TIMEOUT_MS, maxFreeSockets: Infinity });
     this.#agent.on("free", () => this.#sendWaiting());
   }
 
@@ -51,7 +59,10 @@ export class ConnectionPool {
   exchange(url, init) {
     return new Promise((resolve, reject) => {
       let isConnected = false;
-      const onConnect = () => (isConnected = true);
+      function onConnect() {
+        isConnected = true;
+        init.onConnect?.();
+      }
       const fail = (/** @type {unknown} */ error) => reject(isConnected ? error : new ConnectError(error));
       const send = () => this.#send(url, init, onConnect).then(resolve, fail);
       init.signal.addEventListener("abort", () => {
@@ -63,13 +74,28 @@ export class ConnectionPool {
     });
   }
 
-  #sendWaiting() {
+  #sendWaiting(maxHandshakes = MAX_HANDSHAKES) {
     for (const send of this.#waiting) {
       const hasIdleConnection = Object.keys(this.#agent.freeSockets).length > 0;
-      if (!hasIdleConnection && this.#handshakeCount >= MAX_HANDSHAKES) return;
+      if (!hasIdleConnection && this.#handshakeCount >= maxHandshakes) {
+        this.#measureLag();
+        return;
+      }
       this.#waiting.delete(send);
       send();
     }
+  }
+
+  /** Set a timer, and start the additional handshakes that its lag allows. */
+  #measureLag() {
+    if (this.#isMeasuringLag) return;
+    this.#isMeasuringLag = true;
+    const dueAtMs = performance.now() + LAG_PER_HANDSHAKE_MS;
+    setTimeout(() => {
+      this.#isMeasuringLag = false;
+      const lagMs = Math.max(0, performance.now() - dueAtMs);
+      this.#sendWaiting(MAX_HANDSHAKES + Math.floor(lagMs / LAG_PER_HANDSHAKE_MS));
+    }, LAG_PER_HANDSHAKE_MS);
   }
 
   /**

@@ -7,6 +7,7 @@ import { ConnectError, ConnectionPool, hasNodeHttp } from "./connection-pool.js"
  * @property {Headers} headers
  * @property {string | Uint8Array<ArrayBuffer>} [body]
  * @property {AbortSignal} signal
+ * @property {() => void} [onConnect] Called when the request has a connection. `fetch` does not report that.
  */
 
 /**
@@ -32,9 +33,10 @@ const pools = new Map();
  */
 export async function exchange(url, init, customFetch) {
   if (!customFetch && hasNodeHttp) return getPool(url).exchange(url, init);
+  const { method, headers, signal } = init;
   let response;
   try {
-    response = await (customFetch ?? fetch)(url, { ...init, redirect: "manual" });
+    response = await (customFetch ?? fetch)(url, { method, headers, body: init.body, signal, redirect: "manual" });
   } catch (error) {
     throw isConnectFailure(error) ? new ConnectError(error) : error;
   }

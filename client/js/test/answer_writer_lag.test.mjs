@@ -71,6 +71,12 @@ class Answer {
     await settle();
   }
 
+  /** Fire the timers without a delay, but not the probe's, which stays overdue. */
+  async fireShortTimers() {
+    this.#timers.tick(1);
+    await settle();
+  }
+
   async emit(deltas) {
     for (const delta of deltas) this.#model.enqueue(delta);
     await settle();
@@ -137,10 +143,12 @@ it("stays paused until its chunks are stored, even if the timers recover", async
   assert.deepEqual(answer.read, BACKLOG);
 });
 
-it("resumes when its chunks are stored, even if the timers are still late", async (context) => {
+it("lets the overdue timers run after a commit, and then resumes even if they are late again", async (context) => {
   const answer = await startPausedAnswer(context);
   await answer.commit();
   assert.equal(answer.storedText, "a");
+  assert.deepEqual(answer.read, ["a"]);
+  await answer.fireShortTimers();
   assert.deepEqual(answer.read, BACKLOG);
 });
 
@@ -158,6 +166,7 @@ async function countReadsAfterPause(answer) {
   await answer.advance(PROBE_INTERVAL_MS); // The flush tick starts the append.
   answer.block(PROBE_INTERVAL_MS + LAG_THRESHOLD_MS);
   await answer.commit();
+  await answer.fireShortTimers();
   return answer.read.length - before;
 }
 

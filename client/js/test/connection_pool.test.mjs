@@ -1,6 +1,6 @@
 // The transport of Node.js, against real sockets.
 import assert from "node:assert/strict";
-import { once } from "node:events";
+import { EventEmitter, once } from "node:events";
 import http from "node:http";
 import net from "node:net";
 import { test } from "node:test";
@@ -32,6 +32,53 @@ test("limits the handshakes, but not the requests in flight", options, async (t)
   const replies = Array.from({ length: REQUEST_COUNT }, () => get(pool, url));
   assert.equal(request.mock.callCount(), MAX_HANDSHAKES);
   for (const { status } of await Promise.all(replies)) assert.equal(status, 200);
+});
+
+for (const [lagMs, extraCount] of [
+  [0, 0],
+  [9, 0],
+  [500, 50],
+]) {
+  test(`starts ${extraCount} more handshakes if its timer is ${lagMs} ms late`, options, (t) => {
+    let nowMs = 0;
+    t.mock.method(performance, "now", () => nowMs);
+    const setTimer = t.mock.method(globalThis, "setTimeout", () => {});
+    const request = t.mock.method(http, "request", () => Object.assign(new EventEmitter(), { end() {} }));
+    const pool = new ConnectionPool("http:");
+    for (let number = 0; number < 100; number++) get(pool, new URL("http://127.0.0.1/"));
+    assert.equal(setTimer.mock.callCount(), 1);
+    const [fire, delayMs] = setTimer.mock.calls[0].arguments;
+    nowMs += delayMs + lagMs;
+    fire();
+    assert.equal(request.mock.callCount(), MAX_HANDSHAKES + extraCount);
+  });
+}
+
+test("keeps more idle connections than the 256 of Node.js's default", options, async (t) => {
+  const count = 260;
+  const responses = [];
+  const { server, url } = await listen(t, (_, response) => {
+    responses.push(response);
+    if (responses.length < count) return;
+    for (const held of responses.splice(0)) held.end();
+  });
+  server.keepAliveTimeout = 0;
+  const onConnection = t.mock.fn();
+  server.on("connection", onConnection);
+  const pool = new ConnectionPool("http:");
+  for (let round = 0; round < 2; round++) await Promise.all(Array.from({ length: count }, () => get(pool, url)));
+  assert.equal(onConnection.mock.callCount(), count);
+});
+
+test("reports when a request has a new or a reused connection", options, async (t) => {
+  const { url } = await listen(t, (_, response) => response.end());
+  const pool = new ConnectionPool("http:");
+  const init = { method: "GET", headers: new Headers(), signal: new AbortController().signal, onConnect: t.mock.fn() };
+  const reply = pool.exchange(url, init);
+  assert.equal(init.onConnect.mock.callCount(), 0);
+  await reply;
+  await pool.exchange(url, init);
+  assert.equal(init.onConnect.mock.callCount(), 2);
 });
 
 test("refused and aborted handshakes do not block later requests", options, async (t) => {

@@ -39,7 +39,8 @@ export type RequestOptions = {
      */
     timeoutMs?: number;
     /**
-     * How long to wait for one complete response. The default is 10 seconds.
+     * How long to wait for one complete response. The default is 10 seconds. One
+     * turn of a busy event loop counts for at most a third of it.
      */
     attemptTimeoutMs?: number;
 };
@@ -61,7 +62,8 @@ export type RequestOptions = {
  * @property {string | Uint8Array<ArrayBuffer>} [body] Its content type is JSON, unless `headers` has another one.
  * @property {AbortSignal} [signal] Ends the request and its retries, which then throw the signal's reason.
  * @property {number} [timeoutMs] How long to retry. The default is 30 seconds. With 0, there is only one attempt.
- * @property {number} [attemptTimeoutMs] How long to wait for one complete response. The default is 10 seconds.
+ * @property {number} [attemptTimeoutMs] How long to wait for one complete response. The default is 10 seconds. One
+ *   turn of a busy event loop counts for at most a third of it.
  */
 /** A request that the cluster has rejected or has not answered. */
 export declare class ClusterError extends Error {
