@@ -90,3 +90,21 @@ async def test_offset_file_is_read_only_under_the_lock(tmp_path: Path, monkeypat
         patch.setattr(Path, "read_bytes", record_read)
         assert await store.load("a") == "1"
     assert was_locked == [True]
+
+
+@pytest.mark.loop("asyncio")
+async def test_offset_file_is_resolved_only_under_the_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Windows, ``realpath`` opens the file."""
+    realpath = os.path.realpath
+    was_locked: list[bool] = []
+
+    def record_realpath(path: Path) -> str:
+        was_locked.append(consumer._THREAD_LOCK.locked())
+        return realpath(path)
+
+    store = FileOffsetStore(tmp_path / "offsets.json")
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "win32")
+        patch.setattr(os.path, "realpath", record_realpath)
+        await store.save("a", "1")
+    assert was_locked == [True]

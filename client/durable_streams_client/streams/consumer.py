@@ -120,6 +120,13 @@ class FileOffsetStore:
                 return self._read()
         return self._read()
 
+    def _resolve(self) -> Path:
+        """Return the path without symbolic links, so that all links to one file share its lock."""
+        if sys.platform == "win32":  # Resolving opens the file.
+            with _lock_file(self._path):
+                return Path(os.path.realpath(self._path))
+        return Path(os.path.realpath(self._path))
+
     def _read(self) -> dict[str, Offset]:
         try:
             offsets = json.loads(read_text(self._path))
@@ -130,7 +137,7 @@ class FileOffsetStore:
         return offsets
 
     def _write(self, name: str, offset: Offset) -> None:
-        path = Path(os.path.realpath(self._path))  # All links to one file share its lock.
+        path = self._resolve()
         # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
         with _lock_file(path):
             offsets = {**self._read(), name: offset}
