@@ -63,6 +63,8 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.view import WRITABLE
 
+MIN_WRITES_TO_SEND_FIRST = 32
+"""The number of unresolved local writes from which a leader spends an extra step to send before it applies."""
 _INITIAL_LEADERLESS_TICKS = 1_000_000
 """The initial ``leaderless_ticks`` of a node that has peers."""
 
@@ -119,6 +121,7 @@ class Replica(Generic[W, R]):
         self._compact_before = Index(0)
         self._gate = DurabilityGate()
         self._must_record_time = False
+        self._has_postponed_apply = False
         self._inbox: list[tuple[NodeId, PeerMessage]] = []
         self._visible = Index(applied.index)
         """The newest entry whose effects readers can see."""
@@ -508,7 +511,7 @@ class Replica(Generic[W, R]):
             # Deleting a stream that the deferred entries created would leave some of its keys in this batch.
             self.core.requeue_unapplied()
         elif ready.committed and ready.snapshot is None:
-            self._apply(effects, ready.committed, count_ready)
+            self._apply_or_postpone(effects, ready, count_ready)
         if not self.core.is_leader and not self.core.log.has_entries_to_apply:
             self.conf_changes.reset()  # Only after applying: a leader may have just applied its own removal.
         if self._compact_before > self.log.first:
@@ -526,6 +529,20 @@ class Replica(Generic[W, R]):
             self._barriers.on_response(context.request_id, index)
         else:
             effects.outbox.append(Envelope(context.requester, ReadIndexResponse(context.request_id, index)))
+
+    def _apply_or_postpone(self, effects: Effects[W], ready: Ready, count_ready: CountReady) -> None:
+        """Apply the committed entries, unless a busy leader should first send its messages.
+
+        The followers then learn the commit index before the leader applies, and serve their live readers meanwhile.
+        The next step always applies.
+        """
+        is_busy_leader = ready.send_now and len(self._proposals) >= MIN_WRITES_TO_SEND_FIRST and self.core.is_leader
+        if is_busy_leader and not self._has_postponed_apply:
+            self._has_postponed_apply = True
+            self.core.requeue_unapplied()
+        else:
+            self._has_postponed_apply = False
+            self._apply(effects, ready.committed, count_ready)
 
     def _apply(self, effects: Effects[W], entries: tuple[Entry, ...], count_ready: CountReady) -> None:
         applied_count = self._applier.apply(effects, entries, count_ready)
