@@ -17,6 +17,7 @@ from durable_streams_cluster.replica import (
     forwarding,
     log_compaction,
     proposer,
+    replica,
     sessions,
     snapshots,
 )
@@ -78,8 +79,11 @@ BUCKET_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (cold_reader, "MAX_WINDOW_BYTES", (2_000, 1 << 22)),
 )
 """The same for the seeds that have a bucket."""
+BUSY_LEADER_KNOB = (replica, "MIN_WRITES_TO_SEND_FIRST", (1, 2, 4))
+"""The same for the last seeds. The simulated clients are too few to reach the production value."""
 FIRST_PACKING_SEED = 40
 FIRST_BUCKET_SEED = 100
+FIRST_BUSY_LEADER_SEED = 130
 
 
 def is_packing_seed(seed: int) -> bool:
@@ -102,9 +106,12 @@ def is_bucket_seed(seed: int) -> bool:
     return number >= FIRST_BUCKET_SEED and number % 3 == 1
 
 
-def randomize_knobs(random: Random) -> None:
+def randomize_knobs(seed: int, random: Random) -> None:
     """Override the production constants with random values. ``world.simulated_environment`` restores them."""
     for module, name, values in KNOBS:
+        setattr(module, name, random.choice(values))
+    if seed % 1_000_000 >= FIRST_BUSY_LEADER_SEED:
+        module, name, values = BUSY_LEADER_KNOB
         setattr(module, name, random.choice(values))
     if forwarding.MAX_ENTRY_BYTES == LARGE_ENTRY_BYTES:
         codec.BULK_THRESHOLD_BYTES = LARGE_ENTRY_BYTES + 200

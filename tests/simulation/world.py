@@ -30,6 +30,7 @@ from tests.simulation.election_faults import FAULTS
 from tests.simulation.faults import FaultInjector
 from tests.simulation.knobs import (
     BUCKET_KNOBS,
+    BUSY_LEADER_KNOB,
     KNOBS,
     PACKING_KNOBS,
     SHARDING_KNOBS,
@@ -351,7 +352,7 @@ class World:
 @contextlib.contextmanager
 def simulated_environment() -> Iterator[VirtualLoop]:
     """Yield a virtual-time loop, and restore all knobs afterwards."""
-    knobs = (*KNOBS, *SHARDING_KNOBS, *PACKING_KNOBS, *BUCKET_KNOBS)
+    knobs = (*KNOBS, *SHARDING_KNOBS, *PACKING_KNOBS, *BUCKET_KNOBS, BUSY_LEADER_KNOB)
     saved = [(module, name, getattr(module, name)) for module, name, _ in knobs]
     loop = VirtualLoop()
     try:
@@ -373,7 +374,7 @@ class SingleShardWorld(World):
         """Number of initial members. Two more nodes join a single initial member."""
         super().__init__(seed, loop, random, slow_replication=random.random() < 0.4 and members > 1, traces=traces)
         cluster = self.cluster = Cluster(self, random, members, joiners=2 if members == 1 else 0)
-        randomize_knobs(random)
+        randomize_knobs(seed, random)
         cluster.faults = FaultInjector(cluster, Random(random.getrandbits(62)))
         cluster.faults.enable_some(FAULTS, max_count=len(FAULTS) // 2 + 2)
         self.clients = [Client(self, number, Random(random.getrandbits(62))) for number in range(random.randint(8, 14))]

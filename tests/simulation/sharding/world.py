@@ -36,7 +36,7 @@ class ShardedWorld(Deployment):
 
         member_counts = random.choice(MEMBER_COUNTS)
         super().__init__(seed, loop, random, random.sample(member_counts, len(member_counts)), traces=traces)
-        randomize_knobs(random)
+        randomize_knobs(seed, random)
         for module, name, values in SHARDING_KNOBS:
             setattr(module, name, random.choice(values))
         for cluster in self.clusters:
