@@ -7,7 +7,7 @@ import * as Y from "yjs";
 import { MessageBuilder } from "../server/ai-sdk/messages.js";
 import { Transcript } from "../server/tanstack/transcript.js";
 import { BatchingProvider, PROVIDER_ORIGIN } from "../yjs/provider.js";
-import { frameUpdates } from "../yjs/updates.js";
+import { frameUpdates, splitPage } from "../yjs/updates.js";
 import { createRandom, describe, editRandomly } from "./yjs_edits.mjs";
 
 const EMPTY = { id: "a", role: "assistant", metadata: {}, parts: [] };
@@ -130,4 +130,39 @@ test("yjs: a backlog keeps the updates before a malformed one", () => {
   assert.deepEqual(origins, [PROVIDER_ORIGIN]);
   assert.deepEqual(describe(doc).list, describe(author).list);
   assert.deepEqual(describe(doc).map, describe(author).map);
+});
+
+test("yjs: the copies that a transaction holds do not grow with the square of the backlog", (context) => {
+  const { mergeWith } = Y.ContentAny.prototype;
+  let copiedValues = 0;
+  context.mock.method(Y.ContentAny.prototype, "mergeWith", function (right) {
+    copiedValues += this.getLength() + right.getLength();
+    return mergeWith.call(this, right);
+  });
+  function countPeakCopiedValues(size) {
+    const author = new Y.Doc();
+    const updates = [];
+    author.on("update", (update) => updates.push(update));
+    for (const value of range(size)) author.getArray("list").push([value]);
+    const { doc, provider } = openReplica();
+    const counts = [];
+    doc.on("beforeTransaction", () => (copiedValues = 0));
+    doc.on("afterTransactionCleanup", () => counts.push(copiedValues));
+    provider.applyUpdates(frameUpdates(updates));
+    assert.deepEqual(doc.getArray("list").toArray(), range(size));
+    assert.ok(counts.length < size / 100);
+    return Math.max(...counts);
+  }
+  assert.ok(countPeakCopiedValues(3000) < 2 * countPeakCopiedValues(1500));
+});
+
+test("yjs: a page is split between updates, and a truncated update stays in the last part", () => {
+  const updates = [0, 127, 128, 20_000, 1].map((length) => new Uint8Array(length).fill(255));
+  const page = frameUpdates(updates);
+  const framed = updates.map((update) => frameUpdates([update]));
+  assert.deepEqual([...splitPage(page, 1)], framed);
+  assert.deepEqual([...splitPage(page, 200)], [updates.slice(0, 3), [updates[3]], [updates[4]]].map(frameUpdates));
+  for (const rest of [Uint8Array.of(128), Uint8Array.of(5, 0), new Uint8Array(200).fill(128)]) {
+    assert.deepEqual([...splitPage(Uint8Array.of(0, ...rest), 1)], [Uint8Array.of(0), rest]);
+  }
 });

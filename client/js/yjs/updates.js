@@ -13,6 +13,38 @@ export function frameUpdates(updates) {
 }
 
 /**
+ * Divide framed updates into parts. Each part ends with the update that reaches `minBytes`, or with the page.
+ * @param {Uint8Array} page
+ * @param {number} minBytes
+ */
+export function* splitPage(page, minBytes) {
+  let start = 0;
+  let end = 0;
+  while (end < page.length) {
+    end = findFrameEnd(page, end);
+    if (end - start >= minBytes || end === page.length) {
+      yield page.subarray(start, end);
+      start = end;
+    }
+  }
+}
+
+/**
+ * Return the end of the framed update at a position, or the end of the page if the update is truncated.
+ * @param {Uint8Array} page
+ * @param {number} position
+ */
+function findFrameEnd(page, position) {
+  let length = 0;
+  for (let weight = 1; position < page.length && weight < 2 ** 53; weight *= 128) {
+    const byte = page[position++];
+    length += (byte % 128) * weight;
+    if (byte < 128) return Math.min(position + length, page.length);
+  }
+  return page.length;
+}
+
+/**
  * Divide an update into parts of about `maxBytes`. A single value, such as an image, cannot be divided.
  *
  * An editor may delete content that looks incomplete, so it must not see half of an update. Yjs applies a client's
