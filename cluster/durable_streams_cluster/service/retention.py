@@ -62,8 +62,8 @@ class RetentionManager:
         self._inherited = inherited
         self._can_query_shards = True
         """False for the rest of a round after a failed query, so that a shard that is down delays it only once."""
-        self._has_overdue_trim = False
-        """Whether this round has proposed a trim by size, or a trim by age beyond ``AGE_TOLERANCE``."""
+        self._overdue_paths: set[str] = set()
+        """The streams for which this round has proposed a trim by size, or by age beyond ``AGE_TOLERANCE``."""
         self._policies = policies
         self._trim_queue: dict[str, None] = {}
         """The paths of the streams that are queued for trimming. The dict serves as an ordered set."""
@@ -127,15 +127,18 @@ class RetentionManager:
         of a round-robin scan. The scan covers all streams that have a retention policy.
 
         Returns:
-            Whether a backlog remains, which is assumed if a full batch had an overdue trim.
+            Whether a backlog remains. That is assumed if the queue or the scan had an overdue trim and has more
+            streams. A queued stream does not count for the scan, or one busy stream would keep the scan at full speed.
         """
         if not self.is_enabled:
             return False
-        self._has_overdue_trim = False
+        self._overdue_paths.clear()
         self._can_query_shards = True
         proposals = ProposalLimiter()
         scanned = await self._scanner.next_batch()
-        paths = dict.fromkeys([*islice(self._trim_queue, STREAMS_PER_ROUND), *scanned])
+        queued = list(islice(self._trim_queue, STREAMS_PER_ROUND))
+        has_more_queued = len(self._trim_queue) > len(queued)
+        paths = dict.fromkeys([*queued, *scanned])
         await self._group.prefetcher.load_all(plan_stream(self._group.view, path) for path in paths)
         for count, path in enumerate(paths, 1):
             self._trim_queue.pop(path, None)
@@ -144,7 +147,9 @@ class RetentionManager:
             if count % STREAMS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         await proposals.drain()
-        return self._has_overdue_trim and len(paths) >= STREAMS_PER_ROUND
+        if has_more_queued and self._overdue_paths.intersection(queued):
+            return True
+        return len(scanned) >= STREAMS_PER_ROUND and bool(self._overdue_paths.difference(queued))
 
     async def _trim(self, path: str) -> WriteFuture | None:
         """Propose to trim the stream if it exceeds a limit. Return None if nothing was proposed."""
@@ -160,7 +165,8 @@ class RetentionManager:
         except Overloaded:
             self._trim_queue[path] = None  # Retry in a later round.
             return None
-        self._has_overdue_trim |= self._is_overdue(ref, meta)
+        if self._is_overdue(ref, meta):
+            self._overdue_paths.add(path)
         return proposal
 
     def _is_overdue(self, ref: StreamRef, meta: StreamMeta) -> bool:

@@ -113,10 +113,38 @@ async def test_full_batch_with_overdue_trims_is_a_backlog(
         await world.streams.submit(create(path))
         for _ in range(4):
             await world.streams.submit(append(path, b"0123456789"))
+    world.streams.retention._trim_queue.clear()  # Appends through other nodes are not queued.
     await asyncio.sleep(age_s)
     assert await world.streams.retention.run_round() is is_backlog
     assert await head_position(world, "logs/a") > 0
     assert not await world.streams.retention.run_round()
+
+
+async def test_busy_stream_does_not_speed_up_scan_of_idle_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.retention.STREAMS_PER_ROUND", 2)
+    monkeypatch.setattr(scan, "STREAMS_PER_ROUND", 2)
+    world = await start_node(prefixes="logs/ retain-bytes=10")
+    for name in "abcdef":
+        await world.streams.submit(create(f"logs/{name}"))
+    for _ in range(3):
+        head = await head_position(world, "logs/a")
+        for _ in range(4):
+            await world.streams.submit(append("logs/a", b"0123456789"))
+        assert not await world.streams.retention.run_round()
+        assert await head_position(world, "logs/a") > head
+
+
+async def test_trim_queue_longer_than_a_batch_is_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.retention.STREAMS_PER_ROUND", 2)
+    monkeypatch.setattr(scan, "STREAMS_PER_ROUND", 2)
+    world = await start_node(prefixes="logs/ retain-bytes=10")
+    for name in "abcdefg":
+        await world.streams.submit(create(f"logs/{name}"))
+    for name in "efg" * 4:
+        await world.streams.submit(append(f"logs/{name}", b"0123456789"))
+    assert await world.streams.retention.run_round()
+    assert not await world.streams.retention.run_round()
+    assert await head_position(world, "logs/g") > 0
 
 
 async def test_trims_by_age() -> None:
