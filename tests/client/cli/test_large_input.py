@@ -3,7 +3,8 @@
 import struct
 import sys
 import tracemalloc
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from itertools import repeat
 from types import SimpleNamespace
 from uuid import uuid4
@@ -18,21 +19,19 @@ from tests.support.server_process import LOOPBACK, Server
 
 BLOCK = b"x" * 4096
 BLOCK_COUNT = 500
+MAX_ALLOCATED_BYTES = 20 * BLOCK_COUNT * len(BLOCK)
 
 
-def count_allocated_bytes(feed: Callable[[bytes], Iterable[bytes]]) -> int:
-    """Feed blocks that complete no record, and return the sum of each call's peak allocation."""
-    total_bytes = 0
+@contextmanager
+def record_peak_allocation(allocations: list[int]) -> Iterator[None]:
+    """Append the peak size of the block's allocations to ``allocations``, in bytes."""
     tracemalloc.start()
     try:
-        for _ in range(BLOCK_COUNT):
-            tracemalloc.reset_peak()
-            before_bytes, _ = tracemalloc.get_traced_memory()
-            assert not list(feed(BLOCK))
-            total_bytes += tracemalloc.get_traced_memory()[1] - before_bytes
+        yield
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        allocations.append(peak_bytes)
     finally:
         tracemalloc.stop()
-    return total_bytes
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 3, 100])
@@ -48,7 +47,25 @@ def test_lines_do_not_depend_on_block_size(block_bytes: int) -> None:
 def test_unfinished_record_is_not_copied_for_each_block(format_: str, start: bytes) -> None:
     decoder = RecordDecoder(format_, json_stream=False)
     assert not list(decoder.feed(start))
-    assert count_allocated_bytes(decoder.feed) < 20 * BLOCK_COUNT * len(BLOCK)
+    allocations: list[int] = []
+    for _ in range(BLOCK_COUNT):
+        with record_peak_allocation(allocations):
+            assert not list(decoder.feed(BLOCK))
+    assert sum(allocations) < MAX_ALLOCATED_BYTES
+
+
+async def test_append_does_not_copy_unfinished_line_for_each_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    allocations: list[int] = []
+
+    async def read_blocks(_descriptor: int) -> AsyncIterator[bytes]:
+        for _ in range(BLOCK_COUNT):
+            with record_peak_allocation(allocations):
+                yield BLOCK
+
+    monkeypatch.setattr(stream_writes, "read_blocks", read_blocks)
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(fileno=lambda: 0)))
+    assert [line async for line in stream_writes._read_lines()] == [BLOCK * BLOCK_COUNT]
+    assert sum(allocations) < MAX_ALLOCATED_BYTES
 
 
 def test_accepts_largest_record_of_any_node() -> None:
