@@ -6,15 +6,17 @@ Invariants:
   call, such as ``flush``, finds the record in the producer.
 - Queued records count toward the producer's ``buffered_bytes``, so draining never waits.
 - The producer closes the queue before it closes itself. A concurrent record is therefore either flushed or rejected.
+- The queue has no lock. A signal handler that interrupts ``put`` may call ``flush``, and the loop would wait forever.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import NamedTuple
 
 from durable_streams_client._blocking.loop_thread import LoopThread
-from durable_streams_client._blocking.threads import create_native_lock, yield_to_greenlets
+from durable_streams_client._blocking.threads import yield_to_greenlets
 from durable_streams_client.streams.producer import (
     BUFFERED_RECORD_OVERHEAD_BYTES,
     Acknowledgement,
@@ -44,12 +46,12 @@ class RecordQueue:
     def __init__(self, loop: LoopThread, producer: Producer) -> None:
         self._loop = loop
         self._producer = producer
-        self._lock = create_native_lock()
-        """Never held during a system call, which would make the threads take turns for each record."""
-        self._records: list[Record] = []
-        self._scheduled: list[Record] | None = None
-        """The latest list for which a drain was scheduled. Each drain starts a new list."""
+        self._entries: deque[list[Record]] = deque()
+        """The records of each call. The loop empties a list when it takes the records."""
         self._queued_bytes = 0
+        self._drain_count = 0
+        self._scheduled_at: int | None = None
+        """The value of ``_drain_count`` at which a drain was last scheduled."""
         self._closed = False
         producer._before_close = self._close
 
@@ -60,48 +62,53 @@ class RecordQueue:
             DurableStreamError: The producer has stopped.
         """
         yield_to_greenlets()
-        queued = self._try_put(records)
-        if queued is None:
-            self._loop.run(self._put_when_possible(records))
-        elif queued is not self._scheduled:
-            self._loop.post(self._drain)
-            self._scheduled = queued
+        entry = list(records)
+        if self._try_put(entry):
+            self._schedule_drain()
+            if not self._closed:
+                return
+        if entry:  # Otherwise the last drain has taken the records.
+            self._loop.run(self._add_when_possible(entry))
 
-    def _try_put(self, records: Sequence[Record]) -> list[Record] | None:
-        """Queue all records and return the list that holds them, or queue none and return None."""
-        cost = sum(map(_cost, records))
+    def _try_put(self, entry: list[Record]) -> bool:
+        cost = sum(map(_cost, entry))
         producer = self._producer
-        with self._lock:
-            if self._closed or producer._failure is not None:
-                return None
-            used_bytes = producer._buffered_bytes + self._queued_bytes
-            is_only_record = not used_bytes and len(records) == 1
-            if used_bytes + cost > producer._config.buffered_bytes and not is_only_record:
-                return None
-            self._queued_bytes += cost
-            self._records.extend(records)
-            return self._records
+        if self._closed or producer._failure is not None:
+            return False
+        if producer._buffered_bytes + self._queued_bytes + cost > producer._config.buffered_bytes:
+            return False
+        self._queued_bytes += cost
+        self._entries.append(entry)
+        return True
 
-    async def _put_when_possible(self, records: Sequence[Record]) -> None:
+    def _schedule_drain(self) -> None:
+        drain_count = self._drain_count
+        if drain_count != self._scheduled_at:
+            self._loop.post(self._drain)
+            self._scheduled_at = drain_count
+
+    async def _add_when_possible(self, entry: list[Record]) -> None:
         self._drain()
-        if self._try_put(records) is None:
-            for record in records:
-                while self._try_put([record]) is None:
-                    self._drain()
-                    await self._producer._wait_for_buffer(_cost(record))
-                    self._producer._check_open()
-        self._drain()
+        for record in entry:
+            while self._producer._must_wait_for_buffer(_cost(record)):
+                await self._producer._wait_for_buffer(_cost(record))
+                self._drain()
+            self._producer._check_open()
+            self._add(record)
 
     def _drain(self) -> None:
-        with self._lock:
-            records = self._records
-            self._records = []
-            drained_bytes = self._queued_bytes
-        for record in records:
-            self._add(record)
-        records.clear()  # `_scheduled` may still refer to the list.
-        with self._lock:
-            self._queued_bytes -= drained_bytes  # Only now has the producer counted them.
+        if not self._closed:
+            self._take_entries()
+
+    def _take_entries(self) -> None:
+        self._drain_count += 1
+        for _ in range(len(self._entries)):
+            entry = self._entries.popleft()
+            for record in entry:
+                self._add(record)
+            cost = sum(map(_cost, entry))
+            self._queued_bytes -= cost  # Only now has the producer counted them.
+            entry.clear()
 
     def _add(self, record: Record) -> None:
         acknowledged = record.acknowledged
@@ -121,9 +128,9 @@ class RecordQueue:
             self._loop.track(acknowledged)
 
     def _close(self) -> None:
-        with self._lock:
+        if not self._closed:
             self._closed = True
-        self._drain()
+            self._take_entries()
 
 
 def _cost(record: Record) -> int:

@@ -514,10 +514,12 @@ class Producer:
         self._send_queued()
         return ack
 
+    def _must_wait_for_buffer(self, cost: int) -> bool:
+        is_full = self._buffered_bytes > 0 and self._buffered_bytes + cost > self._config.buffered_bytes
+        return is_full and self._failure is None
+
     async def _wait_for_buffer(self, cost: int) -> None:
-        while (
-            self._buffered_bytes and self._buffered_bytes + cost > self._config.buffered_bytes and self._failure is None
-        ):
+        while self._must_wait_for_buffer(cost):
             self._changed.clear()
             self.end_linger()  # No further record can join the batch.
             await self._changed.wait()

@@ -1,6 +1,8 @@
 """Writes of the blocking API, which queue records instead of waiting for the loop."""
 
 import asyncio
+import contextlib
+import itertools
 import json
 import os
 import subprocess
@@ -8,11 +10,13 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from types import FrameType
 from typing import Any
 
 import pytest
 
 from durable_streams_client import ProducerConfig, errors, sync
+from durable_streams_client._blocking import record_queue
 from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES
 from durable_streams_client.types import AppendRequest, AppendResult
 from tests.client._blocking.support import TIMEOUT_S, frozen, interrupt_until_it_ends, is_waiting, poll
@@ -147,6 +151,47 @@ def test_close_flushes_record_whose_drain_is_not_scheduled_yet(
     monkeypatch.setattr(stream.loop, "post", lambda _: close(producer))  # As if another thread had come first.
     assert producer.append(1).result(0)
     assert transport.messages() == [1]
+
+
+def append_with_handler(producer: sync.Producer, record: int, line_index: int, handler: Callable[[], object]) -> bool:
+    """Call ``handler`` like a signal handler, before a line that the queue runs. Return False if it runs too few."""
+    lines = itertools.count()
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        if event == "line" and next(lines) == line_index:
+            handler()
+        return trace if frame.f_code.co_filename == record_queue.__file__ else None
+
+    previous_trace = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        producer.append(record)
+    finally:
+        sys.settrace(previous_trace)
+    return next(lines) > line_index
+
+
+@pytest.mark.parametrize("method", ["flush", "aclose", "close_stream"])
+def test_signal_handler_can_finish_producer_during_append(
+    stream: sync.Stream, transport: Transport, method: str
+) -> None:
+    def finish() -> None:
+        stream.loop.submit(getattr(producer.inner, method)()).result(TIMEOUT_S)
+        assert transport.messages()[0] == 1
+
+    for line_index in itertools.count():
+        transport.appends.clear()
+        expected = [1]
+        was_called = True
+        with stream.producer() as producer:
+            producer.append(1)
+            with contextlib.suppress(errors.ClientClosedError):
+                was_called = append_with_handler(producer, 2, line_index, finish)
+                expected.append(2)
+        assert transport.messages() == expected
+        if not was_called:
+            break
+    assert line_index > 1
 
 
 @pytest.mark.parametrize("stop", [sync.Producer.close, sync.Producer.close_stream, sync.Producer.abort])
