@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import lru_cache, partial
+from http.cookies import Morsel
 from importlib import import_module
 from typing import NamedTuple
 from urllib.parse import quote
@@ -51,6 +52,13 @@ for _module in LAZY_IMPORTS:
 
 class _Session(WithoutFinalizer, aiohttp.ClientSession):
     pass
+
+
+class _CookieJar(aiohttp.CookieJar):
+    """A jar that returns each cookie as it was set. The base class either adds quotes or removes them."""
+
+    def _build_morsel(self, cookie: Morsel[str]) -> Morsel[str]:
+        return cookie
 
 
 class _Body(aiohttp.BytesPayload):
@@ -110,6 +118,10 @@ class AiohttpClient:
         except _FAILURES as error:
             raise _convert_error(error) from None
         response_headers = decode_headers(response.raw_headers)
+        coding = response_headers.get("transfer-encoding", "chunked")
+        if coding.lower() != "chunked":  # aiohttp would return the body undecoded, or accept a truncated one.
+            await _close(response)
+            raise ExchangeError(f"the response has the unsupported Transfer-Encoding {coding!r}")
         return StreamedResponse(
             response.status,
             response_headers,
@@ -130,7 +142,7 @@ class AiohttpClient:
             middlewares=[_send_once],
             headers={"user-agent": USER_AGENT, "accept-encoding": ", ".join(bodies.CODINGS)},
             skip_auto_headers=["content-type"],
-            cookie_jar=aiohttp.CookieJar(unsafe=True, quote_cookie=False),  # ``unsafe`` includes IP addresses.
+            cookie_jar=_CookieJar(unsafe=True),  # ``unsafe`` includes IP addresses.
             auto_decompress=False,
             max_line_size=MAX_HEADER_BYTES,
             max_field_size=MAX_HEADER_BYTES,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 from durable_streams_client import errors, types
 from durable_streams_client._internal import encoding, json_text
@@ -70,7 +70,7 @@ class Response:
 
 
 def resolve_base_url(url: str) -> str:
-    """Return the base URL of streams. A URL without a path gets ``/v1/stream``.
+    """Return the base URL of streams. A URL without a path gets ``/v1/stream``, and ``/.`` names the root.
 
     Raises:
         ValueError: The URL has no host, or its port is invalid.
@@ -83,7 +83,13 @@ def resolve_base_url(url: str) -> str:
         is_valid = False
     if not is_valid:
         raise ValueError("the target URL has an invalid host or port (example: http://127.0.0.1:4437)")
+    if _has_dot_segment(parts.path):
+        return urljoin(f"{base}/", ".").rstrip("/")
     return base if parts.path else base + DEFAULT_BASE_PATH
+
+
+def _has_dot_segment(path: str) -> bool:
+    return not {".", ".."}.isdisjoint(path.split("/"))
 
 
 def quote_path(path: str, unescaped: str = "") -> str:
@@ -95,7 +101,7 @@ def quote_path(path: str, unescaped: str = "") -> str:
     Raises:
         BadRequestError: The path has a dot segment, so the URL would resolve to another resource.
     """
-    if not {".", ".."}.isdisjoint(path.split("/")):
+    if _has_dot_segment(path):
         raise errors.BadRequestError(f"{path!r} has a '.' or '..' segment", "path")
     return path if path.startswith(RESERVED_PREFIX) else quote(path, safe="/" + unescaped)
 

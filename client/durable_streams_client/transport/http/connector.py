@@ -55,6 +55,11 @@ class ServerRequest(aiohttp.ClientRequest):
     transport: asyncio.Transport | None = None
     """The connection, from the moment at which the request may have been written to it."""
 
+    def update_cookies(self, cookies: Any) -> None:
+        """Add the stored cookies, unless the caller has set the header. They could replace its credentials."""
+        if "cookie" not in self.headers:
+            super().update_cookies(cookies)
+
     async def send(self, conn: Connection) -> aiohttp.ClientResponse:
         """Start to write the request."""
         assert conn.protocol is not None

@@ -1,5 +1,6 @@
 """Following of the redirects of reads."""
 
+import re
 from urllib.parse import parse_qs, urljoin, urlsplit
 
 from durable_streams_client.errors import AuthenticationError, DurableStreamError
@@ -30,7 +31,7 @@ class RedirectingClient:
             try:
                 response = await self._client.send(current)
             except ExchangeError as error:
-                error.redirected_to = _without_query(current.url)
+                error.redirected_to = _redact(current.url)
                 raise
             if not _is_redirect(response):
                 break
@@ -53,9 +54,19 @@ def _redirect(request: Request, location: str) -> Request:
         url = urljoin(request.url, location)
         keeps_credentials = _is_same_server(request.url, url)
     except (ValueError, KeyError):
-        raise ExchangeError(f"the server redirected to the invalid URL {_without_query(location)!r}") from None
-    headers = [header for header in request.headers if keeps_credentials or header[0] not in _ORIGIN_HEADERS]
+        raise ExchangeError(f"the server redirected to the invalid URL {_redact(location)!r}") from None
+    if keeps_credentials:
+        return request._replace(url=_copy_userinfo(request.url, url))
+    headers = [header for header in request.headers if header[0] not in _ORIGIN_HEADERS]
     return request._replace(url=url, headers=headers)
+
+
+def _copy_userinfo(source_url: str, target_url: str) -> str:
+    """Add the user and the password of the source to a target that has none."""
+    userinfo = urlsplit(source_url).netloc.rpartition("@")[0]
+    if not userinfo or "@" in urlsplit(target_url).netloc:
+        return target_url
+    return target_url.replace("//", f"//{userinfo}@", 1)
 
 
 def _is_same_server(source_url: str, target_url: str) -> bool:
@@ -66,15 +77,17 @@ def _is_same_server(source_url: str, target_url: str) -> bool:
     return source == target or (source, target) == (("http", host, 80), ("https", host, 443))
 
 
-def _origin(url: str) -> tuple[str, str | None, int]:
+def _origin(url: str) -> tuple[str, str, int]:
     parts = urlsplit(url)
+    if not parts.hostname:
+        raise ValueError("the URL has no host")
     default_port = _DEFAULT_PORTS[parts.scheme]
     return parts.scheme, parts.hostname, parts.port or default_port
 
 
 def _find_problem(first: Request, last: Request, response: StreamedResponse) -> Exception | None:
     """Return an error if the redirects do not end, or have removed something that the request needs."""
-    location = _without_query(last.url)
+    location = _redact(last.url)
     if _is_redirect(response):
         return ExchangeError(f"more than {MAX_REDIRECTS} redirects")
     if _has_token(first) and not _has_token(last) and response.status in (401, 403):
@@ -97,6 +110,6 @@ def _has_offset(request: Request) -> bool:
     return "offset" in parse_qs(urlsplit(request.url).query, keep_blank_values=True)
 
 
-def _without_query(url: str) -> str:
-    """Return a URL for a message. The query may contain a signature."""
-    return url.partition("?")[0]
+def _redact(url: str) -> str:
+    """Return a URL for a message. The query may contain a signature, and the authority a password."""
+    return re.sub(r"//[^/]*@", "//", url.partition("?")[0], count=1)

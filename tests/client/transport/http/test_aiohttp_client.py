@@ -20,6 +20,7 @@ from durable_streams_client import Client, DurableStreamError, OutcomeUnknownErr
 from durable_streams_client.transport.http import bodies, connector
 from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
 from durable_streams_client.transport.http.exchange import ExchangeError, Request, StreamedResponse
+from durable_streams_client.transport.http.redirects import RedirectingClient
 from durable_streams_common.user_agent import USER_AGENT
 from tests.cluster.http_server.harness import wait_until
 from tests.support.certificates import CertificateAuthority
@@ -201,7 +202,22 @@ async def test_does_not_follow_redirect() -> None:
             await client.stream("s").delete()
 
 
+async def test_rejects_redirect_without_host() -> None:
+    redirect = b"HTTP/1.1 307 Moved\r\nlocation: https:other\r\ncontent-length: 0\r\n\r\n"
+    async with serving(redirect) as server, connect() as client:
+        with pytest.raises(ExchangeError, match="invalid URL 'https:other'"):
+            await RedirectingClient(client).send(Request("GET", server.url, [], b"", 50))
+
+
 # ---------------------------------------------------------------------------------------------- requests and responses
+
+
+@pytest.mark.parametrize(("base_path", "path"), [("/.", b"/s"), ("/a/./b/../c/", b"/a/c/s")])
+async def test_resolves_dot_segments_of_base_url(base_path: str, path: bytes) -> None:
+    """``migrate`` names the root of a server as ``/.``."""
+    async with serving() as server, Client(server.url + base_path) as client:
+        await client.stream("s").delete()
+    assert server.heads[0].startswith(b"DELETE %b HTTP/1.1" % path)
 
 
 async def test_sends_url_unchanged() -> None:
@@ -226,6 +242,32 @@ async def test_accepts_large_repeated_and_non_ascii_headers() -> None:
         response = await client.send(Request("GET", server.url, [], b"", 50))
         await response.aclose()
     assert response.headers == {"large": "x" * 90_000, "a": "é, é"}
+
+
+@pytest.mark.parametrize("coding", [b"identity", b"gzip, chunked"])
+async def test_rejects_transfer_coding_other_than_chunked(coding: bytes) -> None:
+    response = b"HTTP/1.1 200 OK\r\ntransfer-encoding: %b\r\n\r\n1\r\nx\r\n0\r\n\r\n" % coding
+    async with serving(response) as server, connect() as client:
+        with pytest.raises(ExchangeError, match="unsupported Transfer-Encoding"):
+            await client.send(Request("GET", server.url, [], b"", 50))
+
+
+@pytest.mark.parametrize("cookie", [b"node=a/b+c==", b'node="a b"'])
+async def test_returns_cookie_unchanged(cookie: bytes) -> None:
+    async with serving(b"HTTP/1.1 204 OK\r\nset-cookie: %b; Path=/\r\n\r\n" % cookie) as server, connect() as client:
+        await fetch(client, server.url)
+        await fetch(client, server.url)
+    assert b"\r\nCookie: %b\r\n" % cookie in server.heads[1]
+
+
+async def test_stored_cookie_does_not_replace_that_of_caller() -> None:
+    async with (
+        serving(b"HTTP/1.1 204 OK\r\nset-cookie: session=old; Path=/\r\n\r\n") as server,
+        Client(server.url, headers={"cookie": "session=new"}) as client,
+    ):
+        await client.stream("s").delete()
+        await client.stream("s").delete()
+    assert b"\r\ncookie: session=new\r\n" in server.heads[1].lower()
 
 
 async def test_credentials_in_url_replace_token() -> None:

@@ -45,14 +45,28 @@ async def test_sends_token_only_to_same_origin(origin: str, authorization: str |
     await read_through_redirect(f"{origin}/new/chat?offset=5", respond)
 
 
+@pytest.mark.parametrize(("host", "password"), [("source", "secret"), ("leader", "")])
+async def test_keeps_credentials_of_url_only_at_same_origin(host: str, password: str) -> None:
+    def handle(request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/old/chat":
+            return httpx.Response(307, headers={"location": f"https://{host}/new/chat?offset=5"})
+        assert request.url.password == password
+        return serve_page(request)
+
+    client = HttpxClient(httpx.AsyncClient(transport=httpx.MockTransport(handle)))
+    transport = HttpTransport("https://me:secret@source/old", client=client, follow_redirects=True)
+    async with contextlib.aclosing(transport):
+        assert (await transport.read("chat", "5", 1000, 1)).next_offset == "9"
+
+
 async def test_explains_rejection_by_other_origin() -> None:
     with pytest.raises(errors.AuthenticationError, match=r"redirected to https://leader/chat, .* token is not sent"):
         await read_through_redirect("https://leader/chat?offset=5", lambda _: httpx.Response(401))
 
 
 async def test_rejects_redirect_that_drops_offset() -> None:
-    with pytest.raises(errors.DurableStreamError, match="without the offset"):
-        await read_through_redirect("https://leader/chat", serve_page)
+    with pytest.raises(errors.DurableStreamError, match="to https://leader/chat without the offset"):
+        await read_through_redirect("https://me:secret@leader/chat", serve_page)
 
 
 @pytest.mark.loop("virtual")
