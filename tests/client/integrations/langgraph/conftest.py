@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
 import pytest
 
 from durable_streams_client import sync
+from durable_streams_client.transport.http.exchange import ExchangeError
 from durable_streams_cluster import EmbeddedNode
 
 
@@ -33,7 +33,7 @@ class Network:
         if not (is_lost and self.lose == "request"):
             await self._node.asgi(scope, receive, send)
         if is_lost:
-            raise httpx.ReadError("connection reset")
+            raise ExchangeError("connection reset")
 
 
 @pytest.fixture
