@@ -414,7 +414,8 @@ test("a page that catches up does not give a removed call's result to a stopped 
   await replaceWithStoppedCall(page);
   catchUp();
   await waitForText([lagging], ["server_tool-hangs"]);
-  assert.deepEqual(callStatesOf(lagging.getMessages()), ["input-complete"]);
+  // The poll that was in flight returns only the question.
+  await eventually(() => assert.deepEqual(callStatesOf(lagging.getMessages()), ["input-complete"]));
   assert.doesNotMatch(JSON.stringify(lagging.getMessages()), /Visited/);
 });
 
