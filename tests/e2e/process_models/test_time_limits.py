@@ -19,8 +19,7 @@ WORKERS = {
     "celery-prefork": f"{CELERY_WORKER} --pool=prefork",
     "celery-gevent": f"{CELERY_WORKER} --pool=gevent",
     "dramatiq": "dramatiq jobs --processes=1 --threads=1",
-    # Without --burst, RQ can miss a SIGTERM at the end of a job. Without --config, it imports the module during the
-    # job, which can use up the time limit.
+    # Without --config, RQ imports the module during the job, which can use up the time limit.
     "rq": "rq.cli worker --burst --config=jobs",
 }
 
@@ -40,3 +39,5 @@ def test_time_limit_stops_work_and_ends_lease(queue: str, tmp_path: Path) -> Non
         with running_module(arguments, tmp_path, environment, queue) as worker:
             wait_until(lambda: work.head().closed, lambda: f"the work was not cancelled:\n{worker.stderr}")
             wait_until(lambda: next(job.follow_job()).status == "interrupted", lambda: worker.stderr)
+            if queue == "rq":  # Its shutdown can wait 60 seconds for its own pub/sub thread.
+                worker.kill()
