@@ -172,8 +172,7 @@ def run(command: ClientCommand, options: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except BrokenPipeError:
-        # The reader has closed the pipe. Redirect the output, or Python's final flush fails too.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output()
         return EXIT_OK
     except errors.DurableStreamError as error:
         prefix = f"{path}: " if (path := getattr(options, "path", "")) else ""
@@ -186,9 +185,25 @@ def run(command: ClientCommand, options: argparse.Namespace) -> int:
         return report_error("the JSON is nested too deeply", EXIT_USAGE)
 
 
+def split_command(argv: list[str]) -> tuple[list[str], list[str]]:
+    """Return the arguments before the first ``--``, and the command after it."""
+    end = argv.index("--") if "--" in argv else len(argv)
+    return argv[:end], argv[end + 1 :]
+
+
+def discard_output() -> None:
+    """Redirect standard output after its reader has closed the pipe, or Python's final flush fails too."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def format_error(text: str) -> str:
+    """Return the line that reports an error."""
+    return f"durable-streams: error: {printable(text)}"
+
+
 def report_error(text: str, code: int) -> int:
     """Print an error message and return ``code``."""
-    sys.stderr.write(f"durable-streams: error: {printable(text)}\n")
+    sys.stderr.write(f"{format_error(text)}\n")
     return code
 
 

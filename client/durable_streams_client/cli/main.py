@@ -11,6 +11,7 @@ from durable_streams_client.cli import (
     bench,
     completion,
     import_export,
+    jobs,
     migrate,
     postgres,
     prefixes,
@@ -90,6 +91,7 @@ def build_parser() -> CommandParser:
     for module in (
         stream_writes,
         stream_reads,
+        jobs,
         stream_management,
         prefixes,
         import_export,

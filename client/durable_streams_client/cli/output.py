@@ -17,6 +17,12 @@ def print_lines(text: str) -> None:
     sys.stdout.flush()
 
 
+def write_bytes(data: bytes) -> None:
+    """Write data to standard output, unchanged and at once."""
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
+
+
 def format_table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the rows as lines with aligned columns."""
     rows = [[printable(cell) for cell in row] for row in rows]

@@ -1,4 +1,4 @@
-"""Commands that read streams: read, tail and logs."""
+"""Commands that read streams: read and tail."""
 
 import argparse
 import asyncio
@@ -14,7 +14,7 @@ from durable_streams_client._internal.encoding import (
     split_messages,
 )
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.output import printable
+from durable_streams_client.cli.output import printable, write_bytes
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.stream_options import (
     add_path_argument,
@@ -30,7 +30,6 @@ def register(root: CommandParser) -> None:
     """Add the commands that read streams."""
     root.add_command("read", "print the contents of a stream", _configure_read)
     root.add_command("tail", "print new appends as they arrive", _configure_tail)
-    root.add_command("logs", "print the log of a job's latest attempt", _configure_logs)
 
 
 def _add_start_options(parser: argparse.ArgumentParser, default: str) -> None:
@@ -73,17 +72,6 @@ def _configure_read(parser: CommandParser) -> None:
         "durable-streams read chat/1 --since 2030-01-01T14:00:00Z --limit 100",
         "durable-streams read chat/1 --live | jq .say",
     )
-
-
-def _configure_logs(parser: CommandParser) -> None:
-    add_path_argument(parser)
-    text = "start with the last N lines, up to about 1 MiB (default: the whole log)"
-    parser.add_argument("-n", "--lines", metavar="N", type=argtypes.non_negative_int, help=text)
-    description = (
-        "Print the log of a job's latest attempt, and follow it until the job ends.\n"
-        "The log is printed unchanged. Each new status goes to standard error."
-    )
-    define_command(parser, _logs, description, "durable-streams logs builds/1 -n 200", output=False)
 
 
 def _configure_tail(parser: CommandParser) -> None:
@@ -144,11 +132,11 @@ async def _tail(client: Client, options: argparse.Namespace) -> int:
         raise ValueError("--prefix cannot be combined with -n or --since; use --offset -1 to include existing data")
     async for event in client.follow_prefix(options.path, options.offset or NOW):
         if options.output == "json":
-            await asyncio.to_thread(_write, _format_event_json(event))
+            await asyncio.to_thread(write_bytes, _format_event_json(event))
         elif isinstance(event, types.StreamData):
             label = printable(event.path).encode()
             lines = format_page_text(event.page).removesuffix(b"\n")
-            await asyncio.to_thread(_write, b"".join(b"%b\t%b\n" % (label, line) for line in lines.split(b"\n")))
+            await asyncio.to_thread(write_bytes, b"".join(b"%b\t%b\n" % (label, line) for line in lines.split(b"\n")))
         elif isinstance(event, types.StreamFailed):
             sys.stderr.write(printable(f"cannot read {event.path}: {event.error}") + "\n")
     return common.EXIT_OK
@@ -162,25 +150,10 @@ async def _follow(client: Client, options: argparse.Namespace, default_offset: s
     return common.EXIT_OK
 
 
-async def _logs(client: Client, options: argparse.Namespace) -> int:
-    previous = ""
-    async for update in client.stream(options.path).follow_log(lines=options.lines):
-        await asyncio.to_thread(_write, update.data)
-        if (status := _format_job(update)) != previous:
-            sys.stderr.write(f"{status}\n")
-            previous = status
-    return common.EXIT_OK
-
-
 async def _print_page(page: Page, options: argparse.Namespace) -> None:
     """Write a page to standard output. The write runs in a thread because a slow reader may block it."""
     if page.bodies:
-        await asyncio.to_thread(_write, _format_json(page) if options.output == "json" else format_page_text(page))
-
-
-def _write(data: bytes) -> None:
-    sys.stdout.buffer.write(data)
-    sys.stdout.buffer.flush()
+        await asyncio.to_thread(write_bytes, _format_json(page) if options.output == "json" else format_page_text(page))
 
 
 def _format_event_json(event: types.PrefixEvent) -> bytes:
@@ -212,11 +185,6 @@ def _format_json(page: Page, **row: object) -> bytes:
     except UnicodeDecodeError:
         row["base64"] = base64.b64encode(page.data).decode()
     return dump_json(row) + b"\n"
-
-
-def _format_job(job: types.JobInfo) -> str:
-    reason = f": {job.reason}" if job.reason else ""
-    return printable(f"attempt {job.attempt}, {job.status}{reason}")
 
 
 def _parse_start_time(text: str) -> datetime:

@@ -20,7 +20,7 @@ POLL_INTERVAL_S = 0.05
 GRACE_PERIOD_S = 2.0
 """The time between SIGTERM and SIGKILL, and between a command's exit and SIGTERM for its background processes."""
 MAX_LATE_BYTES = 4 * 1024 * 1024
-"""The most output that is read after the command has exited."""
+"""The most output that is read from a pipe after the command has exited."""
 
 
 def _find_interpreter() -> str:
@@ -45,6 +45,23 @@ def _open_pipe(cleanup: contextlib.ExitStack) -> tuple[FileIO, FileIO]:
     return cleanup.enter_context(FileIO(reader, "r")), cleanup.enter_context(FileIO(writer, "w"))
 
 
+async def _wait_for_output(pipes: Sequence[FileIO]) -> None:
+    """Wait until a pipe has data, but at most for one poll interval."""
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
+    with contextlib.ExitStack() as cleanup:
+        for pipe in pipes:
+            # The caller's thread may close the pipe during the wait, so the loop watches a descriptor of its own.
+            descriptor = os.dup(pipe.fileno())
+            cleanup.callback(os.close, descriptor)
+            loop.add_reader(descriptor, is_readable.set)
+            cleanup.callback(loop.remove_reader, descriptor)
+        # In a cancelled task, `asyncio.timeout` raises CancelledError before Python 3.11.3.
+        timer = loop.call_later(POLL_INTERVAL_S, is_readable.set)
+        cleanup.callback(timer.cancel)
+        await is_readable.wait()
+
+
 class ProcessGroup:
     """A command in a session of its own, whose processes are killed at the end of a ``with`` block.
 
@@ -52,10 +69,17 @@ class ProcessGroup:
     The guard (see ``process_guard``) starts the command, so the command never runs unguarded.
 
     It does not use asyncio's subprocesses, because gevent cannot start one on the blocking client's thread.
+
+    Standard output and standard error share a pipe, which preserves their order, unless ``separate_stderr`` is set.
     """
 
     def __init__(
-        self, args: Sequence[str | os.PathLike[str]], cwd: str | os.PathLike[str] | None, env: Mapping[str, str] | None
+        self,
+        args: Sequence[str | os.PathLike[str]],
+        cwd: str | os.PathLike[str] | None,
+        env: Mapping[str, str] | None,
+        *,
+        separate_stderr: bool = False,
     ) -> None:
         if isinstance(args, str):
             raise TypeError("args must be a list of the program and its arguments, such as ['sh', '-c', command]")
@@ -69,8 +93,12 @@ class ProcessGroup:
         command = pickle.dumps(([_to_plain_str(arg) for arg in args], directory, variables))
         with contextlib.ExitStack() as cleanup:
             # While the writing end is open, a command that closes its output causes no EOF.
-            self._output, self._writer = _open_pipe(cleanup)
-            os.set_blocking(self._output.fileno(), False)
+            pipes = [_open_pipe(cleanup) for _ in range(2 if separate_stderr else 1)]
+            self._outputs = [reader for reader, _ in pipes]
+            self._writers = [writer for _, writer in pipes]
+            for output in self._outputs:
+                os.set_blocking(output.fileno(), False)
+            stderr = [writer.fileno() for writer in self._writers[1:]]
             self._report_reader, report_writer = _open_pipe(cleanup)
             os.set_blocking(self._report_reader.fileno(), False)
             command_reader, command_writer = _open_pipe(cleanup)
@@ -78,11 +106,11 @@ class ProcessGroup:
             request_reader, self._requests = _open_pipe(cleanup)
             with command_reader, report_writer:
                 self._guard = subprocess.Popen(  # noqa: S603
-                    [*build_guard_command(), str(request_reader.fileno()), str(os.getpid())],
+                    [*build_guard_command(), str(request_reader.fileno()), str(os.getpid()), *map(str, stderr)],
                     stdin=command_reader,
                     stdout=report_writer,
-                    stderr=self._writer,
-                    pass_fds=[request_reader.fileno()],
+                    stderr=self._writers[0],
+                    pass_fds=[request_reader.fileno(), *stderr],
                     start_new_session=True,
                 )
             cleanup.callback(self._guard.wait)
@@ -98,8 +126,16 @@ class ProcessGroup:
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
 
-    async def forward_output(self, write: Callable[[bytes], Awaitable[None]]) -> None:
-        """Pass the output to ``write`` until it ends or fails, and then terminate the remaining processes.
+    def stop(self) -> None:
+        """Send SIGTERM to all processes, and SIGKILL after the grace period. Their output is still forwarded."""
+        self._request(process_guard.TERMINATE)
+        asyncio.get_running_loop().call_later(GRACE_PERIOD_S, self._request, process_guard.KILL)
+
+    async def forward_output(self, *writes: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass on the output until it ends or fails, and then terminate the remaining processes.
+
+        Args:
+            writes: The function that receives the output. With ``separate_stderr``, a second one for standard error.
 
         Raises:
             subprocess.CalledProcessError: The exit status is not 0.
@@ -107,14 +143,16 @@ class ProcessGroup:
         """
         try:
             while self._is_running():
-                if data := self._output.read(READ_BYTES):
-                    await write(data)
-                await self._wait_for_output()
-            data = await self._read_late_output()
+                for pipe, write in zip(self._outputs, writes, strict=True):
+                    if data := pipe.read(READ_BYTES):
+                        await write(data)
+                await _wait_for_output(self._outputs)
+            late_outputs = await self._read_late_output()
         finally:
             await self._terminate()
         self._request(process_guard.KILL)
-        await write(data)
+        for data, write in zip(late_outputs, writes, strict=True):
+            await write(data)
         if isinstance(self._result, Exception):
             raise self._result
         if self._result:
@@ -137,53 +175,45 @@ class ProcessGroup:
                 self._result = status or ChildProcessError("the guard process exited without the command's status")
         return False
 
-    async def _read_late_output(self) -> bytes:
-        """Read until the end of the output, because a filter such as ``tee`` may finish after the command.
+    async def _read_late_output(self) -> list[bytes]:
+        """Read each pipe until its end, because a filter such as ``tee`` may finish after the command.
 
-        A background process may never close the pipe, so the time and the size are limited. The output is held in
+        A background process may never close a pipe, so the time and the size are limited. The output is held in
         memory, so that a slow cluster does not use up the time.
         """
-        self._writer.close()
+        self._close_writers()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + GRACE_PERIOD_S
-        output = bytearray()
-        while (data := self._output.read(MAX_LATE_BYTES - len(output))) != b"":
-            output += data or b""  # None means that the pipe is empty, but still open.
-            if loop.time() >= deadline_s:
-                break
-            await self._wait_for_output()
-        return bytes(output)
-
-    async def _wait_for_output(self) -> None:
-        """Wait until the pipe has data, but at most for one poll interval."""
-        loop = asyncio.get_running_loop()
-        is_readable = asyncio.Event()
-        # The caller's thread may close the pipe during the wait, so the loop watches a descriptor of its own.
-        descriptor = os.dup(self._output.fileno())
-        loop.add_reader(descriptor, is_readable.set)
-        # In a cancelled task, `asyncio.timeout` raises CancelledError before Python 3.11.3.
-        timer = loop.call_later(POLL_INTERVAL_S, is_readable.set)
-        try:
-            await is_readable.wait()
-        finally:
-            timer.cancel()
-            loop.remove_reader(descriptor)
-            os.close(descriptor)
+        outputs = {pipe: bytearray() for pipe in self._outputs}
+        open_pipes = list(self._outputs)
+        while True:
+            for pipe in list(open_pipes):
+                data = pipe.read(MAX_LATE_BYTES - len(outputs[pipe]))
+                if data == b"":
+                    open_pipes.remove(pipe)
+                outputs[pipe] += data or b""  # None means that the pipe is empty, but still open.
+            if not open_pipes or loop.time() >= deadline_s:
+                return [bytes(output) for output in outputs.values()]
+            await _wait_for_output(open_pipes)
 
     async def _terminate(self) -> None:
         self._request(process_guard.TERMINATE)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + GRACE_PERIOD_S
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
-            self._writer.close()
+            self._close_writers()
             while loop.time() < deadline_s:
                 # A shell exits at once, but the pipe stays open until its children have cleaned up.
-                if self._output.read(READ_BYTES) != b"":
-                    await self._wait_for_output()
+                if open_pipes := [pipe for pipe in self._outputs if pipe.read(READ_BYTES) != b""]:
+                    await _wait_for_output(open_pipes)
                 elif self._is_running():
                     await asyncio.sleep(POLL_INTERVAL_S)
                 else:
                     return
+
+    def _close_writers(self) -> None:
+        for writer in self._writers:
+            writer.close()
 
     def _request(self, request: bytes) -> None:
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.

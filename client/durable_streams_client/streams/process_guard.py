@@ -10,7 +10,7 @@ The guard may import only the standard library. The guard of a job runs one comm
 - Standard error becomes the command's output. The guard keeps it open while it has a child.
 - The descriptor in the first argument carries requests. Its end means ``KILL``, because the worker has died.
 
-The second argument is the PID of the worker.
+The second argument is the PID of the worker. An optional third one is a separate pipe for the command's standard error.
 
 With the single argument ``SERVE``, the guard runs one command after another, and they inherit its output. Standard
 input is then a ``multiprocessing`` connection, whose end means ``KILL``. The worker sends a command's arguments,
@@ -32,6 +32,7 @@ TERMINATE = b"T"
 KILL = b"K"
 IDLE = b"I"
 SERVE = "serve"
+STDERR_DESCRIPTOR = 2
 WORKER_CHECK_INTERVAL_S = 0.5
 KILL_INTERVAL_S = 0.02
 MAX_KILL_ATTEMPTS = 25
@@ -153,9 +154,10 @@ def _reap_children(command: subprocess.Popen[bytes], report: Callable[[int], Non
                     report(command.returncode)
 
 
-def _supervise_job(command: subprocess.Popen[bytes]) -> None:
+def _supervise_job(command: subprocess.Popen[bytes], stderr: int) -> None:
     _reap_children(command, _report)
-    os.close(sys.stderr.fileno())  # The end of the output ends the worker's grace period.
+    for descriptor in {STDERR_DESCRIPTOR, stderr}:
+        os.close(descriptor)  # The end of the output ends the worker's grace period.
 
 
 def _report(result: int | Exception) -> None:
@@ -173,18 +175,18 @@ def _read_request(requests: int, worker: int) -> bytes:
     return os.read(requests, 1)
 
 
-def _run_job(requests: int, worker: int) -> None:
+def _run_job(requests: int, worker: int, stderr: int = STDERR_DESCRIPTOR) -> None:
     try:
         args, cwd, env = pickle.load(sys.stdin.buffer)  # noqa: S301
         with _create_command_group() as group:
             command = subprocess.Popen(  # noqa: S603
-                args, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=sys.stderr, process_group=group
+                args, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=sys.stderr, stderr=stderr, process_group=group
             )
     except Exception as error:
         _report(error)
         return
     try:
-        reaper = threading.Thread(target=_supervise_job, args=[command])
+        reaper = threading.Thread(target=_supervise_job, args=[command, stderr])
         reaper.start()
         while _read_request(requests, worker) == TERMINATE:
             _terminate(command)
@@ -246,8 +248,7 @@ def _main(arguments: list[str]) -> None:
     if arguments == [SERVE]:
         _serve()
     else:
-        requests, worker = arguments
-        _run_job(int(requests), int(worker))
+        _run_job(*map(int, arguments))
 
 
 if __name__ == "__main__":
