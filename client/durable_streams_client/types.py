@@ -114,12 +114,18 @@ class JobInfo:
     """The cause of the status ``interrupted``, ``failed`` or ``cancelled``. It never has an exception's text."""
 
 
-def _derive_job(marker_json: str, *, closed: bool, lease_expired: bool) -> JobInfo:
-    """Return a job's status. ``getJob`` in ``client/js/connection/job.js`` implements the same rule."""
-    job = JobInfo()
-    if marker_json:
-        marker = json.loads(marker_json)
-        job = JobInfo(marker["status"], marker["attempt"], marker["reason"])
+def _decode_job_marker(marker_json: str) -> JobInfo:
+    if not marker_json:
+        return JobInfo()
+    marker = json.loads(marker_json)
+    return JobInfo(marker["status"], marker["attempt"], marker["reason"])
+
+
+def derive_job(job: JobInfo, *, closed: bool, lease_expired: bool) -> JobInfo:
+    """Return the status of a job whose last marker has announced ``job``.
+
+    ``getJob`` in ``client/js/connection/job.js`` implements the same rule.
+    """
     if not closed or job.status in ("completed", "failed"):
         return job
     if lease_expired:
@@ -155,7 +161,8 @@ class HeadResult:
     @property
     def job(self) -> JobInfo:
         """The status of the job that ``Stream.attempt`` writes to this stream. Derived on each access."""
-        return _derive_job(self.job_marker_json, closed=self.closed, lease_expired=self.lease_expired)
+        last = _decode_job_marker(self.job_marker_json)
+        return derive_job(last, closed=self.closed, lease_expired=self.lease_expired)
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -195,7 +202,8 @@ class ListedStream:
     @property
     def job(self) -> JobInfo:
         """The status of the job that ``Stream.attempt`` writes to this stream. Derived on each access."""
-        return _derive_job(self.job_marker_json, closed=self.closed, lease_expired=self.lease_expired)
+        last = _decode_job_marker(self.job_marker_json)
+        return derive_job(last, closed=self.closed, lease_expired=self.lease_expired)
 
     @property
     def metadata(self) -> dict[str, Any]:

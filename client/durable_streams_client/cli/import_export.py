@@ -30,6 +30,7 @@ from durable_streams_client.cli.stream_options import (
 from durable_streams_client.cli.stream_writes import append_records
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.streams.job_copy import MarkerWriter, MessageImporter, encode_expiry_marker
 from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.types import START, Page, is_json
 
@@ -121,10 +122,7 @@ def encode_page(page: Page, format_: str) -> bytes:
         ValueError: The format needs append boundaries, and the page has none because it was read over HTTP.
     """
     if page.is_json:
-        records = split_messages(page)
-        if format_ == "delimited":
-            return b"".join(_LENGTH.pack(len(record)) + record for record in records)
-        return b"".join(record + b"\n" for record in records)
+        return _encode_messages(split_messages(page), format_)
     if format_ == "raw":
         return page.data
     if not page.stream_id:
@@ -137,6 +135,12 @@ def encode_page(page: Page, format_: str) -> bytes:
             json.dumps(_to_json_value(record), ensure_ascii=False).encode() + b"\n" for record in page.bodies
         )
     return b"".join(_LENGTH.pack(len(record)) + record for record in page.bodies)
+
+
+def _encode_messages(messages: list[bytes], format_: str) -> bytes:
+    if format_ == "delimited":
+        return b"".join(_LENGTH.pack(len(message)) + message for message in messages)
+    return b"".join(message + b"\n" for message in messages)
 
 
 def _to_json_value(body: bytes) -> object:
@@ -254,6 +258,8 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
             progress.advance(
                 len(data), None if remaining_bytes is None else progress.transferred_bytes + len(data) + remaining_bytes
             )
+        if marker := encode_expiry_marker(info):
+            await asyncio.to_thread(output.write, _encode_messages([marker], format_))
     return common.EXIT_OK
 
 
@@ -271,14 +277,16 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
 async def _import_from(source: BinaryIO, client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
     if stream.content_type is not None:
-        await stream.create(metadata=options.metadata)
+        start = (await stream.create(metadata=options.metadata)).next_offset
     elif options.metadata is not None:
         raise ValueError("--metadata applies when the stream is created, so it requires --json or --content-type")
-    try:
-        json_stream = is_json(await stream.get_content_type())
-    except StreamNotFoundError:
-        message = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
-        return common.report_error(message, common.EXIT_NOT_FOUND)
+    else:
+        try:
+            start = (await stream.head()).offset
+        except StreamNotFoundError:
+            message = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
+            return common.report_error(message, common.EXIT_NOT_FOUND)
+    json_stream = is_json(await stream.get_content_type())
     format_ = options.format or default_format(json_stream=json_stream)
     decoder = RecordDecoder(format_, json_stream=json_stream, source=describe_input(options.file))
     total = os.fstat(source.fileno()).st_size or None  # A pipe has no size.
@@ -293,7 +301,8 @@ async def _import_from(source: BinaryIO, client: Client, options: argparse.Names
 
     with ProgressBar(sys.stderr.isatty()) as progress:
         async with stream.producer() as producer:
-            await append_records(producer, read_records(progress))
+            writer = MessageImporter(producer, MarkerWriter(stream, start)) if json_stream else producer
+            await append_records(writer, read_records(progress))
     if options.close:
         await stream.close()
     return common.EXIT_OK

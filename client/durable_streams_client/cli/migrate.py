@@ -25,6 +25,12 @@ from durable_streams_client.cli.output import ProgressBar, print_lines
 from durable_streams_client.cli.output_file import STANDARD_STREAM
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client, create_http_transport
+from durable_streams_client.streams.job_copy import (
+    ENCODED_ATTEMPT_KEY,
+    MarkerWriter,
+    encode_expiry_marker,
+    find_marker_attempt,
+)
 from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import quote_path
@@ -213,10 +219,12 @@ class _StreamCopier:
     def __init__(self, source: Stream, target: Stream, progress: ProgressBar) -> None:
         self._target = target
         self._progress = progress
+        self._source = source
         self._pages = read_pages(source)
         self._buffer = bytearray()
         self._source_offset = START
         self._is_source_closed = False
+        self._expiry_marker: bytes | None = None
 
     async def copy(self, info: HeadResult) -> dict[str, object]:
         """Bring the target up to date, and return the record to print. ``info`` describes the source."""
@@ -228,23 +236,31 @@ class _StreamCopier:
             await _create_like(self._target, info)
             offset = await self._verify_target(info)  # Another run may have created it first.
         json_stream = is_json(info.content_type)
+        markers = MarkerWriter(self._target, offset)
         copied_bytes = 0
         while data := await self._read_source(APPEND_BYTES, _REST_OF_LINE if json_stream else _REST_OF_CHARACTER):
-            body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
-            try:
-                offset = (await self._target.append(body, if_match=offset)).next_offset
-            except errors.InvalidJsonError:
-                offset = await self._append_separately(data.splitlines(), offset)
-            except errors.TooLargeError as error:
-                raise ValueError(
-                    f"{error}; raise max-append-bytes to at least {len(body)} on the target's nodes and gateways "
-                    "(the maximum is 64MiB), or remove the path from the list"
-                ) from None
+            for part, attempt in _split_at_markers(data) if json_stream else [(data, None)]:
+                if attempt is None:
+                    offset = await self._append(part, offset, json_stream=json_stream)
+                else:
+                    offset = (await markers.append(part, attempt, offset)).next_offset
             copied_bytes += len(data)
         _check_complete(self._source_offset, info)
         if (info.closed or self._is_source_closed) and (await self._target.close()).next_offset != offset:
             raise _conflict("was changed by another writer")
         return _build_record(self._target.path, copied_bytes, self._source_offset, offset)
+
+    async def _append(self, data: bytes, offset: Offset, *, json_stream: bool) -> Offset:
+        body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
+        try:
+            return (await self._target.append(body, if_match=offset)).next_offset
+        except errors.InvalidJsonError:
+            return await self._append_separately(data.splitlines(), offset)
+        except errors.TooLargeError as error:
+            raise ValueError(
+                f"{error}; raise max-append-bytes to at least {len(body)} on the target's nodes and gateways "
+                "(the maximum is 64MiB), or remove the path from the list"
+            ) from None
 
     async def _append_separately(self, messages: list[bytes], offset: Offset) -> Offset:
         """Append messages without a batch's array, which is one level too many for the deepest that a node accepts."""
@@ -270,6 +286,8 @@ class _StreamCopier:
                     is_equal = await self._read_source(len(record)) == record
                 if not is_equal:
                     raise _conflict("has other data: it has another writer, or the source was recreated or trimmed")
+        if target.closed and self._buffer[:-1] == self._expiry_marker:
+            self._buffer.clear()  # The target has all messages of the source, and cannot accept another one.
         return page.next_offset
 
     async def _read_source(self, size: int, rest: re.Pattern[bytes] | None = None) -> bytes:
@@ -279,12 +297,32 @@ class _StreamCopier:
                 self._buffer += encode_page(page, "raw")
                 self._source_offset = page.next_offset
                 self._is_source_closed = page.closed
+                if page.closed and page.is_json and (marker := encode_expiry_marker(await self._source.head())):
+                    self._buffer += marker + b"\n"
+                    self._expiry_marker = marker
         if rest and (match := rest.match(self._buffer, size - 1)):
             size = match.end()
         data = bytes(self._buffer[:size])
         del self._buffer[:size]
         self._progress.advance(len(data), None)
         return data
+
+
+def _split_at_markers(lines: bytes) -> Iterator[tuple[bytes, int | None]]:
+    """Yield each marker of a job with its attempt, and the runs of other lines with None."""
+    start = 0
+    if ENCODED_ATTEMPT_KEY in lines:
+        for line in _REST_OF_LINE.finditer(lines):
+            marker = line[0][:-1]
+            attempt = find_marker_attempt(marker)
+            if attempt is None:
+                continue
+            if start < line.start():
+                yield lines[start : line.start()], None
+            yield marker, attempt
+            start = line.end()
+    if start < len(lines):
+        yield lines[start:], None
 
 
 def _is_same_message(source: bytes, target: bytes) -> bool:

@@ -13,6 +13,7 @@
 - ``lease``: acquisition and renewal of a producer's writer lease.
 - ``keep_alive``: ``KeepAlive``, which renews a stream's TTL during work that neither reads nor writes it.
 - ``attempt``, ``job``: ``Attempt``, the writer of a job that may be retried, and the format of its stream.
+- ``job_copy``: the writing of a copied job's markers.
 - ``handle``: the protocol through which these use a ``Stream`` without importing it.
 
 Depends on ``transport`` and lower layers.

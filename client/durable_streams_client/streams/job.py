@@ -13,7 +13,17 @@ from typing import Any
 from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import START, HeadResult, JobInfo, JobStatus, Offset, Page, ReadBounds, is_json
+from durable_streams_client.types import (
+    START,
+    HeadResult,
+    JobInfo,
+    JobStatus,
+    Offset,
+    Page,
+    ReadBounds,
+    derive_job,
+    is_json,
+)
 
 ATTEMPT_KEY = "$attempt"
 
@@ -67,20 +77,32 @@ async def head_job(session: Session, path: str) -> HeadResult:
     return head
 
 
-def find_attempt_start(head: HeadResult) -> Offset:
-    """Return the offset at which the latest attempt starts."""
-    return json.loads(head.job_marker_json)["startOffset"] if head.job_marker_json else START
+async def find_attempt_start(session: Session, path: str, head: HeadResult) -> Offset:
+    """Return the offset at which the latest attempt starts, or ``START`` if the server does not know it."""
+    if not head.job_marker_json:
+        return START
+    marker = json.loads(head.job_marker_json)
+    offset: Offset = marker["startOffset"]
+    if marker["status"] == "running":
+        return offset
+    # The copy of a trimmed job has no ``running`` marker. The server then reports the offset of the last marker.
+    page = await session.transport.read(path, offset, 0, session.timeout(None), ReadBounds(limit=1))
+    is_last_marker = any(is_marker(message) and message["status"] != "running" for message in page.json()[:1])
+    return START if is_last_marker else offset
 
 
 async def fetch_final_status(session: Session, path: str, last: JobInfo) -> JobInfo:
     """Return the status of a job whose stream is closed, and whose last marker has announced ``last``."""
-    return last if last.status in ("completed", "failed") else (await head_job(session, path)).job
+    if last.status in ("completed", "failed"):
+        return last
+    return derive_job(last, closed=True, lease_expired=(await head_job(session, path)).lease_expired)
 
 
 async def follow_job(session: Session, stream: StreamHandle, state: JobState | None) -> AsyncGenerator[JobState, None]:
     """Yield the states of a job. See ``Stream.follow_job``."""
     if state is None:
-        state = JobState(offset=find_attempt_start(await head_job(session, stream.path)))
+        head = await head_job(session, stream.path)
+        state = JobState(offset=await find_attempt_start(session, stream.path, head))
     async with consume(session, stream, state.offset) as pages:
         async for page in pages:
             state = _apply_page(state, page)

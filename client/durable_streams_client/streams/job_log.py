@@ -21,7 +21,7 @@ from durable_streams_client.streams.job import (
     parse_marker,
 )
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import START, JobInfo, Offset, ReadBounds
+from durable_streams_client.types import START, HeadResult, JobInfo, Offset, Page, ReadBounds, derive_job
 
 PART_BYTES = 15 * 1024
 """The most log data in one message."""
@@ -88,8 +88,7 @@ async def read_log(session: Session, path: str, before: LogCursor, lines: int) -
     data = before.data
     scanned_bytes = 0
     while (start := _find_last_lines(data, lines)) is None and offset is not None and scanned_bytes < MAX_SCAN_BYTES:
-        bounds = ReadBounds(tail=PAGE_MESSAGES, before=offset, tail_bytes=PAGE_BYTES)
-        page = await session.transport.read(path, START, 0, session.timeout(None), bounds)
+        page = await _read_before(session, path, offset)
         scanned_bytes += sum(map(len, page.bodies))
         _, part, has_attempt_start = _extract_log(page.json())
         data = part + data
@@ -104,14 +103,14 @@ async def follow_log(session: Session, stream: StreamHandle, lines: int | None) 
     """Yield the updates of a log. See ``Stream.follow_log``."""
     head = await head_job(session, stream.path)
     if lines is None:
-        offset = find_attempt_start(head)
+        offset = await find_attempt_start(session, stream.path, head)
         existing = LogPage(b"", "", None)
     else:
         offset = head.offset
         existing = await read_log(session, stream.path, LogCursor(offset), lines)
     is_complete = head.closed and offset == head.offset
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
-    job = head.job
+    job = await _fetch_status(session, stream.path, head)
     yield _build_update(job, existing.data, decoder.decode(existing.data, is_complete), existing.earlier, reset=True)
     if is_complete:
         return
@@ -129,6 +128,21 @@ async def follow_log(session: Session, stream: StreamHandle, lines: int | None) 
     text = decoder.decode(b"", final=True)
     if final != job or text:
         yield _build_update(final, b"", text, reset=False)
+
+
+async def _read_before(session: Session, path: str, offset: Offset) -> Page:
+    bounds = ReadBounds(tail=PAGE_MESSAGES, before=offset, tail_bytes=PAGE_BYTES)
+    return await session.transport.read(path, START, 0, session.timeout(None), bounds)
+
+
+async def _fetch_status(session: Session, path: str, head: HeadResult) -> JobInfo:
+    """Return a job's status. If the server reports no marker, as in a fork, take it from the last messages."""
+    if head.job_marker_json:
+        return head.job
+    job = JobInfo()
+    for message in filter(has_attempt_key, (await _read_before(session, path, head.offset)).json()):
+        job = parse_marker(message) if is_marker(message) else JobInfo("running", message[ATTEMPT_KEY])
+    return derive_job(job, closed=head.closed, lease_expired=head.lease_expired)
 
 
 def _build_update(job: JobInfo, data: bytes, text: str, earlier: LogCursor | None = None, *, reset: bool) -> LogUpdate:

@@ -1,6 +1,6 @@
 // The log of a job's attempt, for `followLog` and `readLog`. The Python SDK's `job_log.py` has the same rules.
 
-import { parseMarker } from "./job.js";
+import { getJob, parseMarker } from "./job.js";
 import { decodeBase64 } from "./sse.js";
 
 /** @import { JobInfo, JobReader } from "./job.js" */
@@ -69,11 +69,11 @@ export async function* followLog(reader, lines = 200) {
     const head = await reader.head();
     const empty = { data: new Uint8Array(), earlier: null };
     const isWhole = lines === Infinity;
-    const offset = isWhole ? head.startOffset : head.tail;
+    const offset = isWhole ? await reader.findAttemptStart(head.jobMarker) : head.tail;
     const existing = isWhole ? empty : await readLog(reader, { offset, data: empty.data }, lines);
     const isComplete = head.closed && offset === head.tail;
     let decoder = createDecoder();
-    let job = head.job;
+    let job = getJob({ ...head, jobMarker: head.jobMarker ?? (await readLastStatus(reader, head.tail)) });
     yield { ...job, ...existing, text: decoder.decode(existing.data, { stream: !isComplete }), reset: true };
     if (isComplete) return;
     for await (const page of reader.follow(offset)) {
@@ -91,6 +91,20 @@ export async function* followLog(reader, lines = 200) {
   } catch (error) {
     if (!reader.signal?.aborted) throw error;
   }
+}
+
+/**
+ * Return the status that the last messages show, for a stream whose marker the server does not report, such as a fork.
+ * @param {JobReader} reader
+ * @param {string} tail
+ * @returns {Promise<JobInfo | undefined>}
+ */
+async function readLastStatus(reader, tail) {
+  const { body } = await reader.request("GET", `${PAGE_QUERY}&before=${tail}`);
+  /** @type {any[]} */
+  const messages = JSON.parse(body);
+  const last = messages.filter((message) => message?.$attempt !== undefined).at(-1);
+  return last && (parseMarker(last) ?? { status: "running", attempt: last.$attempt, reason: null });
 }
 
 /**

@@ -38,7 +38,7 @@ const PENDING = { status: "pending", attempt: 0, reason: null };
 
 /**
  * Return the status of the job in a stream.
- * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker}} stream A stream of a listing, or a
+ * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker | JobInfo}} stream A stream of a listing, or a
  *   `changed` event.
  * @returns {JobInfo}
  */
@@ -78,7 +78,7 @@ export class JobReader {
     this.signal = signal;
   }
 
-  /** Return the job's status, the offset at which its latest attempt starts, and the state of its stream. */
+  /** Return the job's last marker, and the state of its stream. */
   async head() {
     const { headers } = await this.request("HEAD");
     if (!/^application\/json\s*(;|$)/i.test(headers.get("content-type") ?? "")) {
@@ -87,8 +87,21 @@ export class JobReader {
     /** @type {JobMarker | undefined} */
     const jobMarker = JSON.parse(headers.get("stream-job-marker") ?? "null") ?? undefined;
     const closed = headers.get("stream-closed") === "true";
-    const job = getJob({ closed, leaseExpired: headers.get("stream-lease-expired") === "true", jobMarker });
-    return { job, closed, startOffset: jobMarker?.startOffset ?? "-1", tail: headers.get("stream-next-offset") ?? "" };
+    const leaseExpired = headers.get("stream-lease-expired") === "true";
+    return { jobMarker, closed, leaseExpired, tail: headers.get("stream-next-offset") ?? "" };
+  }
+
+  /**
+   * Return the offset at which the latest attempt starts, or that of the stream's start if the server does not know it.
+   * @param {JobMarker} [jobMarker]
+   */
+  async findAttemptStart(jobMarker) {
+    if (!jobMarker) return "-1";
+    if (jobMarker.status === "running") return jobMarker.startOffset;
+    // The copy of a trimmed job has no `running` marker. The server then reports the offset of the last marker.
+    const { body } = await this.request("GET", `?offset=${jobMarker.startOffset}&limit=1`);
+    const first = parseMarker(JSON.parse(body)[0]);
+    return first && first.status !== "running" ? "-1" : jobMarker.startOffset;
   }
 
   /**
@@ -96,7 +109,9 @@ export class JobReader {
    * @param {JobInfo} last The status that its last marker has announced.
    */
   async fetchFinalStatus(last) {
-    return last.status === "completed" || last.status === "failed" ? last : (await this.head()).job;
+    if (last.status === "completed" || last.status === "failed") return last;
+    const { leaseExpired } = await this.head();
+    return getJob({ closed: true, leaseExpired, jobMarker: last });
   }
 
   /**
@@ -150,7 +165,8 @@ export class JobReader {
  */
 export async function* followJob(reader, resume) {
   try {
-    let state = resume ?? { ...PENDING, messages: [], offset: (await reader.head()).startOffset };
+    const offset = resume?.offset ?? (await reader.findAttemptStart((await reader.head()).jobMarker));
+    let state = resume ?? { ...PENDING, messages: [], offset };
     for await (const page of reader.follow(state.offset)) {
       state = { ...state, messages: [...state.messages], offset: page.offset };
       for (const message of page.messages) {

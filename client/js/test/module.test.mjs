@@ -929,3 +929,28 @@ for (let seed = 1; seed <= 5; seed++) {
     assert.ifError(failure);
   });
 }
+
+test("followLog takes the status from the last messages if the server reports no marker", async () => {
+  const updates = collectFrom(open().followLog("a", { lines: 0, signal: stop.signal }));
+  const headers = { "content-type": "application/json", "stream-closed": "true", "stream-next-offset": "5" };
+  for (const body of [null, JSON.stringify([{ $attempt: 2, status: "failed", reason: "exit status 3" }])]) {
+    await advance();
+    requests.at(-1).resolve(new Response(body, { headers }));
+  }
+  await advance();
+  assert.deepEqual(
+    updates.map(({ status, attempt, reason }) => [status, attempt, reason]),
+    [["failed", 2, "exit status 3"]],
+  );
+});
+
+test("followJob reads a job from the start if its attempt starts with the last marker", async () => {
+  collectFrom(open().followJob("a", { signal: stop.signal }));
+  const jobMarker = JSON.stringify({ attempt: 2, status: "completed", reason: null, startOffset: "4" });
+  const headers = { "content-type": "application/json", "stream-job-marker": jobMarker };
+  for (const body of [null, JSON.stringify([{ $attempt: 2, status: "completed" }])]) {
+    await advance();
+    requests.at(-1).resolve(new Response(body, { headers }));
+  }
+  assert.deepEqual(offsets(await nextRequest()), ["a?data_encoding=base64@-1"]);
+});

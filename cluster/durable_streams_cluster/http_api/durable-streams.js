@@ -501,7 +501,7 @@ var JobReader = class {
     this.#path = path;
     this.signal = signal;
   }
-  /** Return the job's status, the offset at which its latest attempt starts, and the state of its stream. */
+  /** Return the job's last marker, and the state of its stream. */
   async head() {
     const { headers } = await this.request("HEAD");
     if (!/^application\/json\s*(;|$)/i.test(headers.get("content-type") ?? "")) {
@@ -509,15 +509,28 @@ var JobReader = class {
     }
     const jobMarker = JSON.parse(headers.get("stream-job-marker") ?? "null") ?? void 0;
     const closed = headers.get("stream-closed") === "true";
-    const job = getJob({ closed, leaseExpired: headers.get("stream-lease-expired") === "true", jobMarker });
-    return { job, closed, startOffset: jobMarker?.startOffset ?? "-1", tail: headers.get("stream-next-offset") ?? "" };
+    const leaseExpired = headers.get("stream-lease-expired") === "true";
+    return { jobMarker, closed, leaseExpired, tail: headers.get("stream-next-offset") ?? "" };
+  }
+  /**
+   * Return the offset at which the latest attempt starts, or that of the stream's start if the server does not know it.
+   * @param {JobMarker} [jobMarker]
+   */
+  async findAttemptStart(jobMarker) {
+    if (!jobMarker) return "-1";
+    if (jobMarker.status === "running") return jobMarker.startOffset;
+    const { body } = await this.request("GET", `?offset=${jobMarker.startOffset}&limit=1`);
+    const first = parseMarker(JSON.parse(body)[0]);
+    return first && first.status !== "running" ? "-1" : jobMarker.startOffset;
   }
   /**
    * Return the status of a job whose stream is closed.
    * @param {JobInfo} last The status that its last marker has announced.
    */
   async fetchFinalStatus(last) {
-    return last.status === "completed" || last.status === "failed" ? last : (await this.head()).job;
+    if (last.status === "completed" || last.status === "failed") return last;
+    const { leaseExpired } = await this.head();
+    return getJob({ closed: true, leaseExpired, jobMarker: last });
   }
   /**
    * Yield the pages after an offset, until the stream is closed. Throw if the signal aborts.
@@ -566,7 +579,8 @@ var JobReader = class {
 };
 async function* followJob(reader, resume) {
   try {
-    let state = resume ?? { ...PENDING, messages: [], offset: (await reader.head()).startOffset };
+    const offset = resume?.offset ?? await reader.findAttemptStart((await reader.head()).jobMarker);
+    let state = resume ?? { ...PENDING, messages: [], offset };
     for await (const page of reader.follow(state.offset)) {
       state = { ...state, messages: [...state.messages], offset: page.offset };
       for (const message of page.messages) {
@@ -610,11 +624,11 @@ async function* followLog(reader, lines = 200) {
     const head = await reader.head();
     const empty = { data: new Uint8Array(), earlier: null };
     const isWhole = lines === Infinity;
-    const offset = isWhole ? head.startOffset : head.tail;
+    const offset = isWhole ? await reader.findAttemptStart(head.jobMarker) : head.tail;
     const existing = isWhole ? empty : await readLog(reader, { offset, data: empty.data }, lines);
     const isComplete = head.closed && offset === head.tail;
     let decoder = createDecoder();
-    let job = head.job;
+    let job = getJob({ ...head, jobMarker: head.jobMarker ?? await readLastStatus(reader, head.tail) });
     yield { ...job, ...existing, text: decoder.decode(existing.data, { stream: !isComplete }), reset: true };
     if (isComplete) return;
     for await (const page of reader.follow(offset)) {
@@ -631,6 +645,12 @@ async function* followLog(reader, lines = 200) {
   } catch (error) {
     if (!reader.signal?.aborted) throw error;
   }
+}
+async function readLastStatus(reader, tail) {
+  const { body } = await reader.request("GET", `${PAGE_QUERY}&before=${tail}`);
+  const messages = JSON.parse(body);
+  const last = messages.filter((message) => message?.$attempt !== void 0).at(-1);
+  return last && (parseMarker(last) ?? { status: "running", attempt: last.$attempt, reason: null });
 }
 function extractLog(messages) {
   const encoder = new TextEncoder();

@@ -30,14 +30,14 @@ export type FollowJobOptions = {
 };
 /**
  * Return the status of the job in a stream.
- * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker}} stream A stream of a listing, or a
+ * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker | JobInfo}} stream A stream of a listing, or a
  *   `changed` event.
  * @returns {JobInfo}
  */
 export declare function getJob({ closed, leaseExpired, jobMarker }: {
     closed: boolean;
     leaseExpired?: boolean;
-    jobMarker?: JobMarker;
+    jobMarker?: JobMarker | JobInfo;
 }): JobInfo;
 /**
  * Return the status that a message announces, or undefined if it is not a marker.
@@ -56,13 +56,18 @@ export declare class JobReader {
      * @param {AbortSignal} [signal]
      */
     constructor(transport: Transport, getMultiplexer: (entryBytes: number) => Multiplexer, path: string, signal?: AbortSignal);
-    /** Return the job's status, the offset at which its latest attempt starts, and the state of its stream. */
+    /** Return the job's last marker, and the state of its stream. */
     head(): Promise<{
-        job: JobInfo;
+        jobMarker: JobMarker | undefined;
         closed: boolean;
-        startOffset: string;
+        leaseExpired: boolean;
         tail: string;
     }>;
+    /**
+     * Return the offset at which the latest attempt starts, or that of the stream's start if the server does not know it.
+     * @param {JobMarker} [jobMarker]
+     */
+    findAttemptStart(jobMarker?: JobMarker): Promise<string>;
     /**
      * Return the status of a job whose stream is closed.
      * @param {JobInfo} last The status that its last marker has announced.
