@@ -306,7 +306,7 @@ class Client:
                 is malformed, or its path is not under the prefix.
         """
         if offset not in (START, NOW):
-            raise ValueError(f"a prefix can be followed only from offset {START} or {NOW}, not from {offset!r}")
+            raise ValueError(f"a prefix can be followed only from offset {START} or {NOW}, not from {offset!r:.200}")
         if positions is None:
             return PrefixFollower(self.session, prefix, offset).events()
         if offset == NOW:

@@ -2,6 +2,7 @@
 
 - ``v1``: the protobuf messages and gRPC stubs.
 - ``lib0``: the framing of Yjs messages.
+- ``messages``: error messages that both sides report.
 - ``proxy_headers``: the names of upstream headers in responses of the durable proxy.
 - ``scopes``: the syntax of token scopes.
 - ``slots``: the mapping of paths to shards.

@@ -7,6 +7,9 @@ from functools import cache
 from typing import Any
 
 from durable_streams_client._internal import json_text
+from durable_streams_client._internal.lengths import (
+    MAX_HEADER_LENGTH,
+)
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.types import Metadata, Page, Token, is_json
 
@@ -121,6 +124,8 @@ def _get_encoder(separators: tuple[str, str] | None, *, strict: bool) -> json.JS
 
 def validate_token(text: str) -> str:
     """Return a bearer token unchanged, or raise ValueError if it cannot be sent in a header."""
+    if len(text) > MAX_HEADER_LENGTH:
+        raise ValueError(f"invalid token: it has {len(text)} characters, which is more than any server accepts")
     if not re.fullmatch("[!-~]+", text):
         raise ValueError("invalid token: must be non-empty printable ASCII without whitespace; check for a newline")
     return text

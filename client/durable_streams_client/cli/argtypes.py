@@ -7,6 +7,7 @@ from collections.abc import Callable
 from datetime import datetime
 from urllib.parse import unquote
 
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_common.parsing import parse_seconds, parse_size, split_address
 
 
@@ -42,7 +43,7 @@ def address(text: str, listener: str) -> str:
     with contextlib.suppress(ValueError):
         if split_address(text)[1]:
             return text
-    raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT {listener}")
+    raise argparse.ArgumentTypeError(f"{redact_url(text)!r} is not HOST:PORT {listener}")
 
 
 def stream_path(text: str) -> str:
@@ -50,10 +51,10 @@ def stream_path(text: str) -> str:
     # curl accepts a URL without a scheme, so users also paste HOST:PORT/v1/stream/PATH.
     scheme = "http://" if re.match(r"[^/]+:[0-9]+/v1/stream(/|$)", text) else ""
     if url := re.fullmatch(r"(https?://[^/]+)(?:/v1/stream)?/?([^?]*).*", scheme + text):
-        origin = url[1]
+        origin = redact_url(url[1])
         path = unquote(url[2])
         raise argparse.ArgumentTypeError(
-            f"{text!r} is a URL, not a stream path; use: {path or 'PATH'} --target {origin}"
+            f"{redact_url(text)!r} is a URL, not a stream path; use: {path or 'PATH'} --target {origin}"
         )
     if text.startswith("/"):
         path = re.sub(r"^/v1/stream(/|$)", "", text).lstrip("/")

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from uuid import uuid4
 
 from durable_streams_client import errors
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.cli.parser import CommandParser
@@ -184,7 +185,8 @@ async def _bench(client: Client, options: argparse.Namespace) -> int:
     finally:
         deleted = await streams.delete_all()
     if options.output == "json":
-        parameters = {"target": options.target, "sizeBytes": options.size, "concurrency": options.concurrency}
+        targets = [redact_url(target) for target in options.target]
+        parameters = {"target": targets, "sizeBytes": options.size, "concurrency": options.concurrency}
         sys.stdout.write(format_json(parameters, results))
     else:
         sys.stdout.write(format_table(results))

@@ -219,7 +219,7 @@ def _report(text: str, code: int) -> int:
 
 async def _logs(client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path)
-    content_type = await stream.get_content_type()
+    content_type = (await stream.head()).content_type
     if not is_json(content_type):
         raise ValueError(
             f"{options.path!r} is a {content_type} stream, not a job. To print and follow it, use: "

@@ -18,6 +18,7 @@ from urllib.parse import unquote, urlsplit
 from durable_streams_client import errors
 from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import split_messages, validate_token
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.cli import common, migrate_yjs, path_types
 from durable_streams_client.cli.import_export import encode_page
 from durable_streams_client.cli.input_file import read_input_text
@@ -95,7 +96,7 @@ def _configure(parser: CommandParser) -> None:
 def _open_source(options: argparse.Namespace) -> Session:
     url = options.source.rstrip("/")
     if not url.startswith(("http://", "https://")):
-        raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {url!r}")
+        raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {redact_url(url)!r}")
     if not urlsplit(url).path:
         url += "/."  # The transport would otherwise add /v1/stream.
     token = None
@@ -126,7 +127,7 @@ def _list_paths(options: argparse.Namespace) -> dict[str, str]:
 async def _head_source(stream: Stream, base_url: str) -> HeadResult:
     with _label_source_errors(), contextlib.suppress(errors.StreamNotFoundError):
         return await stream.head()
-    url = f"{base_url.rstrip('/')}/{quote_path(stream.path, _UNESCAPED_CHARACTERS)}"
+    url = f"{redact_url(base_url).rstrip('/')}/{quote_path(stream.path, _UNESCAPED_CHARACTERS)}"
     raise ValueError(
         f"the source has no such stream at {url}; check the URL and its percent-encoding, or remove the path from "
         "the list"

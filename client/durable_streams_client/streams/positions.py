@@ -25,7 +25,7 @@ def parse_positions(prefix: str, positions: Mapping[str, str]) -> dict[str, Posi
     parsed = {}
     for path, text in positions.items():
         if not path.startswith(prefix):
-            raise ValueError(f"cannot resume stream {path!r}: it is not under the prefix {prefix!r}")
+            raise ValueError(f"cannot resume stream {path!r:.200}: it is not under the prefix {prefix!r:.200}")
         parsed[path] = _parse_position(path, text)
     return parsed
 
@@ -36,6 +36,7 @@ def _parse_position(path: str, text: object) -> Position:
     match = _POSITION.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         raise ValueError(
-            f"cannot resume stream {path!r}: {text!r} is not a position; pass StreamData.position, an offset or START"
+            f"cannot resume stream {path!r:.200}: {text!r:.200} is not a position; "
+            "pass StreamData.position, an offset or START"
         )
     return Position(match["offset"], match["stream_id"])

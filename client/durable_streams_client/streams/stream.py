@@ -8,7 +8,7 @@ from typing import Any
 from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode, encode_final_message, encode_metadata
-from durable_streams_client.errors import ResultTooLargeError
+from durable_streams_client.errors import ResultTooLargeError, StreamNotFoundError
 from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
 from durable_streams_client.streams.iterators import shield_items
@@ -35,6 +35,7 @@ from durable_streams_client.types import (
     TrimRequest,
     WriterLease,
 )
+from durable_streams_proto.messages import NOT_FOUND_FOR_READER, NOT_FOUND_FOR_WRITER
 
 DEFAULT_MAX_TOTAL_BYTES = 64 * 1024 * 1024
 MAX_READ_COUNT = 10_000
@@ -628,9 +629,14 @@ class Stream:
             StreamNotFoundError: The stream does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        if self.content_type is None:
+        if self.content_type is not None:
+            return self.content_type
+        try:
             return (await self.head(timeout_s=timeout_s)).content_type
-        return self.content_type
+        except StreamNotFoundError as error:
+            if str(error) == NOT_FOUND_FOR_READER:  # Writers call this before their first append.
+                raise StreamNotFoundError(NOT_FOUND_FOR_WRITER) from None
+            raise
 
     async def _create(self, request: CreateRequest, lease: WriterLease | None, timeout_s: float | None) -> CreateResult:
         if lease is not None:

@@ -11,6 +11,7 @@ from typing import Any, Self, TypeVar
 from pycrdt import Doc, TransactionEvent
 
 from durable_streams_client._internal.retry import to_unknown_outcome
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
@@ -140,7 +141,7 @@ class YjsDocument:
 def documents_url(base_url: str) -> str:
     """Return the base URL of a service's documents. Raises ValueError unless ``base_url`` is an HTTP(S) URL."""
     if not base_url.startswith(("http://", "https://")):
-        raise ValueError(f"invalid Yjs base URL {base_url!r}: expected http(s)://HOST/v1/yjs/SERVICE")
+        raise ValueError(f"invalid Yjs base URL {redact_url(base_url)!r}: expected http(s)://HOST/v1/yjs/SERVICE")
     return f"{base_url.rstrip('/')}/docs"
 
 

@@ -42,6 +42,7 @@ from durable_streams_cluster.streams.outcomes import (
     TooManyLeases,
     TypeMismatch,
 )
+from durable_streams_proto.messages import NOT_FOUND_FOR_READER, NOT_FOUND_FOR_WRITER
 from durable_streams_proto.v1.streams_pb2 import Error
 
 NOT_JOINED = "this node has not joined a cluster yet; nothing was stored"
@@ -153,11 +154,18 @@ def _encode_cluster_error(error: ClusterError) -> Error:
     )
 
 
+def encode_read_rejection(rejection: ReadRejected, at: ReadStart | None = None) -> Error:
+    """Like :func:`encode_rejection`, but do not advise a reader to create a missing stream."""
+    if isinstance(rejection, NotFound):
+        return Error(code=Error.NOT_FOUND, message=NOT_FOUND_FOR_READER)
+    return encode_rejection(rejection, at)
+
+
 def encode_rejection(outcome: Rejected | ReadRejected, at: ReadStart | None = None) -> Error:
     """Convert a rejected write or read to an ``Error`` (PROTOCOL 5, 8). Pass ``at`` if the read may have ``before``."""
     match outcome:
         case NotFound():
-            return Error(code=Error.NOT_FOUND, message="no stream at this path: create it first")
+            return Error(code=Error.NOT_FOUND, message=NOT_FOUND_FOR_WRITER)
         case SoftDeleted():
             return Error(code=Error.DELETED, message="this stream was deleted; its forks still need its data")
         case ConfigMismatch(field):

@@ -25,7 +25,7 @@ from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
-from durable_streams_cluster.grpc_api.errors import encode_error, encode_rejection
+from durable_streams_cluster.grpc_api.errors import encode_error, encode_read_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
 from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -413,7 +413,7 @@ class FollowCall:
             result = await pending
             if isinstance(result, Page):
                 return None if read.cursor.is_cancelled else self._budget.admit(result)
-            error = encode_rejection(result)
+            error = encode_read_rejection(result)
         except ClusterError as reason:
             error = encode_error(reason, self._limit_registry)
         self._fail(read, error)

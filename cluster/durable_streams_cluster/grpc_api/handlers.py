@@ -29,7 +29,7 @@ from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import WriteOperation
 from durable_streams_cluster.grpc_api.control_link import ControlHandlers, ControlService
-from durable_streams_cluster.grpc_api.errors import NOT_JOINED, RpcFailure, encode_rejection
+from durable_streams_cluster.grpc_api.errors import NOT_JOINED, RpcFailure, encode_read_rejection, encode_rejection
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
@@ -227,7 +227,7 @@ class StreamsHandlers:
         """Return a stream's metadata."""
         result = await self._joined.streams.head(request.path)
         if not isinstance(result, StreamInfo):
-            raise RpcFailure(encode_rejection(result))
+            raise RpcFailure(encode_read_rejection(result))
         return codec.encode_head(result)
 
     async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
@@ -250,7 +250,7 @@ class StreamsHandlers:
         limit = codec.decode_read_limit(request)
         result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
-            raise RpcFailure(encode_rejection(result, at))
+            raise RpcFailure(encode_read_rejection(result, at))
         # Reject even a small page. Otherwise a client with many reads on a slow network would be disconnected.
         if self.budget.is_filled_by_principal:
             raise Overloaded(

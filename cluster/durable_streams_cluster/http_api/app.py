@@ -429,7 +429,7 @@ class HttpApp:
     async def _reject_update(self, path: str) -> Response:
         """Reject a write that needs an existing stream, but whose ``If-None-Match: *`` requires that there is none."""
         info = await self._streams.head(path)
-        return responses.stream_exists() if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
+        return responses.stream_exists() if isinstance(info, StreamInfo) else responses.from_rejection(info)
 
     async def _submit(self, request: Request, command: WriteCommand) -> Outcome:
         """Submit a write, and hold it while a limit on the writes in flight rejects it."""

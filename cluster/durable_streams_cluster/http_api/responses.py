@@ -57,6 +57,7 @@ from durable_streams_cluster.streams.outcomes import (
     TypeMismatch,
     Updated,
 )
+from durable_streams_proto.messages import NOT_FOUND_FOR_READER
 
 Header = tuple[bytes, bytes]
 CLOSED: Header = (b"stream-closed", b"true")
@@ -388,7 +389,9 @@ def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None, *,
     Pass ``at`` if the read may have ``before``. ``field`` is the parameter or header that held the start offset.
     """
     match rejection:
-        case NotFound() | SoftDeleted():
+        case NotFound():
+            return problem(404, "not_found", NOT_FOUND_FOR_READER)
+        case SoftDeleted():
             return from_rejection(rejection)
         case BadOffset():
             return problem(400, "bad_request", f"{field} was not issued by this stream", field=field)

@@ -159,7 +159,7 @@ INVALID_REQUESTS = [
     (pb.CreateRequest(path="t", fork=pb.Fork(source="")), pb.Error.BAD_REQUEST, "fork.source is empty"),
     (pb.ReadRequest(path="s", offset="7"), pb.Error.BAD_REQUEST, "offset must be -1, now, or an offset"),
     (pb.ReadRequest(path="s", offset=f"{9:016d}_{9:016d}"), pb.Error.OFFSET_GONE, "read from -1"),
-    (pb.ReadRequest(path="no"), pb.Error.NOT_FOUND, "create it first"),
+    (pb.ReadRequest(path="no"), pb.Error.NOT_FOUND, "may have expired"),
     (pb.ListRequest(limit=1001), pb.Error.BAD_REQUEST, "limit must be a number from 1 to 1000"),
     (pb.ListRequest(prefix="\0"), pb.Error.BAD_REQUEST, "prefix must not contain control characters"),
     (pb.HeadRequest(path="no"), pb.Error.NOT_FOUND, "no stream at this path"),

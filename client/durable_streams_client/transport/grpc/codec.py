@@ -1,11 +1,17 @@
 """Conversions between SDK values and protobuf messages, and from gRPC statuses to SDK exceptions."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import grpc
+from google.protobuf.message import Message
 
 from durable_streams_client import errors, types
+from durable_streams_client._internal.lengths import (
+    MAX_FIELD_LENGTH,
+    check_control_size,
+    check_length,
+)
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import with_advice
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -40,6 +46,24 @@ WriteRequest = (
     | types.ReplaceMetadataRequest
     | types.RenewLeaseRequest
 )
+
+
+def check_lengths(message: Message) -> None:
+    """Raise BadRequestError if a string in a message, at any depth, is longer than any server accepts."""
+    for field, content in message.ListFields():
+        for value in content if isinstance(content, Sequence) and not isinstance(content, str | bytes) else [content]:
+            if isinstance(value, str):
+                check_length(field.name, value)
+            elif isinstance(value, Message):
+                check_lengths(value)
+
+
+def check_unary_request(request: Message) -> None:
+    """Raise BadRequestError if the request of a unary call, or a string in it, is larger than any server accepts."""
+    size_bytes = request.ByteSize()
+    if size_bytes > MAX_FIELD_LENGTH:
+        check_lengths(request)
+        check_control_size(size_bytes)
 
 
 def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
@@ -81,6 +105,7 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
     if request.close:
         message.close = True
     if request.stream_seq is not None:
+        check_length("stream_seq", request.stream_seq)
         message.stream_seq = request.stream_seq
     if (batch := request.producer) is not None:
         producer = message.producer
@@ -95,15 +120,29 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
         message.release_lease = True
 
 
+def _has_long_string(request: types.AppendRequest) -> bool:
+    """Return whether an append needs ``check_lengths``, which is too slow to run on each one."""
+    return (
+        len(request.path) > MAX_FIELD_LENGTH
+        or len(request.content_type or "") > MAX_FIELD_LENGTH
+        or (request.producer is not None and len(request.producer.id) > MAX_FIELD_LENGTH)
+        or len(request.if_match or "") > MAX_FIELD_LENGTH
+        or len(request.expected_stream_id or "") > MAX_FIELD_LENGTH
+    )
+
+
 def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") -> pb.WriteRequest:
-    """Encode a request for the ``Write`` RPC."""
+    """Encode a request for the ``Write`` RPC. Raise BadRequestError for a field that would fail the whole RPC."""
     message = pb.WriteRequest()
     message.request_id = request_id
     if traceparent:
         message.traceparent = traceparent
     if isinstance(request, types.AppendRequest):
         _fill_append(message.append, request)
-    elif isinstance(request, types.CreateRequest):
+        if _has_long_string(request):
+            check_lengths(message)
+        return message
+    if isinstance(request, types.CreateRequest):
         message.create.CopyFrom(encode_create(request))
     elif isinstance(request, types.ReplaceMetadataRequest):
         message.replace_metadata.CopyFrom(
@@ -115,6 +154,7 @@ def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") 
         message.trim.CopyFrom(pb.TrimRequest(path=request.path, offset=request.offset))
     else:
         message.delete.path = request.path
+    check_lengths(message)
     return message
 
 

@@ -6,6 +6,7 @@ from typing import Any, Literal
 from uuid import uuid4
 
 import grpc
+from google.protobuf.message import Message
 
 from durable_streams_client import types
 from durable_streams_client._internal.retry import RequestKind
@@ -23,7 +24,7 @@ _READS = frozenset({"GetSubscription", "ListSubscriptions", "ListSigningKeys"})
 
 Channel = Callable[[str], grpc.aio.Channel]
 """A function that returns the channel to a target."""
-Invoke = Callable[[Callable[[str], Any], object, float, RequestKind], Awaitable[Any]]
+Invoke = Callable[[Callable[[str], Any], Message, float, RequestKind], Awaitable[Any]]
 """The signature of ``GrpcTransport._invoke``."""
 
 
@@ -119,7 +120,7 @@ class GrpcSubscriptions:
         )
         return [types.SigningKey(key.id, key.public_key) for key in response.keys]
 
-    async def _call(self, method: str, request: object, timeout_s: float) -> Any:
+    async def _call(self, method: str, request: Message, timeout_s: float) -> Any:
         if method in _READS:
             kind = RequestKind.READ
         else:

@@ -9,9 +9,13 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import grpc
+from google.protobuf.message import Message
 
 from durable_streams_client import errors
 from durable_streams_client._internal import encoding
+from durable_streams_client._internal.lengths import (
+    MAX_FIELD_LENGTH,
+)
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.base import EmitEvent, OnChange
@@ -283,6 +287,7 @@ class GrpcTransport:
         request: pb.WatchPrefixRequest,
         receive: Callable[[AsyncIterable[pb.WatchPrefixResponse]], Awaitable[None]],
     ) -> None:
+        codec.check_lengths(request)
         routes = self._table.default
         target = routes.choose(loop_time())
         try:
@@ -346,7 +351,7 @@ class GrpcTransport:
     async def _invoke(
         self,
         method: Callable[[str], Any],
-        request: object,
+        request: Message,
         timeout_s: float,
         kind: RequestKind = RequestKind.READ,
         *,
@@ -356,6 +361,7 @@ class GrpcTransport:
 
         ``method`` returns the stub's method for a target. A call with a ``path`` prefers the nodes of its shard.
         """
+        codec.check_unary_request(request)
         deadline_s = loop_time() + timeout_s
         attempt = partial(self._attempt, path, method, request, deadline_s, is_write=kind is not RequestKind.READ)
         response, _ = await retry_request(attempt, kind, deadline_s, self._sleep_unless_closed)
@@ -495,6 +501,8 @@ def create_metadata_provider(token: Token | None) -> MetadataProvider:
     """Return a provider of authorization metadata. It raises ``UnavailableError`` if a token function fails."""
     if token is None:
         return tuple
+    if isinstance(token, str) and len(token) > MAX_FIELD_LENGTH:
+        raise ValueError(f"invalid token: it has {len(token)} characters, which is more than gRPC carries")
     return lambda: (("authorization", f"Bearer {encoding.resolve_token(token)}"),)
 
 

@@ -44,8 +44,6 @@ MAX_APPEND_BYTES_KEY = "ds-max-append-bytes"
 """The metadata key under which the server reports its append size limit."""
 LAST_STREAM_ID_KEY = "ds-last-stream-id"
 """The metadata key under which the server reports the highest stream ID of each shard."""
-MAX_PATH_LENGTH = 16 * 1024
-"""A path length that exceeds every server's limit."""
 OVERHEAD_BYTES = 128
 """The estimated size of a request without its body and user metadata."""
 CONNECT_TIMEOUT_S = 2.5
@@ -109,13 +107,10 @@ class _Operation:
         """Encode the request.
 
         Raises:
-            BadRequestError: A path is too long.
+            BadRequestError: A field is too long.
             TypeError, ValueError: A value does not fit its protobuf field.
         """
         fork = request.fork if isinstance(request, CreateRequest) else None
-        if len(request.path) > MAX_PATH_LENGTH or (fork is not None and len(fork.source) > MAX_PATH_LENGTH):
-            # An oversized message would fail the RPC, and every request on it.
-            raise errors.BadRequestError(f"path is longer than {MAX_PATH_LENGTH} characters", "path", "path_too_long")
         self.request_id = request_id
         self.path = request.path
         self.fork_source = fork.source if fork is not None else None
@@ -283,7 +278,7 @@ class Writer:
 
         Raises:
             ClientClosedError: The writer is closed.
-            BadRequestError: A path is too long.
+            BadRequestError: A field is too long.
             TypeError, ValueError: A value does not fit its protobuf field.
         """
         if self._closed:

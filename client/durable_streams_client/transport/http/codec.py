@@ -11,8 +11,14 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from durable_streams_client import errors, types
 from durable_streams_client._internal import encoding, json_text
+from durable_streams_client._internal.lengths import (
+    MAX_HEADER_LENGTH,
+    check_length,
+)
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
+from durable_streams_proto.messages import NOT_FOUND_FOR_READER
 
 DEFAULT_BASE_PATH = "/v1/stream"
 PREFIX_PATH = "__ds/prefix"
@@ -34,7 +40,7 @@ _PAGE_ETAG = re.compile(rf'"[0-9a-f]+-[0-9a-f]+-[0-9a-f]+:{_OFFSET.pattern}:')
 _MANAGED_HEADERS = ("content-type", "content-length", "transfer-encoding", "connection", "if-match")
 _TYPE_MISMATCH_PREFIX = "the stream holds "
 _MAX_QUOTED_CHARS = 200
-"""The maximum length of a plain-text error response that an exception quotes."""
+"""The maximum length of a URL or a plain-text error response that an exception quotes."""
 
 Headers = list[tuple[bytes, bytes]]
 RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str]]
@@ -99,8 +105,9 @@ def quote_path(path: str, unescaped: str = "") -> str:
     subscription name must become ``%2F``.
 
     Raises:
-        BadRequestError: The path has a dot segment, so the URL would resolve to another resource.
+        BadRequestError: The path is too long, or has a dot segment, so the URL would resolve to another resource.
     """
+    check_length("path", path)
     if _has_dot_segment(path):
         raise errors.BadRequestError(f"{path!r} has a '.' or '..' segment", "path")
     return path if path.startswith(RESERVED_PREFIX) else quote(path, safe="/" + unescaped)
@@ -117,11 +124,13 @@ def common_headers(token: Token | None, headers: RequestHeaders) -> Headers:
     merged = {"authorization": f"Bearer {encoding.resolve_token(token)}"} if token is not None else {}
     merged |= {name.lower(): value for name, value in extra.items()}
     for name, value in merged.items():
+        if (length := len(name) + len(value)) > MAX_HEADER_LENGTH:
+            raise ValueError(f"header {name[:40]!r} has {length} characters, which is more than any server accepts")
         if not _HEADER_NAME.fullmatch(name) or not _HEADER_VALUE.fullmatch(value) or value != value.strip():
             raise ValueError(f"header {name!r} has an invalid name or value")
         if name in _MANAGED_HEADERS or name.startswith(("stream-", "producer-")):
             raise ValueError(f"header {name!r} is reserved: the client sets it")
-    return [_encode_header(*header) for header in merged.items()]
+    return [(name.encode(), value.encode("latin-1")) for name, value in merged.items()]
 
 
 def append_headers(request: types.AppendRequest) -> Headers:
@@ -160,6 +169,7 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
         if request.lease.final_message:
             headers.append(_final_message_header(request.lease.final_message))
     if request.fork is not None:
+        check_length("source", request.fork.source)
         headers.append(_encode_header("stream-forked-from", f"{urlsplit(base).path}/{quote(request.fork.source)}"))
         if request.fork.offset is not None:
             headers.append(_encode_header("stream-fork-offset", request.fork.offset))
@@ -228,6 +238,7 @@ def _final_message_header(message: bytes) -> tuple[bytes, bytes]:
 
 
 def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
+    check_length(name, value)
     try:
         encoded = value if isinstance(value, bytes) else value.encode("latin-1")
     except UnicodeEncodeError:
@@ -530,15 +541,19 @@ def decode_error(
         body = json.loads(response.body)["error"]
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
     except (ValueError, LookupError, TypeError, RecursionError):
-        message = f"the server responded {response.status} to {method} {path}{_quote_body(response)}"
+        message = (
+            f"the server responded {response.status} to {method} {path[:_MAX_QUOTED_CHARS]}{_quote_body(response)}"
+        )
         if 300 <= response.status < 400 and "location" in response.headers:
-            message += f"; it redirects to {response.headers['location'].partition('?')[0]!r}"
+            message += f"; it redirects to {redact_url(response.headers['location'])!r}"
     if response.status == 401 and code not in _ERRORS:  # A producer that lacks a scope also gets 401.
         return errors.AuthenticationError(message)
     if response.status == 404 and is_own_server and code not in _ERRORS and "stream-deployment" not in response.headers:
         # nginx also responds with 404 if it has lost the server's response and cannot find its error page.
         advice = "check the URL, and that any proxy forwards the request and leaves error responses unchanged"
         return create_proxy_error(f"{message}; this 404 is not from the cluster, so {advice}", method)
+    if response.status == 404 and method == "HEAD" and "stream-deployment" in response.headers:
+        return errors.StreamNotFoundError(NOT_FOUND_FOR_READER)  # The response has no body.
     known_code = code or _infer_code(response, method, dict(request_headers))
     factory = _ERRORS.get(known_code) or _ERRORS.get(_STATUSES.get(response.status, ""))
     if factory is None and response.status == 403:

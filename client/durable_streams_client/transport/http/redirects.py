@@ -1,8 +1,8 @@
 """Following of the redirects of reads."""
 
-import re
 from urllib.parse import parse_qs, urljoin, urlsplit
 
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.errors import AuthenticationError, DurableStreamError
 from durable_streams_client.transport.http.exchange import ExchangeError, HttpClient, Request, StreamedResponse
 
@@ -31,7 +31,7 @@ class RedirectingClient:
             try:
                 response = await self._client.send(current)
             except ExchangeError as error:
-                error.redirected_to = _redact(current.url)
+                error.redirected_to = redact_url(current.url)
                 raise
             if not _is_redirect(response):
                 break
@@ -54,7 +54,7 @@ def _redirect(request: Request, location: str) -> Request:
         url = urljoin(request.url, location)
         keeps_credentials = _is_same_server(request.url, url)
     except (ValueError, KeyError):
-        raise ExchangeError(f"the server redirected to the invalid URL {_redact(location)!r}") from None
+        raise ExchangeError(f"the server redirected to the invalid URL {redact_url(location)!r}") from None
     if keeps_credentials:
         return request._replace(url=_copy_userinfo(request.url, url))
     headers = [header for header in request.headers if header[0] not in _ORIGIN_HEADERS]
@@ -87,7 +87,7 @@ def _origin(url: str) -> tuple[str, str, int]:
 
 def _find_problem(first: Request, last: Request, response: StreamedResponse) -> Exception | None:
     """Return an error if the redirects do not end, or have removed something that the request needs."""
-    location = _redact(last.url)
+    location = redact_url(last.url)
     if _is_redirect(response):
         return ExchangeError(f"more than {MAX_REDIRECTS} redirects")
     if _has_token(first) and not _has_token(last) and response.status in (401, 403):
@@ -108,8 +108,3 @@ def _has_token(request: Request) -> bool:
 
 def _has_offset(request: Request) -> bool:
     return "offset" in parse_qs(urlsplit(request.url).query, keep_blank_values=True)
-
-
-def _redact(url: str) -> str:
-    """Return a URL for a message. The query may contain a signature, and the authority a password."""
-    return re.sub(r"//[^/]*@", "//", url.partition("?")[0], count=1)

@@ -9,6 +9,10 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from durable_streams_client import errors, types
+from durable_streams_client._internal.lengths import (
+    check_control_size,
+    check_length,
+)
 from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http import codec
@@ -74,6 +78,7 @@ class HttpSubscriptions:
         """Send ``DELETE /subscriptions/NAME/streams/PATH`` for each path, and stop at the first failure."""
         deadline_s = loop_time() + timeout_s
         for path in paths:
+            check_length("path", path)
             await self._request("DELETE", f"{_path(name)}/streams/{quote(path)}", deadline_s - loop_time())
 
     async def skip(self, name: str, path: str, timeout_s: float) -> None:
@@ -115,7 +120,9 @@ class HttpSubscriptions:
         headers: codec.Headers = [(b"content-type", b"application/json")]
         if token:
             headers.append((b"authorization", f"Bearer {token}".encode()))
+        _check_lengths("body", body)
         content = json.dumps(body).encode() if body is not None else b""
+        check_control_size(len(content))
         has_key = body is not None and "idempotency_key" in body
         response = await self._send(method, path, loop_time() + timeout_s, headers, content, is_deduplicated=has_key)
         if response.status >= 300:
@@ -163,7 +170,20 @@ def decode_base64url(text: str) -> bytes:
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
+def _check_lengths(field: str, value: object) -> None:
+    """Raise BadRequestError if a string in a JSON value, at any depth, is longer than any server accepts."""
+    if isinstance(value, str):
+        check_length(field, value)
+    elif isinstance(value, dict):
+        for name, member in value.items():
+            _check_lengths(name, member)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            _check_lengths(field, item)
+
+
 def _path(name: str) -> str:
+    check_length("subscription_id", name)
     return f"{_COLLECTION}/{quote(name, safe='')}"
 
 

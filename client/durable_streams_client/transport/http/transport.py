@@ -12,7 +12,11 @@ from urllib.parse import urlencode, urlsplit
 from weakref import WeakValueDictionary
 
 from durable_streams_client import errors
+from durable_streams_client._internal.lengths import (
+    check_length,
+)
 from durable_streams_client._internal.retry import RequestKind
+from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
 from durable_streams_client.transport.base import EmitEvent, OnChange
@@ -260,6 +264,7 @@ class HttpTransport:
 
     async def revoke_tokens(self, subject: str, issued_before_s: float, timeout_s: float) -> None:
         """Send a POST to the revocation route."""
+        check_length("subject", subject)
         headers = [(b"content-type", b"application/json")]
         body = json.dumps({"subject": subject, "issued_before": issued_before_s}).encode()
         await self._request("POST", codec.REVOKE_PATH, loop_time() + timeout_s, headers, body, is_deduplicated=True)
@@ -355,11 +360,15 @@ class HttpTransport:
     ) -> None:
         """Send multiplexed reads."""
         self._check_open()
+        check_length("prefix", prefix)
+        for path in known:
+            check_length("path", path)
         await self._run_watch(lambda send: PrefixRead(prefix, known, emit, send).run(offset))
 
     async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
         """Send a multiplexed read."""
         self._check_open()
+        check_length("prefix", prefix)
         await self._run_watch(partial(read_changes, prefix, on_change))
 
     async def _run_watch(self, watch: Callable[[Send], Awaitable[None]]) -> None:
@@ -369,7 +378,9 @@ class HttpTransport:
                 async with asyncio.timeout(None) as outage_timeout:
                     await self._start_request(watch(partial(self._read_prefix, outage_timeout)))
             except TimeoutError:
-                raise errors.UnavailableError(f"cannot follow the prefix: {base} cannot reach a shard") from None
+                raise errors.UnavailableError(
+                    f"cannot follow the prefix: {redact_url(base)} cannot reach a shard"
+                ) from None
             except asyncio.CancelledError:
                 if not self._closed:
                     raise
@@ -391,7 +402,7 @@ class HttpTransport:
             async with contextlib.aclosing(await self._live_client.send(request)) as response:
                 self._check_deployment("POST", response.status, response.headers)
                 if self._missing_routes.detect("POST", "", response.status, response.headers):
-                    raise errors.UnavailableError(f"cannot read from {base}: {MISSING_ROUTE_TEXT}")
+                    raise errors.UnavailableError(f"cannot read from {redact_url(base)}: {MISSING_ROUTE_TEXT}")
                 if not response.headers.get("content-type", "").startswith("text/event-stream"):
                     result = codec.Response(response.status, response.headers, await bodies.read(response))
                     raise decode_error(result, "POST", _request_target(url), [])
@@ -400,7 +411,7 @@ class HttpTransport:
                     for event in map(sse.parse_event, events):
                         yield event
         except ExchangeError as error:
-            raise errors.UnavailableError(f"no response from {base}: {self._describe(error)}") from None
+            raise errors.UnavailableError(f"no response from {redact_url(base)}: {self._describe(error)}") from None
 
     def _track_outage(self, event: sse.Event, timeout: asyncio.Timeout) -> None:
         """Limit the wait for a server that is cut off from the cluster. It keeps its responses open."""
@@ -501,7 +512,7 @@ class HttpTransport:
         self._check_deployment(method, response.status, response.headers)
         is_subscription = codec.is_subscription_path(path)
         if is_subscription and self._missing_routes.detect(method, path, response.status, response.headers):
-            raise codec.create_proxy_error(f"{method} {url} failed: {MISSING_ROUTE_TEXT}", method)
+            raise codec.create_proxy_error(f"{method} {redact_url(url)} failed: {MISSING_ROUTE_TEXT}", method)
         if response.status >= 300 and not codec.is_subscription_client_error(path, response.status):
             is_own_server = self._expects_own_server or bool(self._pin.deployment)
             raise decode_error(response, method, _request_target(request.url), headers, is_own_server=is_own_server)
@@ -509,6 +520,8 @@ class HttpTransport:
 
     def _add_query(self, url: str, params: Mapping[str, str] | None) -> str:
         query = {**self._params, **(params or {})}
+        for name, value in query.items():
+            check_length(name, value)
         return f"{url}?{urlencode(query)}" if query else url
 
     def _common_headers(self, method: str) -> codec.Headers:
@@ -541,14 +554,16 @@ class HttpTransport:
         if status == 400 or method == "HEAD":
             raise errors.BadRequestError(
                 f"this client has used deployment {self._pin.deployment}, but this server belongs to deployment "
-                f"{deployment}, which has other data. Next step: check {self._base}. If the deployment was restored, "
-                "recovered or replaced on purpose, create a new client",
+                f"{deployment}, which has other data. Next step: check {redact_url(self._base)}. If the deployment "
+                "was restored, recovered or replaced on purpose, create a new client",
                 "Stream-Deployment",
             )
 
     def _convert_failure(self, base: str, method: str, error: ExchangeError) -> DurableStreamError:
         """Return the error for an attempt without a response. Only a write that was sent has an unknown outcome."""
-        peer = f"{error.redirected_to} (redirected from {base})" if error.redirected_to else base
+        peer = redact_url(base)
+        if error.redirected_to:
+            peer = f"{error.redirected_to} (redirected from {peer})"
         if not error.was_sent:
             return errors.UnavailableError(with_advice(f"cannot connect to {peer}: {self._describe(error)}"))
         message = f"no response from {peer}: {self._describe(error)}"
