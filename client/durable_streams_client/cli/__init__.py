@@ -7,7 +7,7 @@ commands through the ``durable_streams.commands`` entry point, so this package n
 - ``argtypes``, ``path_types``: value parsers.
 - ``common``: shared options, credentials, exit codes and input. ``output``: tables and the progress bar.
 - ``input_file``, ``output_file``: the files and standard streams that options name.
-- ``records``: the validation of input records.
+- ``records``, ``first_input``: the validation of input records.
 - ``stream_writes``, ``stream_reads``, ``stream_management``: the commands for single streams, and ``list``.
   ``stream_options``, ``stream_output``: what they share.
 - ``prefixes``, ``import_export``, ``migrate``, ``bench``, ``subscriptions``, ``token``, ``completion``:

@@ -15,6 +15,7 @@ from durable_streams_client._internal.encoding import SerializedJson, check_json
 from durable_streams_client._internal.lines import LineSplitter
 from durable_streams_client.cli import common, path_types
 from durable_streams_client.cli.common import read_blocks
+from durable_streams_client.cli.first_input import JSON_ARRAY_BYTES, check_append_size, check_first_record
 from durable_streams_client.cli.input_file import describe_input, open_input
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.output_file import STANDARD_STREAM, is_same_output, is_standard_output, open_output
@@ -27,12 +28,13 @@ from durable_streams_client.cli.stream_options import (
     add_type_options,
     selected_content_type,
 )
-from durable_streams_client.cli.stream_writes import append_records
+from durable_streams_client.cli.stream_writes import append_records, explain_size_limit
 from durable_streams_client.client import Client
-from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, TooLargeError
 from durable_streams_client.streams.job_copy import MarkerWriter, MessageImporter, encode_expiry_marker
 from durable_streams_client.streams.paging import read_pages
-from durable_streams_client.types import START, Page, is_json
+from durable_streams_client.streams.producer import ProducerConfig
+from durable_streams_client.types import START, HeadResult, Page, is_json
 
 FORMATS = ("raw", "jsonl", "delimited")
 _LENGTH = struct.Struct(">I")
@@ -242,7 +244,7 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
     if options.metadata_file is not None and is_same_output(options.metadata_file, options.file):
         raise ValueError(f"cannot export the records and the metadata both to {options.file}: pass another --file")
     stream = client.stream(options.path)
-    info = await stream.head()
+    info = await _head_exported_stream(client, options.path)
     format_ = options.format or default_format(json_stream=is_json(info.content_type))
     if options.metadata_file is not None:
         with open_output(options.metadata_file) as output:
@@ -263,24 +265,56 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
+async def _head_exported_stream(client: Client, path: str) -> HeadResult:
+    """Return the metadata of the stream to export, or explain that ``path`` is a prefix or a pattern."""
+    advice = "export takes one stream: find the paths with durable-streams list PREFIX, and export each one"
+    if not path or path.endswith("/"):
+        raise ValueError(f"{path!r} is a prefix, but {advice}")
+    try:
+        return await client.stream(path).head()
+    except StreamNotFoundError:
+        if "*" in path or await _has_streams(client, f"{path}/"):
+            raise StreamNotFoundError(f"no stream at this path, which looks like a prefix; {advice}") from None
+        raise
+
+
+async def _has_streams(client: Client, prefix: str) -> bool:
+    try:
+        return bool([stream async for stream in client.list(prefix, limit=1)])
+    except DurableStreamError:  # For example, the token lacks the list scope.
+        return False
+
+
 # --- Import
 
 
 async def _import(client: Client, options: argparse.Namespace) -> int:
     if isinstance(options.metadata, PipedMetadata) and options.file == STANDARD_STREAM:
         raise ValueError("cannot read both the records and the metadata from standard input: pass a file for one")
-    # Open the file first, so that an unreadable one does not leave an empty stream.
-    with await asyncio.to_thread(open_input, options.file) as source:
+    opened = await asyncio.to_thread(open_input, options.file)
+    with opened as source, explain_size_limit("A record is never split. Make it smaller"):
         return await _import_from(source, client, options)
+
+
+async def _find_batch_bytes(client: Client, path: str, total_bytes: int | None) -> int:
+    """Return a size of appends that the server accepts. Its ``max-append-bytes`` may be less than a block."""
+    batch_bytes = common.BLOCK_BYTES
+    while True:
+        size_bytes = batch_bytes if total_bytes is None else min(batch_bytes, total_bytes + JSON_ARRAY_BYTES)
+        try:
+            await check_append_size(client, path, size_bytes)
+        except TooLargeError:
+            batch_bytes = size_bytes // 2
+        else:
+            return batch_bytes
 
 
 async def _import_from(source: BinaryIO, client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
-    if stream.content_type is not None:
-        start = (await stream.create(metadata=options.metadata)).next_offset
-    elif options.metadata is not None:
+    should_create = stream.content_type is not None
+    if not should_create and options.metadata is not None:
         raise ValueError("--metadata applies when the stream is created, so it requires --json or --content-type")
-    else:
+    if not should_create:
         try:
             start = (await stream.head()).offset
         except StreamNotFoundError:
@@ -290,19 +324,25 @@ async def _import_from(source: BinaryIO, client: Client, options: argparse.Names
     format_ = options.format or default_format(json_stream=json_stream)
     decoder = RecordDecoder(format_, json_stream=json_stream, source=describe_input(options.file))
     total = os.fstat(source.fileno()).st_size or None  # A pipe has no size.
+    batch_bytes = await _find_batch_bytes(client, options.path, total)
 
     async def read_records(progress: ProgressBar) -> AsyncIterator[bytes]:
         async for block in read_blocks(source.fileno()):
-            for record in decoder.feed(block):
-                yield record
+            for position in range(0, len(block), batch_bytes):  # Each block of raw data becomes one record.
+                for record in decoder.feed(block[position : position + batch_bytes]):
+                    yield record
             progress.advance(len(block), total)
         for record in decoder.finish():
             yield record
 
     with ProgressBar(sys.stderr.isatty()) as progress:
-        async with stream.producer() as producer:
+        records = read_records(progress)
+        if should_create:
+            records = await check_first_record(client, stream, records)
+            start = (await stream.create(metadata=options.metadata)).next_offset
+        async with stream.producer(config=ProducerConfig(batch_bytes=batch_bytes - JSON_ARRAY_BYTES)) as producer:
             writer = MessageImporter(producer, MarkerWriter(stream, start)) if json_stream else producer
-            await append_records(writer, read_records(progress))
+            await append_records(writer, records)
     if options.close:
         await stream.close()
     return common.EXIT_OK

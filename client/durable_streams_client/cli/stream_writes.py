@@ -3,8 +3,11 @@
 import argparse
 import os
 import re
+import stat
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 
 from durable_streams_client._internal.encoding import (
     check_json,
@@ -12,6 +15,7 @@ from durable_streams_client._internal.encoding import (
 from durable_streams_client._internal.lines import LineSplitter
 from durable_streams_client.cli import argtypes
 from durable_streams_client.cli.common import read_blocks
+from durable_streams_client.cli.first_input import check_first_record
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.records import check_input_size, parse_json_line
 from durable_streams_client.cli.stream_options import (
@@ -24,14 +28,25 @@ from durable_streams_client.cli.stream_options import (
 )
 from durable_streams_client.cli.stream_output import print_append_result, print_result
 from durable_streams_client.client import Client
-from durable_streams_client.errors import DurableStreamError, PermissionDeniedError
+from durable_streams_client.errors import (
+    DurableStreamError,
+    InvalidJsonError,
+    OffsetMismatchError,
+    PermissionDeniedError,
+    StreamExistsError,
+    StreamNotFoundError,
+    TooLargeError,
+)
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import AppendResult, WriterLease, is_json
 from durable_streams_common.text_files import decode_text
 
 TEXT = "text/plain"
+FIRST_LINE_WAIT_S = 0.5
+"""How long ``--lines --create`` waits for a first line to check. Readers and leases need a silent command's stream."""
 _ESCAPES = {b"\\n": b"\n", b"\\r": b"\r", b"\\t": b"\t", b"\\\\": b"\\"}
+_EMPTY_ARRAY = re.compile(rb"\s*\[\s*\]\s*")
 _BACKSLASH_SEQUENCE = re.compile(rb"\\.?", re.DOTALL)
 
 
@@ -128,13 +143,14 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
     if options.create:
         stream.content_type = stream.content_type or TEXT
     if options.lines:
-        return await _append_lines(stream, options)
-    if options.create:
-        await stream.create()
+        with explain_size_limit("A line, or a batch of lines, is one append. Use import"):
+            return await _append_lines(client, stream, options)
     data = await _read_data(options)
     if not data and options.close:
         if options.seq is not None or options.if_match is not None:
             raise ValueError("--seq and --if-match require data, but the input is empty; the stream was not closed")
+        if options.create:
+            await stream.create()
         return print_append_result(options, await stream.close())
     if not is_json(await stream.get_content_type()):
         data = _expand_escapes(data) if options.escapes else data
@@ -142,8 +158,42 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
         raise ValueError("--escapes cannot be used on a JSON stream, because JSON has its own escapes")
     else:
         data = _encode_json_body(data, options)
-    result = await stream.append(data, stream_seq=options.seq, if_match=options.if_match, close=options.close)
-    return print_append_result(options, result)
+    with explain_size_limit("Nothing was stored. To store the input as several appends, use import"):
+        return print_append_result(options, await _append_data(stream, data, options))
+
+
+@contextmanager
+def explain_size_limit(advice: str) -> Iterator[None]:
+    """Add ``advice``, and the setting that raises the limit, to the error for an append that is too large."""
+    try:
+        yield
+    except TooLargeError as error:
+        if error.field not in ("body", ""):  # A proxy's response names no field.
+            raise
+        raise TooLargeError(f"{error}. {advice}, or raise the server's max-append-bytes", error.field) from None
+
+
+async def _append_data(stream: Stream, data: bytes, options: argparse.Namespace) -> AppendResult:
+    """Append ``data``. With ``--create``, create a missing stream only after the data has passed the checks."""
+    append = partial(stream.append, data, stream_seq=options.seq, if_match=options.if_match, close=options.close)
+    try:
+        return await append()
+    except StreamNotFoundError:
+        if not options.create:
+            raise
+    if options.if_match is not None:
+        raise OffsetMismatchError("the stream does not exist, so --if-match cannot match; omit it to create the stream")
+    if options.batch_json:  # The server reports invalid JSON only if the stream exists.
+        _check_json(data)
+        if _EMPTY_ARRAY.fullmatch(data):
+            raise InvalidJsonError("body is an empty array: there is nothing to append", "body")
+    if options.close and options.seq is None:
+        with suppress(StreamExistsError):  # Another writer has just created it.
+            created = await stream.create(body=data, closed=True)
+            if not created.existed:
+                return AppendResult(created.next_offset, closed=True)
+    await stream.create()
+    return await append()
 
 
 def _encode_json_body(data: bytes, options: argparse.Namespace) -> bytes:
@@ -155,9 +205,14 @@ def _encode_json_body(data: bytes, options: argparse.Namespace) -> bytes:
     return b"[%b]" % data  # Wrap the value so that an array is stored as one message.
 
 
-async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
+async def _append_lines(client: Client, stream: Stream, options: argparse.Namespace) -> int:
     content_type = await stream.get_content_type()
     lease = _selected_lease(options, content_type)
+    lines = _read_lines()
+    records = _parse_json_lines(lines) if is_json(content_type) else lines
+    if options.create:
+        is_file = stat.S_ISREG(os.fstat(sys.stdin.buffer.fileno()).st_mode)
+        records = await check_first_record(client, stream, records, None if is_file else FIRST_LINE_WAIT_S)
     if lease is not None and options.create and options.close:
         await stream.create(lease=lease)
         producer = stream.producer()
@@ -165,8 +220,6 @@ async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
         if options.create:
             await stream.create()
         producer = stream.producer(lease=lease, renew_stream_lease=lease is None and await _has_stream_lease(stream))
-    lines = _read_lines()
-    records = _parse_json_lines(lines) if is_json(content_type) else lines
     async with producer:
         await append_records(producer, records)
         if lease is not None and options.close:
