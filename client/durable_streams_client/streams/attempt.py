@@ -48,6 +48,8 @@ from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     NOW,
     AppendRequest,
+    HeadResult,
+    JobInfo,
     JobStatus,
     Offset,
     Page,
@@ -60,6 +62,12 @@ T = TypeVar("T")
 
 PRODUCER_ID = "$attempt"
 WATCH_RETRY_DELAY_S = 1.0
+WATCH_PAUSE_S = 0.5
+"""How long the watcher skips bulk output. An append meanwhile learns of the job's end from its own rejection."""
+BULK_PAGE_BYTES = PAGE_BYTES // 2
+EXPLAIN_TIMEOUT_S = 5.0
+WORKER_LOST = "worker lost"
+NO_WORKER = "no worker"
 MAX_REASON_LENGTH = 100
 _END = object()
 """The last item in the queue of ``Attempt.iterate``."""
@@ -95,6 +103,8 @@ class Attempt:
         self._tasks: set[asyncio.Future[Any]] = set()
         """The watchers and the caller's work, which are cancelled when the attempt stops."""
         self._failure: DurableStreamError | None = None
+        self._needs_cause = False
+        """Whether the failure is a closed stream whose cause has not been fetched yet."""
 
     async def append(self, message: Any) -> None:
         """Add a message to the output. Waits for buffer space, but not for the commit.
@@ -182,6 +192,7 @@ class Attempt:
             await asyncio.wait([task])
         finally:
             task.cancel()
+        await self._explain_failure()
         self._check_running()
         return task.result()
 
@@ -209,6 +220,7 @@ class Attempt:
                 items.task_done()
         finally:
             task.cancel()
+        await self._explain_failure()
         self._check_running()
         task.result()
 
@@ -234,6 +246,8 @@ class Attempt:
                 await self._report_exception(self._producer, exc)
         finally:
             self._stop(ClientClosedError("this attempt has ended"))
+            if exc is None or isinstance(exc, Exception):  # Do not delay an exit or a cancellation.
+                await self._explain_failure()
 
     def _encode_output(self, messages: Sequence[Any]) -> list[SerializedJson]:
         return self._encode([escape_output(self.number, message) for message in messages])
@@ -251,14 +265,16 @@ class Attempt:
             for record in records:
                 await producer.append(record)
         except DurableStreamError as error:
-            raise self._stop(error) from None
+            failure = self._stop(error)
+            await self._explain_failure()
+            raise failure from None
 
     async def _start(self) -> None:
         # Attempts need stream IDs, which other servers lack. A new client must not drop the job after a proxy's 404.
         self._session.expect_own_server()
         head = await self._session.transport.head(self._stream.path, self._session.timeout(None))
         if head.closed:
-            raise StreamClosedError("the stream is closed")
+            raise JobEndedError(self._describe_end(head.job))
         if not is_json(head.content_type):
             raise ValueError(
                 f"cannot start an attempt: {self._stream.path!r} is a {head.content_type} stream; "
@@ -325,7 +341,7 @@ class Attempt:
             is_new_id=True,  # Report a duplicate of the first batch as a result, not as an error.
             auto_claim=False,
             config=ProducerConfig(batch_bytes=PAGE_BYTES),  # A viewer cannot fetch a part of a batch.
-            lease=WriterLease(self._lease.duration_s, build_marker(number, self._status_after(None), "worker lost")),
+            lease=WriterLease(self._lease.duration_s, build_marker(number, self._status_after(None), WORKER_LOST)),
             expected_stream_id=self._stream_id,
         )
 
@@ -393,20 +409,62 @@ class Attempt:
     async def _watch_producer(self, producer: Producer) -> None:
         self._stop(await producer.wait_stopped())
 
-    async def _watch_stream(self, offset: Offset) -> None:
+    async def _watch_stream(self, start: Offset) -> None:
         """Stop the attempt when the job ends or a later attempt starts, without waiting for the next heartbeat."""
+        offset: Offset | None = start
         while self._failure is None:
             try:
-                async with consume(self._session, self._stream, offset, self._session.timeout(None)) as pages:
-                    async for page in pages:
-                        self._check_not_fenced(page)
-            except (StreamNotFoundError, ProducerFencedError) as error:
+                await self._follow_until_bulk_output(offset or await self._check_head())
+                offset = None
+                await asyncio.sleep(WATCH_PAUSE_S)
+            except (StreamClosedError, StreamNotFoundError, ProducerFencedError) as error:
                 self._stop(error)
             except DurableStreamError:  # The producer decides whether any other failure ends the attempt.
                 offset = NOW
                 await asyncio.sleep(WATCH_RETRY_DELAY_S)
-            else:
-                self._stop(StreamClosedError("the stream is closed"))
+
+    async def _follow_until_bulk_output(self, offset: Offset) -> None:
+        """Follow the stream until a page is large. Reading back such output would cost more than writing it."""
+        async with consume(self._session, self._stream, offset, self._session.timeout(None)) as pages:
+            async for page in pages:
+                self._check_not_fenced(page)
+                if not page.closed and sum(map(len, page.bodies)) >= BULK_PAGE_BYTES:
+                    return
+        raise StreamClosedError("the stream is closed")
+
+    async def _check_head(self) -> Offset:
+        """Raise the error that following the stream up to its tail would have raised, or return the tail offset."""
+        head = await self._fetch_head(self._session.timeout(None))
+        if head.job.attempt > self.number:
+            raise ProducerFencedError("a later attempt has started", head.job.attempt)
+        if head.closed:
+            raise StreamClosedError("the stream is closed")
+        return head.offset
+
+    async def _fetch_head(self, timeout_s: float) -> HeadResult:
+        head = await self._session.transport.head(self._stream.path, timeout_s)
+        if head.stream_id != self._stream_id:
+            raise StreamNotFoundError("the stream was deleted and created again")
+        return head
+
+    async def _explain_failure(self) -> None:
+        """Put the cause into the error for a closed stream. The server's rejection is the same for every cause."""
+        if self._failure is None or not self._needs_cause:
+            return
+        with contextlib.suppress(DurableStreamError):
+            head = await self._fetch_head(EXPLAIN_TIMEOUT_S)
+            self._failure.args = (self._describe_end(head.job),)
+        self._needs_cause = False
+
+    def _describe_end(self, job: JobInfo) -> str:
+        """Return the error message for a job whose stream is closed."""
+        if job == JobInfo("failed", self.number, WORKER_LOST):
+            return (
+                f"the job {self._stream.path!r} has failed ({WORKER_LOST}): attempt {self.number} lost its lease, "
+                f"because the cluster got no heartbeat for {self._lease.duration_s:g} s. Check the network and whether "
+                "this process was paused or blocked, or use a longer lease"
+            )
+        return _describe_status(self._stream.path, job)
 
     def _check_not_fenced(self, page: Page) -> None:
         for message in page.json():
@@ -441,6 +499,7 @@ class Attempt:
         if self._failure is None:
             assert self._producer is not None
             self._failure = _classify(error, self._stream.path)
+            self._needs_cause = isinstance(_unwrap(error), StreamClosedError)
             self._producer.abort()
             if self._stream_lease is not None:
                 self._stream_lease.stop()
@@ -454,6 +513,16 @@ def _describe(exc: BaseException) -> str:
     if isinstance(exc, subprocess.CalledProcessError):
         return f"signal {-exc.returncode}" if exc.returncode < 0 else f"exit status {exc.returncode}"
     return type(exc).__name__[:MAX_REASON_LENGTH]
+
+
+def _describe_status(path: str, job: JobInfo) -> str:
+    """Return the error message for a job that has ended with this status."""
+    if job.status == "cancelled":
+        return f"the job {path!r} was cancelled: its stream is closed"
+    if job.reason == NO_WORKER:
+        return f"the job {path!r} has failed ({NO_WORKER}): its stream lease has expired, and its stream is closed"
+    reason = f" ({job.reason})" if job.reason else ""
+    return f"the job {path!r} has {job.status}{reason}: its stream is closed"
 
 
 async def _forward(source: AsyncIterable[T], items: "asyncio.Queue[T]") -> None:
@@ -477,8 +546,12 @@ def _classify(error: DurableStreamError, path: str) -> DurableStreamError:
     match _unwrap(error):
         case ProducerFencedError(epoch=number):
             return AttemptFencedError(f"attempt {number} has taken over the job {path!r}; do not retry it")
-        case StreamClosedError() | LeaseExpiredError(closed=True):
-            return JobEndedError(f"the job {path!r} has finished or was cancelled: its stream is closed")
+        case StreamClosedError():
+            return JobEndedError(
+                f"the job {path!r} has ended by a cancellation, a lost lease or another attempt: its stream is closed"
+            )
+        case LeaseExpiredError(closed=True):
+            return JobEndedError(_describe_status(path, JobInfo("failed", reason=NO_WORKER)))
         case StreamNotFoundError():
             return JobEndedError(f"the job {path!r} has no stream: it has expired, was deleted, or was never created")
         case _:
