@@ -169,6 +169,7 @@ async def _run_command(attempt: Attempt, options: argparse.Namespace) -> None:
         received = _catch_signals(cleanup)
         group = ProcessGroup(options.command, None, options.environ, separate_stderr=len(descriptors) > 1)
         cleanup.enter_context(group)
+        group.enlarge_pipe()
         work = asyncio.create_task(attempt.run(group.forward_output(*writes)))
         cleanup.callback(work.cancel)
         await asyncio.wait([work, received], return_when=asyncio.FIRST_COMPLETED)

@@ -8,14 +8,14 @@ import signal
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from io import BufferedWriter, FileIO
+from io import DEFAULT_BUFFER_SIZE, BufferedWriter, FileIO
 from pathlib import Path
 from typing import Self
 
 from durable_streams_client.streams import process_guard
 from durable_streams_common.home import expand_home
 
-READ_BYTES = 64 * 1024
+READ_BYTES = 1024 * 1024
 POLL_INTERVAL_S = 0.05
 GRACE_PERIOD_S = 2.0
 """The time between SIGTERM and SIGKILL, and between a command's exit and SIGTERM for its background processes."""
@@ -126,6 +126,17 @@ class ProcessGroup:
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
 
+    def enlarge_pipe(self) -> None:
+        """Let the pipe of standard output hold ``READ_BYTES`` on Linux, so that bulk output needs fewer reads.
+
+        This is not the default, because a worker with many commands would use up its user's limit. See pipe(7).
+        """
+        if sys.platform == "linux":
+            import fcntl
+
+            with contextlib.suppress(OSError):  # The system's limit is lower.
+                fcntl.fcntl(self._outputs[0], fcntl.F_SETPIPE_SZ, READ_BYTES)
+
     def stop(self) -> None:
         """Send SIGTERM to all processes, and SIGKILL after the grace period. Their output is still forwarded."""
         self._request(process_guard.TERMINATE)
@@ -161,7 +172,7 @@ class ProcessGroup:
     def _is_running(self) -> bool:
         """Return whether the command's result is still unknown, and store it once it is known."""
         while self._result is None:
-            data = self._report_reader.read(READ_BYTES)
+            data = self._report_reader.read(DEFAULT_BUFFER_SIZE)
             if data is None:
                 return True
             if data:
