@@ -37,6 +37,7 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     TooLargeError,
 )
+from durable_streams_client.streams.job_copy import MessageImporter
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import AppendResult, WriterLease, is_json
@@ -243,7 +244,7 @@ async def _has_stream_lease(stream: Stream) -> bool:
         return False
 
 
-async def append_records(producer: Producer, records: AsyncIterator[bytes]) -> None:
+async def append_records(producer: Producer | MessageImporter, records: AsyncIterator[bytes]) -> None:
     """Append each record exactly once, up to the first invalid one.
 
     Raises:
