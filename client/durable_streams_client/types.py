@@ -597,7 +597,7 @@ class Backlog:
     """The number of streams that have unacknowledged data."""
     size_bytes: int
     truncated: bool
-    """Whether there were too many streams to measure them all, so that ``size_bytes`` is a lower bound."""
+    """Whether these are lower bounds, because there were too many streams or a shard has not reported its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -626,6 +626,10 @@ class SubscriptionInfo:
     """
     pattern: str | None
     streams: tuple[LinkedStream, ...]
+    streams_truncated: bool = False
+    """Whether there are over 10,000 streams. ``streams`` then holds those that fail or lag most."""
+    matches_hidden: bool = False
+    """Whether ``streams`` omits the pattern's matches, because the caller lacks the ``list`` scope."""
     webhook: str | None
     """The webhook URL. It may be a secret, so only the owner and administrators receive it."""
     jwks_url: str | None

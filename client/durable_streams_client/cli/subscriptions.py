@@ -18,7 +18,7 @@ from durable_streams_client.cli.stream_output import format_page_text
 from durable_streams_client.client import Client
 from durable_streams_client.streams.process_runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
-from durable_streams_client.types import SubscriptionInfo
+from durable_streams_client.types import Backlog, LinkedStream, SubscriptionInfo
 from durable_streams_common.signals import termination_signals
 
 _DESCRIPTION = """\
@@ -85,8 +85,8 @@ def _configure(parser: CommandParser) -> None:
         "--lease", metavar="TIME", type=argtypes.seconds, default=30.0, help="a worker's lease duration (default 30s)"
     )
     create.add_argument("--description", metavar="TEXT", help="free-form description")
-    add_action("list", "list all subscriptions", _list)
-    add_action("show", "show a subscription and the processed offsets of its streams", _show)
+    add_action("list", "list all subscriptions, the largest backlog first", _list)
+    add_action("show", "show a subscription and its streams, the largest backlog first", _show)
     add_action("delete", "delete a subscription", _delete)
     link = add_action("link", "add streams to a subscription", _link)
     unlink = add_action("unlink", "remove streams from a subscription", _unlink)
@@ -135,10 +135,10 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
     subscriptions = await client.subscriptions()
     if options.output == "json":
         return _print(json.dumps([dataclasses.asdict(info) for info in subscriptions], indent=2))
-    rows = [("ID", "STATUS", "WORK", "PATTERN", "DELIVERY")]
-    rows += [
-        (info.id, info.status, _work_state(info), info.pattern or "-", _delivery_target(info)) for info in subscriptions
-    ]
+    rows = [("ID", "STATUS", "WORK", "BACKLOG BYTES", "LAGGING STREAMS", "PATTERN", "DELIVERY")]
+    for info in sorted(subscriptions, key=lambda info: info.backlog.size_bytes if info.backlog else 0, reverse=True):
+        backlog = _format_backlog(info.backlog)
+        rows.append((info.id, info.status, _work_state(info), *backlog, info.pattern or "-", _delivery_target(info)))
     return _print("\n".join(format_table_lines(rows)))
 
 
@@ -243,11 +243,43 @@ def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> 
     summary = f"{info.id}: {info.status}, {_work_state(info)}; delivery: {_delivery_target(info)}"
     if info.last_error is not None:
         summary += f"; last error: {info.last_error.message}"
-    rows = [("STREAM", "ACKED OFFSET", "LINK", "FAILURES", "DEAD LETTERS")]
-    for stream in info.streams:
+    lines = [summary]
+    if info.backlog is not None and (info.backlog.streams or info.backlog.truncated):
+        size_bytes, streams = _format_backlog(info.backlog)
+        lines.append(f"backlog bytes: {size_bytes}; lagging streams: {streams}")
+    if info.streams_truncated:
+        lines.append(_describe_truncation(info))
+    if info.matches_hidden:
+        lines.append(f"streams that only match {info.pattern} are not shown: the token lacks the list scope for them")
+    if info.streams:
+        lines += _format_streams(info.streams)
+    elif not info.matches_hidden:
+        lines.append("no linked streams")
+    return _print("\n".join(lines))
+
+
+def _format_backlog(backlog: Backlog | None) -> tuple[str, str]:
+    """Return the number of bytes and the number of streams. A lower bound starts with ``>=``."""
+    if backlog is None:
+        return "-", "-"
+    bound = ">=" if backlog.truncated else ""
+    return f"{bound}{backlog.size_bytes}", f"{bound}{backlog.streams}"
+
+
+def _describe_truncation(info: SubscriptionInfo) -> str:
+    note = f"the list is cut to {len(info.streams)} streams, and keeps those that fail or lag most"
+    if info.backlog is not None and info.backlog.truncated:
+        return f"{note}; not all were measured, so others may lag more"
+    return note
+
+
+def _format_streams(streams: Sequence[LinkedStream]) -> list[str]:
+    rows = [("STREAM", "BACKLOG BYTES", "ACKED OFFSET", "LINK", "FAILURES", "DEAD LETTERS")]
+    for stream in sorted(streams, key=lambda stream: stream.backlog_bytes or 0, reverse=True):
+        backlog = "-" if stream.backlog_bytes is None else str(stream.backlog_bytes)
         counts = str(stream.checkpoint.failures), str(stream.checkpoint.dead_letters)
-        rows.append((stream.path, stream.offset, _link_type(stream.explicit), *counts))
-    return _print("\n".join([summary, *(format_table_lines(rows) if info.streams else ["no linked streams"])]))
+        rows.append((stream.path, backlog, stream.offset, _link_type(stream.explicit), *counts))
+    return format_table_lines(rows)
 
 
 def _link_type(explicit: bool) -> str:

@@ -3,12 +3,15 @@
 import json
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
 from durable_streams_client.cli import main
+from durable_streams_client.subscriptions.subscription import Subscription
+from durable_streams_client.types import Backlog, SubscriptionInfo
 from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
@@ -89,6 +92,49 @@ def test_link_unlink_show_and_delete(run: Run) -> None:
     assert run("sub", "delete", name) == (0, "", "")
     code, _, err = run("sub", "show", name)
     assert (code, err) == (3, f"durable-streams: error: subscription '{name}' does not exist\n")
+
+
+def test_tables_put_the_largest_backlog_first(run: Run) -> None:
+    name = uuid4().hex
+    run("sub", "create", f"{name}-1", f"{name}/a")
+    run("sub", "create", f"{name}-2", f"{name}/*")
+    run("append", f"{name}/a", "--create", "x" * 9)
+    run("append", f"{name}/b", "--create", "x" * 777)
+    _, backlog, _, *streams = run("sub", "show", f"{name}-2")[1].splitlines()
+    assert backlog == "backlog bytes: 786; lagging streams: 2"
+    assert [row.split()[:2] for row in streams] == [[f"{name}/b", "777"], [f"{name}/a", "9"]]
+    assert [row.split()[:5] for row in run("sub", "list")[1].splitlines() if name in row] == [
+        [f"{name}-2", "active", "pending", "786", "2"],
+        [f"{name}-1", "active", "pending", "9", "1"],
+    ]
+
+
+def test_show_names_a_lagging_stream_beyond_the_cut(run: Run) -> None:
+    name = uuid4().hex
+    run("sub", "create", name, f"{name}/*")
+    for batch in range(10):
+        run("sub", "link", name, *(f"{name}/{batch}-{number}" for number in range(1000)))
+    run("append", f"{name}/last", "--create", "x" * 777)
+    _, _, note, _, first, *others = run("sub", "show", name)[1].splitlines()
+    run("sub", "delete", name)
+    assert note == "the list is cut to 10000 streams, and keeps those that fail or lag most"
+    assert first.split()[:2] == [f"{name}/last", "777"]
+    assert len(others) == 9999
+
+
+def test_tables_mark_lower_bounds_and_hidden_streams(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = uuid4().hex
+    run("sub", "create", name, f"{name}/*")
+    read = Subscription.read
+
+    async def read_partially(subscription: Subscription) -> SubscriptionInfo:
+        return replace(await read(subscription), backlog=Backlog(0, 0, truncated=True), matches_hidden=True)
+
+    monkeypatch.setattr(Subscription, "read", read_partially)
+    assert run("sub", "show", name)[1].splitlines()[1:] == [
+        "backlog bytes: >=0; lagging streams: >=0",
+        f"streams that only match {name}/* are not shown: the token lacks the list scope for them",
+    ]
 
 
 def test_rejects_invalid_arguments(run: Run) -> None:

@@ -1,13 +1,13 @@
 """The subscription API on a node: validation, authorization and worker tokens on top of ``service``."""
 
 from collections.abc import Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import Literal
 
 from durable_streams_client.types import (
+    Backlog,
     DeliveryFailure,
-    LinkedStream,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
@@ -32,8 +32,10 @@ from durable_streams_cluster.features.subscriptions.signing import Keyring
 
 MAX_LISTED_STREAMS = 10_000
 """Maximum number of streams that one ``SubscriptionInfo`` lists."""
+MAX_MEASURED_STREAMS = 50_000
+"""Maximum number of streams whose backlog the read of one subscription measures."""
 MAX_BACKLOG_LOOKUPS = 2_000
-"""Maximum stream lookups per request to measure backlogs. A listing divides them among its subscriptions."""
+"""Maximum stream lookups to measure the backlogs in a listing, which divides them among its subscriptions."""
 
 
 class LocalSubscriptions:
@@ -114,27 +116,22 @@ class LocalSubscriptions:
         if definition is None:
             raise SubscriptionError("CONFLICT", "the subscription was deleted during the request; retry it")
         await self._authorizer.check_may_access(caller, subscription)
-        await self._service.watches.flush([subscription])
-        info = await self._summarize(caller, subscription, definition, MAX_BACKLOG_LOOKUPS)
+        is_flushed = await self._service.watches.flush([subscription])
+        backlog, sizes = await self._service.measure_backlog(
+            subscription, caller.name, MAX_MEASURED_STREAMS, is_flushed=is_flushed
+        )
+        info = await self._summarize(caller, subscription, definition, backlog)
         with_matches = pattern is not None and caller.may_list(pattern)
-        streams: list[LinkedStream] = []
-        async with aclosing(
-            self._service.linked_streams(subscription, caller.name, with_matches=with_matches)
-        ) as linked:
-            async for stream in linked:
-                streams.append(
-                    LinkedStream(
-                        stream.path,
-                        stream.explicit,
-                        stream.acked,
-                        backlog_bytes=stream.backlog_bytes,
-                        checkpoint=stream.checkpoint,
-                    )
-                )
-                if len(streams) == MAX_LISTED_STREAMS:
-                    break
+        streams, is_truncated = await self._service.list_streams(
+            subscription, caller.name, sizes, MAX_LISTED_STREAMS, with_matches=with_matches
+        )
         await self._pacer.acquire(caller.name, len(streams) // 10)  # Encoding the response.
-        info = replace(info, streams=tuple(streams))
+        info = replace(
+            info,
+            streams=tuple(stream.to_linked() for stream in streams),
+            streams_truncated=is_truncated,
+            matches_hidden=pattern is not None and not with_matches,
+        )
         key = await self._keys.current()
         if info.type != "webhook":
             return info
@@ -164,12 +161,13 @@ class LocalSubscriptions:
                 continue  # The caller could not address it.
             if await self._authorizer.covers(caller.scopes, subscription, caller.name):
                 visible.append((subscription, definition))
-        await self._service.watches.flush(subscription for subscription, _ in visible)
+        is_flushed = await self._service.watches.flush(subscription for subscription, _ in visible)
         summaries = []
         for subscription, definition in visible:
             await self._pacer.acquire(caller.name)
             lookups = max(1, MAX_BACKLOG_LOOKUPS // len(visible))
-            summaries.append(await self._summarize(caller, subscription, definition, lookups))
+            backlog, _ = await self._service.measure_backlog(subscription, caller.name, lookups, is_flushed=is_flushed)
+            summaries.append(await self._summarize(caller, subscription, definition, backlog))
         return summaries
 
     async def read_last_stream_id(self, name: str) -> int:
@@ -351,9 +349,8 @@ class LocalSubscriptions:
         )
 
     async def _summarize(
-        self, caller: Subscriber, subscription: IndexedSubscription, definition: Definition, backlog_lookups: int
+        self, caller: Subscriber, subscription: IndexedSubscription, definition: Definition, backlog: Backlog
     ) -> SubscriptionInfo:
-        backlog = await self._service.measure_backlog(subscription, caller.name, backlog_lookups)
         lease = subscription.lease
         last_error = subscription.last_error
         if last_error is not None and not caller.owns(subscription):  # The message may name the webhook's host.

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from durable_streams_client.types import NO_CHECKPOINT, Checkpoint, PendingStream
+from durable_streams_client.types import NO_CHECKPOINT, Checkpoint, LinkedStream, PendingStream
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
@@ -153,6 +153,12 @@ class StreamProgress(NamedTuple):
     def is_pending(self) -> bool:
         """Whether the stream has unacknowledged data."""
         return self.link.acked > 0 and self.tail != self.acked
+
+    def to_linked(self) -> LinkedStream:
+        """Return the representation that is sent to readers of the subscription."""
+        return LinkedStream(
+            self.path, self.explicit, self.acked, backlog_bytes=self.backlog_bytes, checkpoint=self.checkpoint
+        )
 
     def to_pending(self) -> PendingStream:
         """Return the representation that is sent to workers."""

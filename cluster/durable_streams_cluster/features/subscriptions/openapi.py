@@ -94,7 +94,7 @@ _SUMMARY = {
         {
             "streams": explain(integer(), "The number of streams that have unacknowledged data."),
             "bytes": explain(integer(), "The size of that data."),
-            "truncated": explain(BOOLEAN, "Whether `bytes` is a lower bound, because not every stream was measured."),
+            "truncated": explain(BOOLEAN, "Whether these are lower bounds, because not every stream was measured."),
         }
     ),
     "status": one_of("active", "failed", "suspended"),
@@ -107,7 +107,16 @@ _SUMMARY = {
 }
 _LINK = {"path": STRING, "link_type": one_of("explicit", "glob"), "acked_offset": STRING}
 _SUBSCRIPTION = record(
-    {**_SUMMARY, "streams": array(record({**_LINK, "backlog_bytes": integer()}, checkpoint=_CHECKPOINT))}
+    {
+        **_SUMMARY,
+        "streams": array(record({**_LINK, "backlog_bytes": integer()}, checkpoint=_CHECKPOINT)),
+        "streams_truncated": explain(
+            BOOLEAN, "Whether there are over 10,000 streams. Those that fail or lag most are then listed."
+        ),
+        "matches_hidden": explain(
+            BOOLEAN, "Whether `streams` omits the pattern's matches, because the caller lacks the `list` scope."
+        ),
+    }
 )
 _WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}, checkpoint=_CHECKPOINT))
 _GRANT = record({**_LEASE, "token": STRING, "streams": _WORK, "lease_ttl_ms": integer()})

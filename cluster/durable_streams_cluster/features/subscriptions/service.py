@@ -9,7 +9,7 @@ import asyncio
 import base64
 import dataclasses
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, aclosing
 from itertools import chain, islice
 from random import Random
@@ -31,6 +31,7 @@ from durable_streams_cluster.features.subscriptions.catalog import StreamCatalog
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError, errors_as_unknown_outcome
 from durable_streams_cluster.features.subscriptions.index import (
     LOG_PREFIX,
+    SCAN_BATCH,
     IndexedSubscription,
     SubscriptionIndex,
     count_path_bytes,
@@ -528,18 +529,67 @@ class SubscriptionService:
         checkpoint = stream.checkpoint_of(link, self._group.term)
         return StreamProgress(path, explicit, offset, str(tail), completed, stream.tail - acked, checkpoint)
 
-    async def measure_backlog(self, subscription: IndexedSubscription, reader: str | None, max_streams: int) -> Backlog:
-        """Return the unacknowledged data, from at most ``max_streams`` lookups. This counts as work of ``reader``."""
-        streams = len(subscription.pending) + len(subscription.delayed)
-        size_bytes = 0
-        for path in list(islice(chain(subscription.pending, subscription.delayed), max_streams)):
-            await self._pacer.acquire(reader)
-            stream = self.index.lookup(path, subscription.remote_streams)
-            size_bytes += self._get_progress(subscription, path, stream).backlog_bytes
-        is_truncated = streams > max_streams or not self.watches.is_synced(subscription)
-        return Backlog(streams, size_bytes, truncated=is_truncated)
+    async def measure_backlog(
+        self, subscription: IndexedSubscription, reader: str | None, max_streams: int, *, is_flushed: bool
+    ) -> tuple[Backlog, dict[str, int]]:
+        """Measure the unacknowledged data of at most ``max_streams`` streams. This counts as work of ``reader``.
 
-    async def linked_streams(
+        ``is_flushed`` is the result of the preceding ``WatchClient.flush``.
+
+        Returns:
+            The total, and the size in bytes for each measured path.
+        """
+        streams = len(subscription.pending) + len(subscription.delayed)
+        paths = list(islice(chain(subscription.delayed, subscription.pending), max_streams))
+        sizes: dict[str, int] = {}
+        async for path, stream in self._lookup_pending(subscription, paths, reader):
+            sizes[path] = stream.tail - stream.acked_position(subscription.links.get(path))
+        is_stale = self.watches.is_watching(subscription) and not (is_flushed and self.watches.is_synced(subscription))
+        return Backlog(streams, sum(sizes.values()), truncated=streams > max_streams or is_stale), sizes
+
+    async def _lookup_pending(
+        self, subscription: IndexedSubscription, paths: Sequence[str], reader: str | None
+    ) -> AsyncIterator[tuple[str, StreamState]]:
+        """Yield the state of pending streams, without a call to another shard. Skip those that are gone."""
+        for count, path in enumerate(paths):
+            if count % SCAN_BATCH == 0:
+                await self.index.prefetch(paths[count : count + SCAN_BATCH])
+            await self._pacer.acquire(reader)
+            if (stream := self.index.lookup(path, subscription.remote_streams)) is not None:
+                yield path, stream
+
+    async def list_streams(
+        self,
+        subscription: IndexedSubscription,
+        reader: str | None,
+        backlog_sizes: Mapping[str, int],
+        max_streams: int,
+        *,
+        with_matches: bool,
+    ) -> tuple[list[StreamProgress], bool]:
+        """Return the linked streams, and whether there are more than ``max_streams``.
+
+        If there are more, failing streams take precedence, and then those with the largest ``backlog_sizes``. In both
+        cases, the explicit links come first, and the matches follow in path order.
+        """
+        listed: dict[str, StreamProgress] = {}
+        async with aclosing(self._linked_streams(subscription, reader, with_matches=with_matches)) as linked:
+            async for progress in linked:
+                if len(listed) == max_streams:
+                    break
+                listed[progress.path] = progress
+            else:
+                return list(listed.values()), False
+        await self._pacer.acquire(reader, len(backlog_sizes) // 50)  # Sorting.
+        lagging = [path for path in backlog_sizes if with_matches or path in subscription.explicit_paths]
+        lagging.sort(key=lambda path: (path in subscription.failing, backlog_sizes[path]), reverse=True)
+        selected = set(islice(dict.fromkeys(chain(lagging[:max_streams], listed)), max_streams))
+        streams = [progress for path, progress in listed.items() if path in selected]
+        async for path, stream in self._lookup_pending(subscription, sorted(selected - listed.keys()), reader):
+            streams.append(self._get_progress(subscription, path, stream))
+        return streams, True
+
+    async def _linked_streams(
         self, subscription: IndexedSubscription, reader: str | None, *, with_matches: bool
     ) -> AsyncGenerator[StreamProgress, None]:
         """Yield the explicit links and, optionally, the matches of the pattern. This counts as work of ``reader``."""

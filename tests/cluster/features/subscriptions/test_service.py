@@ -443,6 +443,56 @@ async def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPa
         assert (await node.request("read"))[1]["backlog"] == {"streams": 0, "bytes": 0, "truncated": False}
 
 
+@pytest.mark.parametrize(
+    ("messages", "expected"),
+    [
+        pytest.param({"a/5": 1}, ["a/1", "a/2", "a/5"], id="one-lags"),
+        pytest.param({"a/1": 1, "a/2": 333, "a/3": 1, "a/4": 22, "a/5": 4444}, ["a/2", "a/4", "a/5"], id="all-lag"),
+    ],
+)
+async def test_truncated_read_keeps_the_streams_that_lag_most(
+    monkeypatch: pytest.MonkeyPatch, messages: dict[str, int], expected: list[str]
+) -> None:
+    monkeypatch.setattr(handlers, "MAX_BACKLOG_LOOKUPS", 1)
+    monkeypatch.setattr(handlers, "MAX_LISTED_STREAMS", 3)
+    async with subscription_node() as node:
+        await node.request("create", body=pull_spec())
+        for path in ("a/1", "a/2", "a/3"):
+            await node.write(path)
+        assert not (await node.request("read"))[1]["streams_truncated"]
+        await node.write("a/4")
+        for path, message in messages.items():
+            await node.write(path, message)
+        _, info = await node.request("read")
+        assert [stream["path"] for stream in info["streams"]] == expected
+        assert info["streams_truncated"]
+        size_bytes = sum(len(str(message)) for message in messages.values())
+        assert info["backlog"] == {"streams": len(messages), "bytes": size_bytes, "truncated": False}
+
+
+async def test_truncated_read_keeps_a_failing_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "MAX_LISTED_STREAMS", 1)
+    async with subscription_node() as node:
+        await node.request("create", body=pull_spec())
+        await node.write("a/1", 4444)
+        await node.write("a/2", 1)
+        failure = {"stream": "a/2", "offset": "-1", "checkpoint": {"checksum": 1, "failures": 1, "error": "KeyError"}}
+        assert (await node.ack(await node.claim(), acks=[failure]))[0] == 200
+        assert list(await node.acked_offsets()) == ["a/2"]
+
+
+async def test_read_without_list_scope_names_no_lagging_match(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "MAX_LISTED_STREAMS", 1)
+    async with subscription_node() as node:
+        await node.request("create", body=pull_spec(streams=["a/1", "a/2"]))
+        await node.write("a/2", 1)
+        await node.write("a/secret", 4444)
+        _, info = await node.request("read", scopes=("read:a/", "subscribe:a/", "wake:wake"))
+        assert [stream["path"] for stream in info["streams"]] == ["a/2"]
+        assert info["matches_hidden"]
+        assert not (await node.request("read"))[1]["matches_hidden"]
+
+
 async def test_accepts_worker_token_on_replica_that_has_not_applied_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a claim keeps the wake's generation, so the replica trusted its state and fenced the holder."""
     async with subscription_node() as node:

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.features.subscriptions import quota, signing, watch_server
+from durable_streams_cluster.features.subscriptions import handlers, quota, signing, watch_server
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.features.subscriptions.model import Change, encode
 from durable_streams_cluster.streams.commands import Append, Create, Delete
@@ -319,6 +319,28 @@ async def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -
         assert (await node.request("create", names[2], webhook_spec(pattern="e/*"), **EVE))[0] == 201
         assert [info["id"] for info in (await node.request("list"))[1]["subscriptions"]] == sorted(names)
         assert [info["id"] for info in (await node.request("list", **ADA))[1]["subscriptions"]] == sorted(names[:2])
+
+
+async def test_truncated_read_keeps_the_stream_that_lags_most_on_any_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "MAX_LISTED_STREAMS", 1)
+    async with running_cluster() as cluster:
+        await cluster.subscribe()
+        for path in cluster.paths:
+            await cluster.write(path, 1)
+        for count, path in enumerate(cluster.paths, start=1):
+            await cluster.write(path, int("1" * count))
+            _, info = await cluster.request("read")
+            assert [(stream["path"], stream["backlog_bytes"]) for stream in info["streams"]] == [(path, 1 + count)]
+
+
+async def test_backlog_is_a_lower_bound_while_a_shard_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_cluster() as cluster:
+        await cluster.subscribe()
+        await cluster.assert_idle()
+        monkeypatch.setattr(cluster.nodes[0].index, "catch_up_owner", lambda _: asyncio.sleep(3600))
+        await cluster.write(cluster.paths[0], 1)
+        (listed,) = (await cluster.nodes[HOME].request("list"))[1]["subscriptions"]
+        assert listed["backlog"]["truncated"]
 
 
 async def test_scan_of_one_owner_does_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:

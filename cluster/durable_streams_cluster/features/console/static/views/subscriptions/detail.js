@@ -46,7 +46,7 @@ export async function renderDetail({ root, path: id, signal }) {
     patch(configuration, properties(configurationRows(subscription)));
     streams.setRows(selectStreams(subscription.streams));
     streams.element.hidden = subscription.streams.length === 0;
-    patch(footer, streamsFooter(subscription.streams.length));
+    patch(footer, streamsFooter(subscription));
   }
 
   const notice = await keepUpdated(`${SUBSCRIPTIONS_ROUTE}/${encodeURIComponent(id)}`, update, signal);
@@ -95,8 +95,9 @@ function selectStreams(streams) {
   return streams.filter((stream) => largest.has(stream));
 }
 
-function streamsFooter(count) {
-  if (count > 0) return truncationNote(count, "These streams have failures or the largest backlog.");
+function streamsFooter({ streams, streams_truncated: isTruncated }) {
+  const advice = "These streams have failures or the largest backlog.";
+  if (streams.length > 0) return truncationNote(streams.length, advice, isTruncated);
   return emptyState({ icon: "streams", title: "No streams", message: "No stream that you may list is linked yet." });
 }
 

@@ -91,7 +91,7 @@ function clipped(text) {
 }
 
 function backlogCell(backlog) {
-  if (backlog.streams === 0) return NONE;
+  if (backlog.streams === 0 && !backlog.truncated) return NONE;
   return [formatBacklogBytes(backlog), h("span", { class: "muted" }, ` in ${formatBacklogStreams(backlog)}`)];
 }
 

@@ -29,8 +29,12 @@ export function formatBacklogStreams({ streams }) {
   return `${formatCount(streams)} ${streams === 1 ? "stream" : "streams"}`;
 }
 
-/** Return a note that a table shows only its first `MAX_ROWS` rows, or null if it shows all `count`. */
-export function truncationNote(count, advice) {
+/**
+ * Return a note that a table shows only its first `MAX_ROWS` rows, or null if it shows all `count`.
+ * `hasMore` means that the server sent only `count` of the rows.
+ */
+export function truncationNote(count, advice, hasMore = false) {
   if (count <= MAX_ROWS) return null;
-  return h("p", { class: "subscription-note muted" }, `Showing ${MAX_ROWS} of ${formatCount(count)}. ${advice}`);
+  const total = `${hasMore ? "more than " : ""}${formatCount(count)}`;
+  return h("p", { class: "subscription-note muted" }, `Showing ${MAX_ROWS} of ${total}. ${advice}`);
 }
