@@ -83,6 +83,7 @@ nav:
           - guides/prefixes.md
           - guides/compression.md
       - Live data:
+          - guides/job-logs.md
           - guides/state.md
           - guides/dashboards.md
           - guides/postgres.md
