@@ -40,7 +40,7 @@ from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.streams.identity import require_stream_id
 from durable_streams_client.streams.iterators import shield_items
 from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, consume, escape_output, is_marker
-from durable_streams_client.streams.job_log import PAGE_BYTES, build_log_messages
+from durable_streams_client.streams.job_log import PAGE_BYTES, encode_log_messages
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
 from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.streams.producer import Producer, ProducerConfig
@@ -250,14 +250,12 @@ class Attempt:
                 await self._explain_failure()
 
     def _encode_output(self, messages: Sequence[Any]) -> list[SerializedJson]:
-        return self._encode([escape_output(self.number, message) for message in messages])
+        self._check_running()  # The end of the job takes precedence over an invalid message.
+        return [SerializedJson(encode_json(escape_output(self.number, message))) for message in messages]
 
     def _encode_log(self, data: bytes | str) -> list[SerializedJson]:
-        return self._encode(build_log_messages(self.number, data.encode() if isinstance(data, str) else data))
-
-    def _encode(self, messages: list[Any]) -> list[SerializedJson]:
-        self._check_running()  # The end of the job takes precedence over an invalid message.
-        return [SerializedJson(encode_json(message)) for message in messages]
+        self._check_running()
+        return encode_log_messages(self.number, data.encode() if isinstance(data, str) else data)
 
     async def _send(self, records: list[SerializedJson]) -> None:
         producer = self._check_running()

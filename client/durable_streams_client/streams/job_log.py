@@ -5,10 +5,12 @@
 
 import base64
 import codecs
+import json
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from typing import Any
 
+from durable_streams_client._internal.encoding import SerializedJson
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.streams.job import (
     ATTEMPT_KEY,
@@ -30,6 +32,9 @@ PAGE_BYTES = 64 * 1024
 PAGE_MESSAGES = 10_000
 MAX_SCAN_BYTES = 1024 * 1024
 """The amount of the stream after which a search for lines stops."""
+_ESCAPES = {byte: json.dumps(chr(byte))[1:-1].encode() for byte in (*b'\\"', *range(0x20))}
+"""The JSON escape of each byte that needs one. The backslash is first, because all escapes contain one."""
+_PLAIN_BYTES = bytes(byte for byte in range(256) if byte not in _ESCAPES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,16 +73,33 @@ class LogUpdate(JobInfo):
     """In the first update, the position from which ``Stream.read_log`` reads the omitted lines, if there are any."""
 
 
-def build_log_messages(attempt: int, data: bytes) -> list[dict[str, Any]]:
+def encode_log_messages(attempt: int, data: bytes) -> list[SerializedJson]:
     """Return the messages that hold a part of a log. They use base64 only for data that is not valid UTF-8."""
+    data = bytes(memoryview(data))  # `bytes` alone would also accept a number.
     messages = []
-    for start in range(0, len(data), PART_BYTES):
-        part = bytes(data[start : start + PART_BYTES])
-        try:
-            messages.append({ATTEMPT_KEY: attempt, "text": part.decode()})
-        except UnicodeDecodeError:
-            messages.append({ATTEMPT_KEY: attempt, "base64": base64.b64encode(part).decode()})
+    start = 0
+    while start < len(data):
+        end = start + PART_BYTES
+        if end < len(data):  # Cut between two characters.
+            end -= 3
+            end += _find_first_character(data[end : end + 3])
+        field = _encode_field(data[start:end])
+        messages.append(SerializedJson(b'{"%b":%d,%b}' % (ATTEMPT_KEY.encode(), attempt, field)))
+        start = end
     return messages
+
+
+def _encode_field(part: bytes) -> bytes:
+    """Return the JSON member for a part of a log. Escaping the bytes takes a third of the time of ``json.dumps``."""
+    try:
+        part.decode()
+    except UnicodeDecodeError:
+        return b'"base64":"%b"' % base64.b64encode(part)
+    special = part.translate(None, _PLAIN_BYTES)
+    for byte, escape in _ESCAPES.items():
+        if byte in special:
+            part = part.replace(bytes([byte]), escape)
+    return b'"text":"%b"' % part
 
 
 async def read_log(session: Session, path: str, before: LogCursor, lines: int) -> LogPage:
