@@ -45,7 +45,7 @@ from durable_streams_common.text_files import decode_text
 
 TEXT = "text/plain"
 FIRST_LINE_WAIT_S = 0.5
-"""How long ``--lines --create`` waits for a first line to check. Readers and leases need a silent command's stream."""
+"""The wait of ``--lines --create`` for a first line to check. After it, readers and leases need the stream."""
 _ESCAPES = {b"\\n": b"\n", b"\\r": b"\r", b"\\t": b"\t", b"\\\\": b"\\"}
 _EMPTY_ARRAY = re.compile(rb"\s*\[\s*\]\s*")
 _BACKSLASH_SEQUENCE = re.compile(rb"\\.?", re.DOTALL)

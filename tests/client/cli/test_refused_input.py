@@ -107,14 +107,14 @@ def test_export_of_prefix_says_that_it_takes_one_stream(run: Run, suffix: str) -
 
 
 @pytest.mark.parametrize("command", ["read", "read --live", "tail", "logs", "head", "export"])
-def test_reader_is_told_that_missing_stream_may_have_expired(run: Run, command: str) -> None:
+def test_read_error_says_that_missing_stream_may_have_expired(run: Run, command: str) -> None:
     code, output = run(*command.split(), "missing")
     assert code == 3
     assert "may have expired" in output
 
 
 @pytest.mark.parametrize("options", [[], ["--json"]])
-def test_writer_is_told_to_create_missing_stream(run: Run, options: list[str]) -> None:
+def test_write_error_advises_creating_missing_stream(run: Run, options: list[str]) -> None:
     code, output = run("append", "missing", "1", *options)
     assert code == 3
     assert "create it" in output
