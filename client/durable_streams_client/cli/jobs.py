@@ -150,7 +150,7 @@ async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
         )
     if not head.job.attempt:
         last = await stream.read(tail=1)
-        if last.bodies and not any(map(has_attempt_key, last.json())):  # The job would close this stream for good.
+        if last.bodies and not any(map(has_attempt_key, last.json())):  # The job would close this stream.
             raise ValueError(f"{refusal}: the stream has messages, but is not a job; use another path")
     if (options.ttl, options.expires_at, options.metadata) != (None, None, None):
         await create()

@@ -110,10 +110,10 @@ def _configure(parser: CommandParser) -> None:
 
 
 def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
-    end = argv.index("--") if "--" in argv else len(argv)
-    options = parser.parse_args(argv[:end])
+    arguments, work_command = common.split_command(argv)
+    options = parser.parse_args(arguments)
     common.resolve_connection(parser, options, environ)
-    options.command = argv[end + 1 :]
+    options.command = work_command
     if options.command and command is not _work:
         parser.error("-- COMMAND is valid only with durable-streams sub work")
     return common.run(command, options)

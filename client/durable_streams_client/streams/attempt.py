@@ -63,7 +63,7 @@ T = TypeVar("T")
 PRODUCER_ID = "$attempt"
 WATCH_RETRY_DELAY_S = 1.0
 WATCH_PAUSE_S = 0.5
-"""How long the watcher skips bulk output. An append meanwhile learns of the job's end from its own rejection."""
+"""The time for which the watcher skips bulk output. Meanwhile, a rejected append reveals the end of the job."""
 BULK_PAGE_BYTES = PAGE_BYTES // 2
 EXPLAIN_TIMEOUT_S = 5.0
 WORKER_LOST = "worker lost"

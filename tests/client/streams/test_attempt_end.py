@@ -1,4 +1,4 @@
-"""How an attempt learns why its job has ended, against a real node in virtual time."""
+"""The errors of an attempt whose job has ended, against a real node in virtual time."""
 
 import asyncio
 from collections.abc import AsyncIterator
