@@ -225,7 +225,7 @@ class _StreamCopier:
         self._buffer = bytearray()
         self._source_offset = START
         self._is_source_closed = False
-        self._expiry_marker: bytes | None = None
+        self._expiry_line = b""
 
     async def copy(self, info: HeadResult) -> dict[str, object]:
         """Bring the target up to date, and return the record to print. ``info`` describes the source."""
@@ -287,7 +287,7 @@ class _StreamCopier:
                     is_equal = await self._read_source(len(record)) == record
                 if not is_equal:
                     raise _conflict("has other data: it has another writer, or the source was recreated or trimmed")
-        if target.closed and self._buffer[:-1] == self._expiry_marker:
+        if target.closed and self._buffer == self._expiry_line:
             self._buffer.clear()  # The target has all messages of the source, and cannot accept another one.
         return page.next_offset
 
@@ -299,8 +299,8 @@ class _StreamCopier:
                 self._source_offset = page.next_offset
                 self._is_source_closed = page.closed
                 if page.closed and page.is_json and (marker := encode_expiry_marker(await self._source.head())):
-                    self._buffer += marker + b"\n"
-                    self._expiry_marker = marker
+                    self._expiry_line = marker + b"\n"
+                    self._buffer += self._expiry_line
         if rest and (match := rest.match(self._buffer, size - 1)):
             size = match.end()
         data = bytes(self._buffer[:size])
