@@ -152,3 +152,18 @@ def test_explains_empty_list_and_unknown_subscription(console: Console, empty_de
 
     page = console.open(empty_deployment, "#/subscriptions/unknown")
     expect(page.get_by_role("alert")).to_contain_text("Not found")
+
+
+def test_names_a_lagging_stream_beyond_the_cut(console: Console, deployment: Deployment, prefix: str) -> None:
+    name = f"{prefix}workers"
+    route = subscribe(deployment, name, prefix)
+    for batch in range(10):
+        paths = [f"{prefix}jobs/{batch}-{number}" for number in range(1000)]
+        deployment.http.post(f"{route}/streams", json={"streams": paths}).raise_for_status()
+    add_work(deployment, f"{prefix}jobs/last", 777)
+
+    page = console.open(deployment, f"#/subscriptions/{quote(name, safe='')}")
+    expect(row(page, f"{prefix}jobs/last")).to_contain_text("777 B")
+    expect(page.get_by_text("Showing 200 of more than 10,000.")).to_be_visible()
+    page.close()
+    deployment.http.delete(route).raise_for_status()
