@@ -98,9 +98,13 @@ def encode_renew_lease(request: types.RenewLeaseRequest) -> pb.RenewLeaseRequest
 
 def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> None:
     """Encode an append in place. Constructors take three times as long, because they copy each nested message."""
+    if len(request.path) > MAX_FIELD_LENGTH:  # For the usual fields, a comparison saves the call.
+        check_length("path", request.path)
     message.path = request.path
     message.body = request.body
     if request.content_type is not None:
+        if len(request.content_type) > MAX_FIELD_LENGTH:
+            check_length("content_type", request.content_type)
         message.content_type = request.content_type
     if request.close:
         message.close = True
@@ -108,27 +112,19 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
         check_length("stream_seq", request.stream_seq)
         message.stream_seq = request.stream_seq
     if (batch := request.producer) is not None:
+        check_length("producer_id", batch.id)
         producer = message.producer
         producer.id = batch.id
         producer.epoch = batch.epoch
         producer.seq = batch.seq
     if request.if_match is not None:
+        check_length("if_match", request.if_match)
         message.if_match = request.if_match
     if request.expected_stream_id is not None:
+        check_length("expected_stream_id", request.expected_stream_id)
         message.expected_stream_id = request.expected_stream_id
     if request.release_lease:
         message.release_lease = True
-
-
-def _has_long_string(request: types.AppendRequest) -> bool:
-    """Return whether an append needs ``check_lengths``, which is too slow to run on each one."""
-    return (
-        len(request.path) > MAX_FIELD_LENGTH
-        or len(request.content_type or "") > MAX_FIELD_LENGTH
-        or (request.producer is not None and len(request.producer.id) > MAX_FIELD_LENGTH)
-        or len(request.if_match or "") > MAX_FIELD_LENGTH
-        or len(request.expected_stream_id or "") > MAX_FIELD_LENGTH
-    )
 
 
 def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") -> pb.WriteRequest:
@@ -139,9 +135,7 @@ def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") 
         message.traceparent = traceparent
     if isinstance(request, types.AppendRequest):
         _fill_append(message.append, request)
-        if _has_long_string(request):
-            check_lengths(message)
-        return message
+        return message  # ``check_lengths`` is too slow to run on each append.
     if isinstance(request, types.CreateRequest):
         message.create.CopyFrom(encode_create(request))
     elif isinstance(request, types.ReplaceMetadataRequest):
