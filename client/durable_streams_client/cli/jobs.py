@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.echo import Echo, print_notice
@@ -172,7 +173,8 @@ async def _run_command(attempt: Attempt, options: argparse.Namespace) -> None:
         group.enlarge_pipe()
         work = asyncio.create_task(attempt.run(group.forward_output(*writes)))
         cleanup.callback(work.cancel)
-        await asyncio.wait([work, received], return_when=asyncio.FIRST_COMPLETED)
+        endings: list[asyncio.Future[Any]] = [work, received]
+        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
         if work.done():
             work.result()
             return
