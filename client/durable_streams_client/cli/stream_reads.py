@@ -13,7 +13,7 @@ from durable_streams_client._internal.encoding import (
     dump_json,
     split_messages,
 )
-from durable_streams_client.cli import argtypes, common
+from durable_streams_client.cli import argtypes, common, last_records
 from durable_streams_client.cli.output import printable, write_bytes
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.stream_options import (
@@ -22,6 +22,7 @@ from durable_streams_client.cli.stream_options import (
 )
 from durable_streams_client.cli.stream_output import format_fields, format_page_text
 from durable_streams_client.client import Client
+from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, Page
 from durable_streams_common.parsing import parse_seconds
 
@@ -41,7 +42,8 @@ def _add_start_options(parser: argparse.ArgumentParser, default: str) -> None:
         "--tail",
         metavar="N",
         type=argtypes.non_negative_int,
-        help="start with the last N messages (JSON stream) or appends; an append is never split",
+        help="start with the last N messages (JSON), lines (text, NDJSON) or appends (other streams); "
+        f"it looks back at most {last_records.MAX_LINE_MIB} MiB for the start of a line",
     )
     start.add_argument(
         "--since",
@@ -54,7 +56,7 @@ def _add_start_options(parser: argparse.ArgumentParser, default: str) -> None:
 def _configure_read(parser: CommandParser) -> None:
     add_path_argument(parser)
     _add_start_options(parser, START)
-    parser.add_argument("--before", metavar="OFFSET", help="with -n, print the page that ends at this offset")
+    parser.add_argument("--before", metavar="OFFSET", help="with -n, end at this position, which -n printed earlier")
     parser.add_argument(
         "--limit",
         metavar="N",
@@ -106,17 +108,23 @@ async def _read(client: Client, options: argparse.Namespace) -> int:
     if options.live and is_single_page:
         raise ValueError("--before and --limit print one page and cannot be combined with --live")
     if options.before is not None and options.tail is None:
-        raise ValueError("--before requires -n, the number of messages to print before that offset")
+        raise ValueError("--before requires -n, the number of messages or lines to print before that offset")
     if options.live:
         return await _follow(client, options, START)
     stream = client.stream(options.path)
-    first = page = await stream.read(
-        options.offset or START, tail=options.tail, since=options.since, before=options.before, limit=options.limit
-    )
-    await _print_page(page, options)
-    while not (page.up_to_date or is_single_page):
-        page = await stream.read(page.next_offset)
+    if selection := await _select_last(stream, options, before=options.before, limit=options.limit):
+        first = page = selection.page
+        if options.limit and options.before is None:
+            page = await last_records.read_from(stream, selection.start, options.limit)
         await _print_page(page, options)
+    else:
+        first = page = await stream.read(
+            options.offset or START, tail=options.tail, since=options.since, before=options.before, limit=options.limit
+        )
+        await _print_page(page, options)
+        while not (page.up_to_date or is_single_page):
+            page = await stream.read(page.next_offset)
+            await _print_page(page, options)
     if options.tail and not first.at_start:
         sys.stderr.write(f"for earlier data, use -n {options.tail} --before {first.offset}\n")
     if options.limit and options.before is None and not page.up_to_date:
@@ -144,10 +152,36 @@ async def _tail(client: Client, options: argparse.Namespace) -> int:
 
 async def _follow(client: Client, options: argparse.Namespace, default_offset: str) -> int:
     stream = client.stream(options.path)
-    async with stream.consume(options.offset or default_offset, tail=options.tail, since=options.since) as pages:
+    if selection := await _select_last(stream, options):
+        await _print_page(selection.page, options)
+        consumer = stream.consume(selection.page.next_offset)
+    else:
+        consumer = stream.consume(options.offset or default_offset, tail=options.tail, since=options.since)
+    async with consumer as pages:
         async for page in pages:
             await _print_page(page, options)
     return common.EXIT_OK
+
+
+async def _select_last(
+    stream: Stream, options: argparse.Namespace, *, before: str | None = None, limit: int | None = None
+) -> last_records.Selection | None:
+    """Return what ``-n`` selects, and warn if a line is cut. Return None without ``-n``, or if it counts appends."""
+    if options.tail is None:
+        return None
+    tail = await stream.read(NOW)
+    if not last_records.has_records(tail.content_type):
+        return None
+    count = options.tail
+    if before is not None and limit is not None:
+        count = min(count, limit)
+    selection = await last_records.select_last(stream, tail, count, before)
+    if selection.is_line_cut:
+        sys.stderr.write(
+            f"the first line is cut to its last {last_records.MAX_LINE_MIB} MiB; "
+            f"for the rest, use read -n 1 --before {selection.start}\n"
+        )
+    return selection
 
 
 async def _print_page(page: Page, options: argparse.Namespace) -> None:
