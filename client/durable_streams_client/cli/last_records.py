@@ -13,7 +13,7 @@ from durable_streams_client.streams.stream import MAX_READ_COUNT, Stream
 from durable_streams_client.types import Offset, Page, is_json
 
 MAX_LINE_MIB = 16
-"""How far the search for the start of a line looks back. It is the default of ``max-append-bytes``."""
+"""The size at which a line is cut. It is the default of ``max-append-bytes``."""
 _MAX_LINE_BYTES = MAX_LINE_MIB * 1024 * 1024
 _NDJSON_TYPE = re.compile(r"application/(x-)?(ndjson|jsonl|jsonlines)")
 _UTF8_CONTINUATION = re.compile(rb"[\x80-\xbf]{0,3}")
