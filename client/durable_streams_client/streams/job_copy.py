@@ -23,7 +23,7 @@ ENCODED_ATTEMPT_KEY = encode_json(ATTEMPT_KEY)
 
 def find_marker_attempt(message: bytes) -> int | None:
     """Return the attempt that a serialized message announces a status for, or None if it is not a marker."""
-    if len(message) > MAX_MARKER_BYTES or b'"status"' not in message or ENCODED_ATTEMPT_KEY not in message:
+    if len(message) > MAX_MARKER_BYTES or ENCODED_ATTEMPT_KEY not in message or b'"status"' not in message:
         return None
     try:
         value = json.loads(message)
