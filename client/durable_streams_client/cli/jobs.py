@@ -25,7 +25,7 @@ from durable_streams_client.cli.stream_options import (
 )
 from durable_streams_client.client import Client
 from durable_streams_client.errors import JobEndedError, StreamNotFoundError
-from durable_streams_client.streams.attempt import Attempt
+from durable_streams_client.streams.attempt import INCOMPLETE_OUTPUT, Attempt
 from durable_streams_client.streams.job import has_attempt_key
 from durable_streams_client.streams.process_group import GRACE_PERIOD_S, ProcessGroup
 from durable_streams_client.streams.stream import Stream
@@ -117,9 +117,10 @@ async def _run(client: Client, options: argparse.Namespace) -> int:
     attempt = stream.attempt(lease_s=options.lease, retry_on=(Exception,) if options.retryable else ())
     try:
         await _prepare_stream(stream, options)
-        async with attempt:
-            await _run_command(attempt, options)
+        await _run_attempt(attempt, options)
     except subprocess.CalledProcessError as error:
+        for note in getattr(error, "__notes__", ()):
+            print_notice(f"durable-streams: warning: {note}")
         return error.returncode if error.returncode > 0 else EXIT_SIGNAL_BASE - error.returncode
     except JobEndedError as error:
         return _report(str(error), common.EXIT_FAILED)
@@ -145,8 +146,9 @@ async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
     if not is_json(head.content_type):
         raise ValueError(f"{refusal}: it is a {head.content_type} stream, not a JSON stream; use another path")
     if head.closed:
+        updates = [update async for update in stream.follow_log(lines=0)]  # HEAD lacks the status of a fork.
         raise JobEndedError(
-            f"{refusal}: it has already ended as {head.job.status}. Use another path, or delete the stream first. "
+            f"{refusal}: it has already ended as {updates[-1].status}. Use another path, or delete the stream first. "
             "To allow another attempt after a failure, start a job with --retryable"
         )
     if not head.job.attempt:
@@ -157,8 +159,25 @@ async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
         await create()
 
 
-async def _run_command(attempt: Attempt, options: argparse.Namespace) -> None:
-    """Do the work of ``Attempt.run_process``, but also print the output and handle signals."""
+async def _run_attempt(attempt: Attempt, options: argparse.Namespace) -> None:
+    """Run the command in ``attempt``. After a signal, wait at most one lease duration for the cluster."""
+    stopped: subprocess.CalledProcessError | None = None
+    try:
+        async with asyncio.timeout(None) as timeout, attempt:
+            if number := await _run_command(attempt, options):
+                timeout.reschedule(asyncio.get_running_loop().time() + options.lease)
+                # The job was cut short, even if the command has handled the signal and exited with 0.
+                stopped = subprocess.CalledProcessError(-number, options.command)
+                raise stopped
+    except TimeoutError:
+        if stopped is None:
+            raise
+        stopped.add_note(f"{INCOMPLETE_OUTPUT}: the cluster did not accept it within {options.lease:g} s")
+        raise stopped from None
+
+
+async def _run_command(attempt: Attempt, options: argparse.Namespace) -> int | None:
+    """Do the work of ``Attempt.run_process``, but also print the output. Return the signal that stopped it, if any."""
     descriptors = _find_outputs()
 
     async def write(echo: Echo, data: bytes) -> None:
@@ -177,12 +196,11 @@ async def _run_command(attempt: Attempt, options: argparse.Namespace) -> None:
         await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
         if work.done():
             work.result()
-            return
+            return None
         group.stop()
         with contextlib.suppress(subprocess.CalledProcessError, TimeoutError):
             await asyncio.wait_for(work, STOP_TIMEOUT_S)
-        # The job was cut short, even if the command has handled the signal and exited with 0.
-        raise subprocess.CalledProcessError(-received.result(), options.command)
+        return received.result()
 
 
 def _find_outputs() -> list[int]:

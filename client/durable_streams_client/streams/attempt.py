@@ -68,6 +68,7 @@ BULK_PAGE_BYTES = PAGE_BYTES // 2
 EXPLAIN_TIMEOUT_S = 5.0
 WORKER_LOST = "worker lost"
 NO_WORKER = "no worker"
+INCOMPLETE_OUTPUT = "the end of the job's output may not have been stored"
 MAX_REASON_LENGTH = 100
 _END = object()
 """The last item in the queue of ``Attempt.iterate``."""
@@ -360,20 +361,26 @@ class Attempt:
         return "interrupted" if is_retried else "failed"
 
     async def _report_exception(self, producer: Producer, exc: BaseException) -> None:
-        """Write the last marker, if that is possible in time. Otherwise the expiry of the lease writes one.
+        """Write the buffered output and the last marker. If that fails, the expiry of the lease writes a marker.
+
+        The end of the output usually explains an error, so it gets as much time as after a success. An exit or a
+        cancellation waits for one lease duration.
 
         Raises:
             JobEndedError: The job must not be retried. A retry because of ``exc`` could fence a later attempt.
         """
         status = self._status_after(exc)
         finish = producer.close_stream if status == "failed" else producer.release_lease
+        timeout_s = None if isinstance(exc, Exception) else self._lease.duration_s
         try:
-            async with asyncio.timeout(self._lease.duration_s):
+            async with asyncio.timeout(timeout_s):
                 await finish(build_marker(self.number, status, _describe(exc)))
         except TimeoutError:
             await self._report_without_producer(self.number, exc)
         except DurableStreamError as error:
-            self._stop(error)
+            failure = self._stop(error)
+            if failure is not exc and not isinstance(failure, JobEndedError):
+                exc.add_note(f"{INCOMPLETE_OUTPUT}: {failure}")
             await self._report_without_producer(self.number, exc)
         if isinstance(exc, Exception) and isinstance(self._failure, JobEndedError) and self._failure is not exc:
             raise self._failure from exc

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from durable_streams_client.cli import main
-from tests.support.server_process import LOOPBACK, Server
+from tests.support.server_process import LOOPBACK, Server, running_server
 
 pytestmark = pytest.mark.integration
 
@@ -121,6 +121,28 @@ def test_signal_stops_command_and_keeps_its_last_output(path: str, capfdbinary: 
         runner.send_signal(number)
         assert runner.wait(TIMEOUT_S) == 128 + number
     assert call(capfdbinary, "logs", path)[1:] == (b"ready\nbye\n", f"attempt 1, failed: signal {number:d}\n".encode())
+
+
+def test_signal_does_not_wait_for_frozen_cluster() -> None:
+    with (
+        running_server("--in-memory") as server,
+        start("run", "job", "--lease", "2s", "--target", server.url, *WAITS) as (runner, _),
+    ):
+        assert server.process is not None
+        os.kill(server.process.pid, signal.SIGSTOP)
+        try:
+            runner.terminate()
+            assert b"output may not have been stored" in runner.communicate(timeout=TIMEOUT_S)[1]
+        finally:
+            os.kill(server.process.pid, signal.SIGCONT)
+        assert runner.returncode == 128 + signal.SIGTERM
+
+
+def test_refusal_names_status_of_closed_fork(path: str, capfdbinary: Capture) -> None:
+    fork = f"{path}-fork"
+    for argv in (["run", path, "--", "true"], ["fork", path, fork], ["close", fork]):
+        assert call(capfdbinary, *argv)[0] == 0
+    assert b"already ended as completed" in call(capfdbinary, "run", fork, "--", "true")[2]
 
 
 def test_cancellation_stops_command(path: str, capfdbinary: Capture) -> None:

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import AttemptFencedError, JobEndedError, Page, Stream
+from durable_streams_client import AttemptFencedError, JobEndedError, JobInfo, Page, Stream
 from durable_streams_client.streams.job_log import PAGE_BYTES
+from durable_streams_client.types import AppendRequest, AppendResult
 from tests.client.fake_transport import make_client
-from tests.client.streams.test_attempt import FaultyTransport, new_job, write
+from tests.client.streams.test_attempt import FaultyTransport, new_job, with_rejections, write
 from tests.client.streams.test_job import BlindTransport
 from tests.client.streams.test_lease import on_every_route
 
@@ -26,6 +27,41 @@ class CountingTransport(FaultyTransport):
         async for page in self._transport.follow(*arguments):
             self.followed_bytes += sum(map(len, page.bodies))
             yield page
+
+
+class SlowTransport(FaultyTransport):
+    """A transport that needs half a second for each append."""
+
+    async def _append(self, request: AppendRequest, timeout_s: float) -> AppendResult:
+        await asyncio.sleep(0.5)
+        return await super()._append(request, timeout_s)
+
+
+async def fail(stream: Stream, log: bytes, retry_on: tuple[type[Exception], ...] = ()) -> None:
+    async with stream.attempt(lease_s=1, retry_on=retry_on) as attempt:
+        await attempt.write(log)
+        raise OSError
+
+
+@pytest.mark.parametrize(("retry_on", "status"), [((), "failed"), ((OSError,), "interrupted")])
+async def test_failed_attempt_stores_output_that_takes_longer_than_its_lease(
+    retry_on: tuple[type[Exception], ...], status: Any
+) -> None:
+    log = b"x" * 40 * PAGE_BYTES + b"the cause"
+    async with new_job() as stream:
+        client = make_client(SlowTransport(stream, partial(asyncio.sleep, 0), loses_responses=False))
+        with pytest.raises(OSError, match=r"^$"):
+            await fail(client.stream(stream.path), log, retry_on)
+        assert (await stream.head()).job == JobInfo(status, 1, "OSError")
+        await stream.close()
+        stored = b"".join([update.data async for update in stream.follow_log(lines=None)])
+        assert len(stored) == len(log)
+
+
+async def test_error_of_failed_attempt_says_that_output_was_rejected() -> None:
+    async with new_job() as stream:
+        with pytest.raises(OSError, match=r"may not have been stored: .*quota"):
+            await fail(with_rejections(stream, lambda body: b"the cause" in body), b"the cause")
 
 
 @on_every_route
