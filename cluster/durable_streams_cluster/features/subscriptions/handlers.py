@@ -35,7 +35,7 @@ MAX_LISTED_STREAMS = 10_000
 MAX_MEASURED_STREAMS = 50_000
 """Maximum number of streams whose backlog the read of one subscription measures."""
 MAX_BACKLOG_LOOKUPS = 2_000
-"""Maximum stream lookups to measure the backlogs in a listing, which divides them among its subscriptions."""
+"""Maximum stream lookups to measure backlogs in a create or a listing, which divides them among its subscriptions."""
 
 
 class LocalSubscriptions:
@@ -86,12 +86,12 @@ class LocalSubscriptions:
         created = await self._service.create(name, definition, owner, is_admin=caller.scopes.is_admin)
         if created:
             with errors_as_unknown_outcome():
-                return await self._describe(caller, await self._service.get(name)), True
+                return await self._describe(caller, await self._service.get(name), MAX_BACKLOG_LOOKUPS), True
         subscription = await self._service.get(name)
         may_adopt = subscription.checked_definition.spec == canonical_spec and caller.owns(subscription)
         if may_adopt and (subscription.creator == caller.name or await self._authorizer.is_suspended(subscription)):
             await self._replace_credential(caller, subscription)
-        return await self._describe(caller, subscription), False
+        return await self._describe(caller, subscription, MAX_BACKLOG_LOOKUPS), False
 
     async def _replace_credential(
         self, caller: Subscriber, subscription: IndexedSubscription, expected: CredentialRef | None = None
@@ -108,18 +108,16 @@ class LocalSubscriptions:
 
     async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
         """Return a subscription with its streams."""
-        return await self._describe(self._admit(principal, name), await self._service.get(name))
+        return await self._describe(self._admit(principal, name), await self._service.get(name), MAX_MEASURED_STREAMS)
 
-    async def _describe(self, caller: Subscriber, subscription: IndexedSubscription) -> SubscriptionInfo:
+    async def _describe(self, caller: Subscriber, subscription: IndexedSubscription, lookups: int) -> SubscriptionInfo:
         definition = subscription.definition
         pattern = subscription.pattern
         if definition is None:
             raise SubscriptionError("CONFLICT", "the subscription was deleted during the request; retry it")
         await self._authorizer.check_may_access(caller, subscription)
         is_flushed = await self._service.watches.flush([subscription])
-        backlog, sizes = await self._service.measure_backlog(
-            subscription, caller.name, MAX_MEASURED_STREAMS, is_flushed=is_flushed
-        )
+        backlog, sizes = await self._service.measure_backlog(subscription, caller.name, lookups, is_flushed=is_flushed)
         info = await self._summarize(caller, subscription, definition, backlog)
         with_matches = pattern is not None and caller.may_list(pattern)
         streams, is_truncated = await self._service.list_streams(

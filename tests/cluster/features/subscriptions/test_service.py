@@ -438,6 +438,8 @@ async def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(handlers, "MAX_BACKLOG_LOOKUPS", 1)
         (listed,) = (await node.request("list"))[1]["subscriptions"]
         assert listed["backlog"] == {"streams": 2, "bytes": first, "truncated": True}
+        _, confirmed = await node.request("create", body=pull_spec())
+        assert confirmed["backlog"] == listed["backlog"]
 
         await node.ack(await node.claim())
         assert (await node.request("read"))[1]["backlog"] == {"streams": 0, "bytes": 0, "truncated": False}
