@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import base64
 import contextlib
+import random
 import sys
 from datetime import UTC, datetime, timedelta
 
@@ -13,6 +14,7 @@ from durable_streams_client._internal.encoding import (
     dump_json,
     split_messages,
 )
+from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.cli import argtypes, common, last_records
 from durable_streams_client.cli.output import printable, write_bytes
 from durable_streams_client.cli.parser import CommandParser
@@ -22,7 +24,9 @@ from durable_streams_client.cli.stream_options import (
 )
 from durable_streams_client.cli.stream_output import format_fields, format_page_text
 from durable_streams_client.client import Client
+from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.retry_warning import RetryLog
 from durable_streams_client.types import NOW, START, Page
 from durable_streams_common.parsing import parse_seconds
 
@@ -152,7 +156,7 @@ async def _tail(client: Client, options: argparse.Namespace) -> int:
 
 async def _follow(client: Client, options: argparse.Namespace, default_offset: str) -> int:
     stream = client.stream(options.path)
-    if selection := await _select_last(stream, options):
+    if selection := await _select_last_until_available(stream, options):
         await _print_page(selection.page, options)
         consumer = stream.consume(selection.page.next_offset)
     else:
@@ -161,6 +165,20 @@ async def _follow(client: Client, options: argparse.Namespace, default_offset: s
         async for page in pages:
             await _print_page(page, options)
     return common.EXIT_OK
+
+
+async def _select_last_until_available(stream: Stream, options: argparse.Namespace) -> last_records.Selection | None:
+    """Repeat ``_select_last`` during an outage of any length, as the consumer that follows it would."""
+    backoff = Backoff(random.random)
+    retry_log = RetryLog()
+    while True:
+        try:
+            return await _select_last(stream, options)
+        except DurableStreamError as error:
+            if not error.retryable:
+                raise
+            retry_log.try_warn(stream.path, error)
+            await asyncio.sleep(backoff.next_delay_s(getattr(error, "retry_after_s", 0.0)))
 
 
 async def _select_last(

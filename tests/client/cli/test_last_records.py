@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from durable_streams_client import Page, Stream, sync
+from durable_streams_client import Page, Stream, UnavailableError, sync
 from durable_streams_client.cli import last_records, main
 
 pytestmark = pytest.mark.integration
@@ -192,6 +192,23 @@ def test_only_follower_prints_concurrent_append(
     stream, _ = create(client, TEXT, b"a\nb\nc")
     after_first_backward_read(monkeypatch, lambda stream: stream.append(b"d\ne\n", close=True))
     assert run(command, stream.path, "-n", 2)[:2] == (0, expected)
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"), [("tail", (0, b"c\n")), ("read --live", (0, b"c\n")), ("read", (1, b""))]
+)
+def test_only_follower_outlasts_outage_during_search(
+    run: Run, client: sync.Client, monkeypatch: pytest.MonkeyPatch, command: str, expected: tuple[int, bytes]
+) -> None:
+    stream, _ = create(client, TEXT, b"a\nb\nc\n")
+    stream.close()
+
+    async def fail(_: Stream) -> None:
+        raise UnavailableError("no leader")
+
+    after_first_backward_read(monkeypatch, fail)
+    code, out, err = run(*command.split(), stream.path, "-n", 1)
+    assert (code, out) == expected, err
 
 
 def test_concurrent_trim_ends_search(run: Run, client: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
