@@ -338,7 +338,7 @@ async def _import_from(source: BinaryIO, client: Client, options: argparse.Names
     with ProgressBar(sys.stderr.isatty()) as progress:
         records = read_records(progress)
         if should_create:
-            records = await check_first_record(client, stream, records)
+            records = await check_first_record(client, stream, records, source.fileno())
             start = (await stream.create(metadata=options.metadata)).next_offset
         async with stream.producer(config=ProducerConfig(batch_bytes=batch_bytes - JSON_ARRAY_BYTES)) as producer:
             writer = MessageImporter(producer, MarkerWriter(stream, start)) if json_stream else producer

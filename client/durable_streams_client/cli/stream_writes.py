@@ -3,10 +3,9 @@
 import argparse
 import os
 import re
-import stat
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 from durable_streams_client._internal.encoding import (
@@ -33,19 +32,16 @@ from durable_streams_client.errors import (
     InvalidJsonError,
     OffsetMismatchError,
     PermissionDeniedError,
-    StreamExistsError,
     StreamNotFoundError,
     TooLargeError,
 )
 from durable_streams_client.streams.job_copy import MessageImporter
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import AppendResult, WriterLease, is_json
+from durable_streams_client.types import ZERO_OFFSET, AppendResult, WriterLease, is_json
 from durable_streams_common.text_files import decode_text
 
 TEXT = "text/plain"
-FIRST_LINE_WAIT_S = 0.5
-"""The wait of ``--lines --create`` for a first line to check. After it, readers and leases need the stream."""
 _ESCAPES = {b"\\n": b"\n", b"\\r": b"\r", b"\\t": b"\t", b"\\\\": b"\\"}
 _EMPTY_ARRAY = re.compile(rb"\s*\[\s*\]\s*")
 _BACKSLASH_SEQUENCE = re.compile(rb"\\.?", re.DOTALL)
@@ -182,17 +178,12 @@ async def _append_data(stream: Stream, data: bytes, options: argparse.Namespace)
     except StreamNotFoundError:
         if not options.create:
             raise
-    if options.if_match is not None:
+    if options.if_match not in (None, ZERO_OFFSET):
         raise OffsetMismatchError("the stream does not exist, so --if-match cannot match; omit it to create the stream")
     if options.batch_json:  # The server reports invalid JSON only if the stream exists.
         _check_json(data)
         if _EMPTY_ARRAY.fullmatch(data):
             raise InvalidJsonError("body is an empty array: there is nothing to append", "body")
-    if options.close and options.seq is None:
-        with suppress(StreamExistsError):  # Another writer has just created it.
-            created = await stream.create(body=data, closed=True)
-            if not created.existed:
-                return AppendResult(created.next_offset, closed=True)
     await stream.create()
     return await append()
 
@@ -212,8 +203,7 @@ async def _append_lines(client: Client, stream: Stream, options: argparse.Namesp
     lines = _read_lines()
     records = _parse_json_lines(lines) if is_json(content_type) else lines
     if options.create:
-        is_file = stat.S_ISREG(os.fstat(sys.stdin.buffer.fileno()).st_mode)
-        records = await check_first_record(client, stream, records, None if is_file else FIRST_LINE_WAIT_S)
+        records = await check_first_record(client, stream, records, sys.stdin.buffer.fileno())
     if lease is not None and options.create and options.close:
         await stream.create(lease=lease)
         producer = stream.producer()

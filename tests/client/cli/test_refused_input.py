@@ -5,11 +5,14 @@ import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import pytest
 
+from durable_streams_client import CreateResult, Stream
 from durable_streams_client.cli import main
+from durable_streams_client.types import ZERO_OFFSET
 from tests.support.server_process import Server, running_server
 
 pytestmark = pytest.mark.integration
@@ -68,6 +71,26 @@ def test_refused_input_creates_no_stream(run: Run, command: str, data: bytes, ex
     assert run("head", path)[0] == 3
 
 
+def test_only_first_writer_matches_offset_of_empty_stream(run: Run) -> None:
+    path = uuid4().hex
+    assert run("append", path, "--create", "--if-match", ZERO_OFFSET, "first")[0] == 0
+    assert run("append", path, "--create", "--if-match", ZERO_OFFSET, "second")[0] != 0
+    assert run("export", path) == (0, "first")
+
+
+def test_closing_append_succeeds_if_proxy_repeats_create(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    create = Stream.create
+
+    async def create_twice(stream: Stream, **options: Any) -> CreateResult:
+        await create(stream, **options)
+        return await create(stream, **options)
+
+    monkeypatch.setattr(Stream, "create", create_twice)
+    path = uuid4().hex
+    assert run("append", path, "--create", "--close", "once")[0] == 0
+    assert run("export", path) == (0, "once")
+
+
 def test_refused_input_keeps_existing_stream(run: Run) -> None:
     path = uuid4().hex
     assert run("append", path, "--create", "kept")[0] == 0
@@ -86,12 +109,13 @@ def test_import_stays_below_low_limit(run: Run, content_type: str, data: bytes) 
     assert run("export", path) == (0, 2 * data.decode())
 
 
-def test_lines_creates_stream_while_input_is_silent(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("command", ["append --lines --create", "import --json"])
+def test_creates_stream_while_input_is_silent(target: str, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     path = uuid4().hex
     read_fd, write_fd = os.pipe()
     with os.fdopen(read_fd) as source, ThreadPoolExecutor() as pool, os.fdopen(write_fd, "w"):
         monkeypatch.setattr(sys, "stdin", source)
-        writer = pool.submit(main.main, ["append", path, "--lines", "--create", "--target", target], {})
+        writer = pool.submit(main.main, [*command.split(), path, "--target", target], {})
         while main.main(["head", path, "--target", target], {}) != 0:
             assert not writer.done()
     assert writer.result() == 0
