@@ -31,6 +31,9 @@ MIN_WRITER_LEASE_S = 1
 MAX_WRITER_LEASE_S = 3600
 """The server's limits for the duration of a writer lease."""
 
+MAX_LISTED_STREAMS = 10_000
+"""Maximum number of streams that one ``SubscriptionInfo`` lists."""
+
 
 @dataclass(frozen=True, slots=True)
 class WriterLease:
@@ -626,10 +629,7 @@ class SubscriptionInfo:
     """
     pattern: str | None
     streams: tuple[LinkedStream, ...]
-    streams_truncated: bool = False
-    """Whether there are over 10,000 streams. ``streams`` then holds those that fail or lag most."""
-    matches_hidden: bool = False
-    """Whether ``streams`` omits the pattern's matches, because the caller lacks the ``list`` scope."""
+    """At most 10,000 streams. If there are more, those that fail or lag most are listed."""
     webhook: str | None
     """The webhook URL. It may be a secret, so only the owner and administrators receive it."""
     jwks_url: str | None

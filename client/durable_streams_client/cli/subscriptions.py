@@ -18,7 +18,7 @@ from durable_streams_client.cli.stream_output import format_page_text
 from durable_streams_client.client import Client
 from durable_streams_client.streams.process_runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
-from durable_streams_client.types import Backlog, LinkedStream, SubscriptionInfo
+from durable_streams_client.types import MAX_LISTED_STREAMS, Backlog, LinkedStream, SubscriptionInfo
 from durable_streams_common.signals import termination_signals
 
 _DESCRIPTION = """\
@@ -247,13 +247,12 @@ def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> 
     if info.backlog is not None and (info.backlog.streams or info.backlog.truncated):
         size_bytes, streams = _format_backlog(info.backlog)
         lines.append(f"backlog bytes: {size_bytes}; lagging streams: {streams}")
-    if info.streams_truncated:
-        lines.append(_describe_truncation(info))
-    if info.matches_hidden:
-        lines.append(f"streams that only match {info.pattern} are not shown: the token lacks the list scope for them")
+    omission = _describe_omission(info)
+    if omission is not None:
+        lines.append(omission)
     if info.streams:
         lines += _format_streams(info.streams)
-    elif not info.matches_hidden:
+    elif omission is None:
         lines.append("no linked streams")
     return _print("\n".join(lines))
 
@@ -266,11 +265,16 @@ def _format_backlog(backlog: Backlog | None) -> tuple[str, str]:
     return f"{bound}{backlog.size_bytes}", f"{bound}{backlog.streams}"
 
 
-def _describe_truncation(info: SubscriptionInfo) -> str:
-    note = f"the list is cut to {len(info.streams)} streams, and keeps those that fail or lag most"
-    if info.backlog is not None and info.backlog.truncated:
-        return f"{note}; not all were measured, so others may lag more"
-    return note
+def _describe_omission(info: SubscriptionInfo) -> str | None:
+    """Return why the table may lack some streams, or None."""
+    backlog = info.backlog or Backlog(0, 0, truncated=False)
+    if len(info.streams) >= MAX_LISTED_STREAMS:
+        note = f"the list is cut at {len(info.streams)} streams, and keeps those that fail or lag most"
+        return f"{note}; not all were measured, so others may lag more" if backlog.truncated else note
+    lists_no_match = info.pattern is not None and all(stream.explicit for stream in info.streams)
+    if lists_no_match and backlog.streams > sum(1 for stream in info.streams if stream.backlog_bytes):
+        return f"streams that match {info.pattern} are shown only if the token has the list scope for them"
+    return None
 
 
 def _format_streams(streams: Sequence[LinkedStream]) -> list[str]:

@@ -141,8 +141,6 @@ class SubscriptionInfo(_message.Message):
     LAST_ERROR_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
-    STREAMS_TRUNCATED_FIELD_NUMBER: _builtins.int
-    MATCHES_HIDDEN_FIELD_NUMBER: _builtins.int
     SIGNING_KEY_ID_FIELD_NUMBER: _builtins.int
     JWKS_URL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -167,10 +165,6 @@ class SubscriptionInfo(_message.Message):
     """Whether the subscription's credential was revoked or lost a scope. It keeps its cursors, but wakes no worker."""
     owner: _builtins.str
     """The tenant or principal whose limits the subscription counts against. Absent without authentication."""
-    streams_truncated: _builtins.bool
-    """Whether there are over 10,000 streams. Those that fail or lag most are then listed."""
-    matches_hidden: _builtins.bool
-    """Whether `streams` omits the pattern's matches, because the caller lacks the `list` scope."""
     signing_key_id: _builtins.str
     """Webhook subscriptions only: the ID of the current signing key, and the URL of the JWK set that contains it."""
     jwks_url: _builtins.str
@@ -182,7 +176,10 @@ class SubscriptionInfo(_message.Message):
 
     @_builtins.property
     def streams(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkedStream]:
-        """ListSubscriptions omits the remaining fields."""
+        """ListSubscriptions omits the remaining fields.
+
+        At most 10,000 streams. If there are more, those that fail or lag most are listed.
+        """
 
     def __init__(
         self,
@@ -204,14 +201,12 @@ class SubscriptionInfo(_message.Message):
         last_error: Global___DeliveryFailure | None = ...,
         owner: _builtins.str | None = ...,
         streams: _abc.Iterable[Global___LinkedStream] | None = ...,
-        streams_truncated: _builtins.bool = ...,
-        matches_hidden: _builtins.bool = ...,
         signing_key_id: _builtins.str | None = ...,
         jwks_url: _builtins.str | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_owner", b"_owner", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "description", b"description", "holder", b"holder", "jwks_url", b"jwks_url", "last_error", b"last_error", "owner", b"owner", "pattern", b"pattern", "signing_key_id", b"signing_key_id", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_owner", b"_owner", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "created_at_ms", b"created_at_ms", "description", b"description", "failing", b"failing", "generation", b"generation", "holder", b"holder", "id", b"id", "jwks_url", b"jwks_url", "last_error", b"last_error", "lease_ttl_ms", b"lease_ttl_ms", "matches_hidden", b"matches_hidden", "owner", b"owner", "pattern", b"pattern", "pending", b"pending", "signing_key_id", b"signing_key_id", "streams", b"streams", "streams_truncated", b"streams_truncated", "suspended", b"suspended", "type", b"type", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_owner", b"_owner", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "created_at_ms", b"created_at_ms", "description", b"description", "failing", b"failing", "generation", b"generation", "holder", b"holder", "id", b"id", "jwks_url", b"jwks_url", "last_error", b"last_error", "lease_ttl_ms", b"lease_ttl_ms", "owner", b"owner", "pattern", b"pattern", "pending", b"pending", "signing_key_id", b"signing_key_id", "streams", b"streams", "suspended", b"suspended", "type", b"type", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__description: _TypeAlias = _typing.Literal["description"]  # noqa: Y015
     _WhichOneofArgType__description: _TypeAlias = _typing.Literal["_description", b"_description"]  # noqa: Y015

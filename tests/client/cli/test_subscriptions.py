@@ -117,7 +117,7 @@ def test_show_names_a_lagging_stream_beyond_the_cut(run: Run) -> None:
     run("append", f"{name}/last", "--create", "x" * 777)
     _, _, note, _, first, *others = run("sub", "show", name)[1].splitlines()
     run("sub", "delete", name)
-    assert note == "the list is cut to 10000 streams, and keeps those that fail or lag most"
+    assert note == "the list is cut at 10000 streams, and keeps those that fail or lag most"
     assert first.split()[:2] == [f"{name}/last", "777"]
     assert len(others) == 9999
 
@@ -128,12 +128,12 @@ def test_tables_mark_lower_bounds_and_hidden_streams(run: Run, monkeypatch: pyte
     read = Subscription.read
 
     async def read_partially(subscription: Subscription) -> SubscriptionInfo:
-        return replace(await read(subscription), backlog=Backlog(0, 0, truncated=True), matches_hidden=True)
+        return replace(await read(subscription), backlog=Backlog(1, 9, truncated=True))
 
     monkeypatch.setattr(Subscription, "read", read_partially)
     assert run("sub", "show", name)[1].splitlines()[1:] == [
-        "backlog bytes: >=0; lagging streams: >=0",
-        f"streams that only match {name}/* are not shown: the token lacks the list scope for them",
+        "backlog bytes: >=9; lagging streams: >=1",
+        f"streams that match {name}/* are shown only if the token has the list scope for them",
     ]
 
 

@@ -164,6 +164,6 @@ def test_names_a_lagging_stream_beyond_the_cut(console: Console, deployment: Dep
 
     page = console.open(deployment, f"#/subscriptions/{quote(name, safe='')}")
     expect(row(page, f"{prefix}jobs/last")).to_contain_text("777 B")
-    expect(page.get_by_text("Showing 200 of more than 10,000.")).to_be_visible()
+    expect(page.get_by_text("Showing 200 of at least 10,000.")).to_be_visible()
     page.close()
     deployment.http.delete(route).raise_for_status()

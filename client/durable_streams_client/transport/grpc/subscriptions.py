@@ -176,8 +176,6 @@ def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
         status=_decode_status(info),
         pattern=info.pattern if info.HasField("pattern") else None,
         streams=tuple(map(_decode_linked_stream, info.streams)),
-        streams_truncated=info.streams_truncated,
-        matches_hidden=info.matches_hidden,
         webhook=info.webhook_url if info.HasField("webhook_url") else None,
         jwks_url=info.jwks_url if info.HasField("jwks_url") else None,
         wake_stream=info.wake_stream if info.HasField("wake_stream") else None,

@@ -217,8 +217,6 @@ def _decode_info(document: Any) -> SubscriptionInfo:
             )
             for stream in document.get("streams", ())
         ),
-        streams_truncated=bool(document.get("streams_truncated")),
-        matches_hidden=bool(document.get("matches_hidden")),
         webhook=webhook.get("url"),
         jwks_url=signing.get("jwks_url"),
         wake_stream=document.get("wake_stream"),

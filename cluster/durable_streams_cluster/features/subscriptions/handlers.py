@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Literal
 
 from durable_streams_client.types import (
+    MAX_LISTED_STREAMS,
     Backlog,
     DeliveryFailure,
     SigningKey,
@@ -30,8 +31,6 @@ from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import Authorize, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 
-MAX_LISTED_STREAMS = 10_000
-"""Maximum number of streams that one ``SubscriptionInfo`` lists."""
 MAX_MEASURED_STREAMS = 50_000
 """Maximum number of streams whose backlog the read of one subscription measures."""
 MAX_BACKLOG_LOOKUPS = 2_000
@@ -120,16 +119,11 @@ class LocalSubscriptions:
         backlog, sizes = await self._service.measure_backlog(subscription, caller.name, lookups, is_flushed=is_flushed)
         info = await self._summarize(caller, subscription, definition, backlog)
         with_matches = pattern is not None and caller.may_list(pattern)
-        streams, is_truncated = await self._service.list_streams(
+        streams = await self._service.list_streams(
             subscription, caller.name, sizes, MAX_LISTED_STREAMS, with_matches=with_matches
         )
         await self._pacer.acquire(caller.name, len(streams) // 10)  # Encoding the response.
-        info = replace(
-            info,
-            streams=tuple(stream.to_linked() for stream in streams),
-            streams_truncated=is_truncated,
-            matches_hidden=pattern is not None and not with_matches,
-        )
+        info = replace(info, streams=tuple(stream.to_linked() for stream in streams))
         key = await self._keys.current()
         if info.type != "webhook":
             return info

@@ -109,12 +109,9 @@ _LINK = {"path": STRING, "link_type": one_of("explicit", "glob"), "acked_offset"
 _SUBSCRIPTION = record(
     {
         **_SUMMARY,
-        "streams": array(record({**_LINK, "backlog_bytes": integer()}, checkpoint=_CHECKPOINT)),
-        "streams_truncated": explain(
-            BOOLEAN, "Whether there are over 10,000 streams. Those that fail or lag most are then listed."
-        ),
-        "matches_hidden": explain(
-            BOOLEAN, "Whether `streams` omits the pattern's matches, because the caller lacks the `list` scope."
+        "streams": explain(
+            array(record({**_LINK, "backlog_bytes": integer()}, checkpoint=_CHECKPOINT)),
+            "At most 10,000 streams. If there are more, those that fail or lag most are listed.",
         ),
     }
 )

@@ -138,8 +138,7 @@ def _decode(body: bytes, body_type: type[T]) -> T:
 def encode_subscription(info: types.SubscriptionInfo) -> bytes:
     """Encode a subscription with its streams (PROTOCOL 6.3)."""
     streams = [{**_linked_stream(stream), "backlog_bytes": stream.backlog_bytes} for stream in info.streams]
-    omissions = {"streams_truncated": info.streams_truncated, "matches_hidden": info.matches_hidden}
-    return _encode({**_summary(info), "streams": streams, **omissions})
+    return _encode({**_summary(info), "streams": streams})
 
 
 def encode_list(subscriptions: Iterable[types.SubscriptionInfo]) -> bytes:

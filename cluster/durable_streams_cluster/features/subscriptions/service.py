@@ -566,8 +566,8 @@ class SubscriptionService:
         max_streams: int,
         *,
         with_matches: bool,
-    ) -> tuple[list[StreamProgress], bool]:
-        """Return the linked streams, and whether there are more than ``max_streams``.
+    ) -> list[StreamProgress]:
+        """Return at most ``max_streams`` linked streams.
 
         If there are more, failing streams take precedence, and then those with the largest ``backlog_sizes``. In both
         cases, the explicit links come first, and the matches follow in path order.
@@ -579,7 +579,7 @@ class SubscriptionService:
                     break
                 listed[progress.path] = progress
             else:
-                return list(listed.values()), False
+                return list(listed.values())
         await self._pacer.acquire(reader, len(backlog_sizes) // 50)  # Sorting.
         lagging = [path for path in backlog_sizes if with_matches or path in subscription.explicit_paths]
         lagging.sort(key=lambda path: (path in subscription.failing, backlog_sizes[path]), reverse=True)
@@ -587,7 +587,7 @@ class SubscriptionService:
         streams = [progress for path, progress in listed.items() if path in selected]
         async for path, stream in self._lookup_pending(subscription, sorted(selected - listed.keys()), reader):
             streams.append(self._get_progress(subscription, path, stream))
-        return streams, True
+        return streams
 
     async def _linked_streams(
         self, subscription: IndexedSubscription, reader: str | None, *, with_matches: bool

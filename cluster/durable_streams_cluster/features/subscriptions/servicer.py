@@ -195,8 +195,6 @@ def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
             )
             for stream in info.streams
         ],
-        streams_truncated=info.streams_truncated,
-        matches_hidden=info.matches_hidden,
         signing_key_id=info.signing_key_id,
         jwks_url=info.jwks_url,
     )

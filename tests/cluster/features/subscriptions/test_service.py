@@ -461,13 +461,11 @@ async def test_truncated_read_keeps_the_streams_that_lag_most(
         await node.request("create", body=pull_spec())
         for path in ("a/1", "a/2", "a/3"):
             await node.write(path)
-        assert not (await node.request("read"))[1]["streams_truncated"]
         await node.write("a/4")
         for path, message in messages.items():
             await node.write(path, message)
         _, info = await node.request("read")
         assert [stream["path"] for stream in info["streams"]] == expected
-        assert info["streams_truncated"]
         size_bytes = sum(len(str(message)) for message in messages.values())
         assert info["backlog"] == {"streams": len(messages), "bytes": size_bytes, "truncated": False}
 
@@ -491,8 +489,6 @@ async def test_read_without_list_scope_names_no_lagging_match(monkeypatch: pytes
         await node.write("a/secret", 4444)
         _, info = await node.request("read", scopes=("read:a/", "subscribe:a/", "wake:wake"))
         assert [stream["path"] for stream in info["streams"]] == ["a/2"]
-        assert info["matches_hidden"]
-        assert not (await node.request("read"))[1]["matches_hidden"]
 
 
 async def test_accepts_worker_token_on_replica_that_has_not_applied_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,9 @@ import {
   truncationNote,
 } from "./subscription.js";
 
+/** The server lists at most this many streams of a subscription. */
+const MAX_LISTED_STREAMS = 10_000;
+
 /** @type {(id: string) => import("../../components/table.js").Column[]} */
 const columnsFor = (id) => [
   { header: "Stream", cell: ({ path }) => streamLink(path) },
@@ -46,7 +49,7 @@ export async function renderDetail({ root, path: id, signal }) {
     patch(configuration, properties(configurationRows(subscription)));
     streams.setRows(selectStreams(subscription.streams));
     streams.element.hidden = subscription.streams.length === 0;
-    patch(footer, streamsFooter(subscription));
+    patch(footer, streamsFooter(subscription.streams.length));
   }
 
   const notice = await keepUpdated(`${SUBSCRIPTIONS_ROUTE}/${encodeURIComponent(id)}`, update, signal);
@@ -95,9 +98,9 @@ function selectStreams(streams) {
   return streams.filter((stream) => largest.has(stream));
 }
 
-function streamsFooter({ streams, streams_truncated: isTruncated }) {
+function streamsFooter(count) {
   const advice = "These streams have failures or the largest backlog.";
-  if (streams.length > 0) return truncationNote(streams.length, advice, isTruncated);
+  if (count > 0) return truncationNote(count, advice, count >= MAX_LISTED_STREAMS);
   return emptyState({ icon: "streams", title: "No streams", message: "No stream that you may list is linked yet." });
 }
 

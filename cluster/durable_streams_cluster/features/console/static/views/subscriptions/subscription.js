@@ -31,10 +31,10 @@ export function formatBacklogStreams({ streams }) {
 
 /**
  * Return a note that a table shows only its first `MAX_ROWS` rows, or null if it shows all `count`.
- * `hasMore` means that the server sent only `count` of the rows.
+ * `mayHaveMore` means that the server sends at most `count` rows.
  */
-export function truncationNote(count, advice, hasMore = false) {
+export function truncationNote(count, advice, mayHaveMore = false) {
   if (count <= MAX_ROWS) return null;
-  const total = `${hasMore ? "more than " : ""}${formatCount(count)}`;
+  const total = `${mayHaveMore ? "at least " : ""}${formatCount(count)}`;
   return h("p", { class: "subscription-note muted" }, `Showing ${MAX_ROWS} of ${total}. ${advice}`);
 }
