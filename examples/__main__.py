@@ -11,6 +11,7 @@ The chats get a cluster that requires tokens, and a scripted model server unless
 import argparse
 import contextlib
 import hmac
+import itertools
 import os
 import secrets
 import shlex
@@ -33,6 +34,10 @@ HERE = Path(__file__).parent
 BACKENDS = {"ai-chat": "app:app", "dashboard": "backend:app", "notes": "notes:app", "presence": "board:app"}
 """The ASGI application of each example that has a Python backend."""
 NEXTJS = "nextjs"
+BASE_PORTS = {"ai-chat": 4600, NEXTJS: 4700, "presence": 4800, "notes": 4900, "dashboard": 5100}
+"""The first port of each example's cluster. They differ, so that the examples can run together."""
+DEFAULT_PAGE_PORT = 8000
+RESTART_TIMEOUT_S = 30
 HOST = "127.0.0.1"
 CLI = "durable_streams_client.cli"
 SAMPLE_UPDATE = "UPDATE tasks SET title = 'Hello from psql' WHERE id = '1'"
@@ -46,7 +51,7 @@ def build(example: Path) -> None:
     """Install the npm dependencies and bundle the pages, unless the bundle is newer than its sources."""
     outputs = [*example.glob("built/*"), *example.glob(".next/BUILD_ID")]
     built_at = max((path.stat().st_mtime for path in outputs), default=0)
-    sources = [example / "package.json"]
+    sources = [example / "package.json", *HERE.glob("shared/*")]
     sources += [path for path in HERE.parent.glob("client/js/**/*.js") if "node_modules" not in path.parts]
     for directory in ("pages", "app", "lib"):
         sources += example.glob(f"{directory}/**/*")
@@ -56,9 +61,10 @@ def build(example: Path) -> None:
     if npm is None:
         sys.exit("building the pages requires Node.js 20 or newer with npm: https://nodejs.org")
     print("building the pages ...")
-    package = example / "node_modules" / "durable-streams-cluster"
-    if package.is_dir() and not package.is_symlink():
-        shutil.rmtree(package)  # npm does not update its copy of a local package.
+    for name in ("durable-streams-cluster", "examples-shared"):
+        package = example / "node_modules" / name
+        if package.is_dir() and not package.is_symlink():
+            shutil.rmtree(package)  # npm does not update its copy of a local package.
     # Some packages warn that they need Node.js 22, but the examples also work with version 20.
     install = ["install", "--no-package-lock", "--no-audit", "--no-fund", "--loglevel=error"]
     for arguments in (install, ["run", "--silent", "build"]):
@@ -97,15 +103,14 @@ def relay(lines: Iterable[str]) -> None:
         print(line, end="")
 
 
-def enable_authentication(*, is_configured: bool) -> None:
+def enable_authentication(auth_file: Path, *, is_configured: bool) -> None:
     """Export the path of an auth file for the nodes, the gateway and the backend. Create the file on the first run."""
     if is_configured:
         if missing := [name for name in CHAT_VARIABLES if name not in os.environ]:
             sys.exit(f"to use an existing cluster, also set {' and '.join(missing)}")
         return
-    auth_file = Path("data/examples-auth.toml").absolute()
     if not auth_file.exists():
-        auth_file.parent.mkdir(exist_ok=True)
+        auth_file.parent.mkdir(parents=True, exist_ok=True)
         auth_file.touch(mode=0o600)
         auth_file.write_text(f'[signing]\nkeys = ["{secrets.token_hex(32)}"]\n\n[tenants]\nstored-bytes = "100MiB"\n')
     os.environ["DURABLE_STREAMS_AUTH_FILE"] = str(auth_file)
@@ -125,10 +130,9 @@ def start_model(stack: contextlib.ExitStack) -> None:
 
 
 def start_cluster(
-    stack: contextlib.ExitStack, config: Path, nodes: int, shards: int, base_port: int
+    stack: contextlib.ExitStack, config: Path, data_dir: Path, nodes: int, shards: int, base_port: int
 ) -> "subprocess.Popen[str]":
     """Start a cluster, export its addresses to the environment, and return the ``cluster up`` process."""
-    data_dir = f"data/examples-{nodes}x{shards}"
     print(f"starting the cluster, with its data in {data_dir}/ ...")
     env = {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}
     node_env = {"DURABLE_STREAMS_CONFIG": str(config), **env} if config.exists() else env
@@ -181,6 +185,25 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex((HOST, port)) == 0
 
 
+def choose_page_port() -> int:
+    """Return the port in PORT, or else the first free one from 8000. Exit if the requested port is in use."""
+    if "PORT" not in os.environ:
+        return next(port for port in itertools.count(DEFAULT_PAGE_PORT) if not is_listening(port))
+    port = int(os.environ["PORT"])
+    if is_listening(port):
+        sys.exit(f"port {port} is in use: stop the program that uses it, or set PORT to another port")
+    return port
+
+
+def restart_nodes(cluster: "subprocess.Popen[str]") -> None:
+    """Restart the dead nodes, and wait for them, because the other programs need them in order to start."""
+    print(file=cluster.stdin, flush=True)  # `cluster up` restarts its dead nodes on Enter.
+    ports = [int(target.rpartition(":")[2]) for target in os.environ["DURABLE_STREAMS_TARGET"].split(",")]
+    deadline = time.monotonic() + RESTART_TIMEOUT_S
+    while not all(is_listening(port) for port in ports) and time.monotonic() < deadline:
+        time.sleep(0.05)
+
+
 def start_nextjs(stack: contextlib.ExitStack, port: int) -> "subprocess.Popen[str]":
     """Start the production server of Next.js, with the cluster's signing key."""
     key = tomllib.loads(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]).read_text("utf-8-sig"))["signing"]["keys"][0]
@@ -212,25 +235,25 @@ def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> "subproc
 def main() -> None:
     """Serve the example until Ctrl-C is pressed."""
     parser = argparse.ArgumentParser(prog="python examples", description=__doc__)
-    parser.add_argument("name", choices=[*BACKENDS, NEXTJS])
+    parser.add_argument("name", choices=BASE_PORTS)
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=1, help="size of the cluster (default 1)")
     parser.add_argument("--shards", type=int, default=1, metavar="N", help="its number of shards (default 1)")
-    parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="its first port (default 4437)")
+    parser.add_argument("--base-port", type=int, metavar="PORT", help="its first port (default: one for each example)")
     options = parser.parse_args()
-    port = int(os.environ.get("PORT", "8000"))
-    if is_listening(port):
-        sys.exit(f"port {port} is in use: stop the program that uses it, or set PORT to another port")
     example = HERE / options.name
+    data_dir = Path("data", "examples", options.name)
     with contextlib.ExitStack() as stack:
         psql = start_postgres(stack, example / "schema.sql") if (example / "schema.sql").exists() else None
         build(example)
         is_configured = "DURABLE_STREAMS_TARGET" in os.environ or "DURABLE_STREAMS_URL" in os.environ
         if options.name in ("ai-chat", NEXTJS):
-            enable_authentication(is_configured=is_configured)
+            enable_authentication(data_dir.absolute() / "auth.toml", is_configured=is_configured)
             start_model(stack)
         cluster = None
         if not is_configured:
-            cluster = start_cluster(stack, example / "node.toml", options.nodes, options.shards, options.base_port)
+            cluster_dir = data_dir / f"{options.nodes}x{options.shards}"
+            base_port = options.base_port or BASE_PORTS[options.name]
+            cluster = start_cluster(stack, example / "node.toml", cluster_dir, options.nodes, options.shards, base_port)
         aggregator = None
         if (example / "aggregator.py").exists():
             aggregator = start_aggregator(stack, example / "aggregator.py")
@@ -238,10 +261,11 @@ def main() -> None:
         if psql is not None:
             print(f'change a row and watch the page:\n  {psql} -c "{SAMPLE_UPDATE}"')
             connector = start_connector(stack, example / "sync.toml")
+        port = choose_page_port()
         backend = start_backend(stack, options.name, port)
-        for line in sys.stdin:
+        for _ in sys.stdin:
             if cluster is not None:
-                print(line, end="", file=cluster.stdin, flush=True)  # `cluster up` restarts its dead nodes on Enter.
+                restart_nodes(cluster)
             if connector is not None and connector.poll() is not None:
                 connector = start_connector(stack, example / "sync.toml")
             if aggregator is not None and aggregator.poll() is not None:

@@ -25,6 +25,7 @@ def build_example(name: str, directory: Path, additions: Path | None = None) -> 
     if additions:
         shutil.copytree(additions, example_dir, dirs_exist_ok=True)
     shutil.copy(EXAMPLES / "__main__.py", examples_dir)
+    shutil.copytree(EXAMPLES / "shared", examples_dir / "shared")
     (directory / "client").symlink_to(ROOT / "client")  # An example can refer to client/js by a relative path.
     npm.build(example_dir)
     return example_dir

@@ -309,7 +309,7 @@ def is_unauthenticated(url: str) -> bool:
 
 
 async def test_account_deletion_ends_everything(example: Example, example_dir: Path, tmp_path: Path) -> None:
-    (auth_file,) = example_dir.parent.glob("*/data/examples-auth.toml")
+    (auth_file,) = example_dir.parent.glob("*/data/examples/ai-chat/auth.toml")
     token = tokens.mint(tokens.signing_key(auth_file), all="*")
     async with (
         logged_in(example.url, "alice", tmp_path) as (_, alice),

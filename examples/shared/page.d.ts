@@ -1,0 +1,4 @@
+export const textInput: { required: true; autoComplete: "off"; pattern: string; title: string }
+export function reportConnection(source: unknown, state: string): void
+export function loadJson<Body>(url: string, options?: Omit<RequestInit, "signal">): Promise<Body>
+export function ignoreDoubleClicks(): void

@@ -1,0 +1,69 @@
+// The page code that all web examples share: the outage banner, and safeguards for forms and buttons.
+
+const RETRY_DELAY_MS = 1000
+const REQUEST_TIMEOUT_MS = 10_000
+const BANNER_STYLE = `position: fixed; z-index: 9; top: .5rem; left: 50%; translate: -50%; padding: .25rem 1rem;
+  border-radius: 1rem; background: #fcd34d; color: #000; font: 500 .9rem/1.5 system-ui; pointer-events: none`
+
+const reconnecting = new Set()
+
+/** The attributes of a text field that must contain more than spaces. */
+export const textInput = { required: true, autoComplete: "off", pattern: ".*\\S.*", title: "Enter more than spaces." }
+
+/** Record the state of one of the page's connections. A banner is shown while any of them is `reconnecting`. */
+export function reportConnection(source, state) {
+  if (state === "reconnecting") reconnecting.add(source)
+  else reconnecting.delete(source)
+  const banner = document.getElementById("connection") ?? createBanner()
+  banner.textContent = reconnecting.size > 0 ? "Reconnecting…" : ""
+  banner.style.cssText = reconnecting.size > 0 ? BANNER_STYLE : "position: fixed"
+}
+
+function createBanner() {
+  const banner = document.createElement("div")
+  banner.id = "connection"
+  banner.setAttribute("role", "status")
+  return document.body.appendChild(banner)
+}
+
+/** Get a JSON document, and retry during an outage. If the backend refuses, throw an error that has its `status`. */
+export async function loadJson(url, options) {
+  const source = Symbol(url)
+  try {
+    for (;;) {
+      const answer = await askBackend(url, options)
+      if (answer?.response.ok) return answer.body
+      if (answer) {
+        const { status } = answer.response
+        const detail = answer.body?.detail
+        const message = typeof detail === "string" ? detail : `The backend responded with status ${status}.`
+        throw Object.assign(new Error(message), { status })
+      }
+      reportConnection(source, "reconnecting")
+      await new Promise((resolve) => setTimeout(resolve, RETRY_DELAY_MS))
+    }
+  } finally {
+    reportConnection(source, "connected")
+  }
+}
+
+/** Return the backend's answer, or null during an outage. A response without JSON is a proxy's error page. */
+async function askBackend(url, options) {
+  try {
+    const response = await fetch(url, { ...options, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) })
+    return response.status >= 500 ? null : { response, body: await response.json() }
+  } catch {
+    return null
+  }
+}
+
+/** Discard the second click of a double click on a button. The first one may have put another button in its place. */
+export function ignoreDoubleClicks() {
+  addEventListener("click", discardRepeatedClick, { capture: true })
+}
+
+function discardRepeatedClick(event) {
+  if (event.detail < 2 || !event.target.closest("button")) return
+  event.preventDefault()
+  event.stopPropagation()
+}
