@@ -1,7 +1,7 @@
 """Build and serve a web example: ``python examples NAME [--nodes 3] [--shards 2]``.
 
-The cluster, its gateway and the example's backend run in separate processes, so that you can kill one of them and watch
-the page. If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
+The nodes and the example's backend run in separate processes, so that you can kill one of them and watch the page.
+If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
 
 An example with a ``schema.sql`` also gets a temporary PostgreSQL server, and a connector that reads its ``sync.toml``.
 An example with an ``aggregator.py`` runs it as another process, and one with a ``node.toml`` configures the nodes.
@@ -104,7 +104,7 @@ def relay(lines: Iterable[str]) -> None:
 
 
 def enable_authentication(auth_file: Path, *, is_configured: bool) -> None:
-    """Export the path of an auth file for the nodes, the gateway and the backend. Create the file on the first run."""
+    """Export the path of an auth file for the nodes and the backend. Create the file on the first run."""
     if is_configured:
         if missing := [name for name in CHAT_VARIABLES if name not in os.environ]:
             sys.exit(f"to use an existing cluster, also set {' and '.join(missing)}")
@@ -140,16 +140,21 @@ def start_cluster(
     cluster = stack.enter_context(run_module(CLI, "cluster", "up", *flags, stdout=subprocess.PIPE, env=node_env))
     banner = wait_until_ready(cluster)
     targets = ",".join(f"{HOST}:{base_port + NODE_PORT_STRIDE * node + 1}" for node in range(nodes))
-    address = f"{HOST}:{base_port}"
-    if nodes > 1:  # A gateway keeps the pages' live reads open when a node dies.
-        address = f"{HOST}:{base_port + GATEWAY_PORT_OFFSET}"
-        flags = [f"--target={targets}", f"--http={address}", f"--ops={HOST}:0"]
-        wait_until_ready(stack.enter_context(run_module(CLI, "gateway", *flags, stdout=subprocess.PIPE, env=env)))
-    os.environ |= {"DURABLE_STREAMS_TARGET": targets, "DURABLE_STREAMS_URL": f"http://{address}"}
-    # `cluster up` prints the command that kills the leader: in its banner, and again after each election.
-    relay(line for line in banner if "kill -9" in line and nodes > 1)
+    # The pages fail over between the nodes. A gateway would hide an outage from them while it retries.
+    urls = ",".join(f"http://{HOST}:{base_port + NODE_PORT_STRIDE * node}" for node in range(nodes))
+    os.environ |= {"DURABLE_STREAMS_TARGET": targets, "DURABLE_STREAMS_URL": urls}
+    # `cluster up` prints each node's process ID, and the command that kills the leader after each election.
+    relay(line for line in banner if " pid " in line or "test failover" in line)
     threading.Thread(target=relay, args=(cluster.stdout,)).start()
     return cluster
+
+
+def start_gateway(stack: contextlib.ExitStack, port: int) -> None:
+    """Start a gateway, and export its URL in place of the nodes' URLs."""
+    flags = [f"--target={os.environ['DURABLE_STREAMS_TARGET']}", f"--http={HOST}:{port}", f"--ops={HOST}:0"]
+    env = {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}
+    wait_until_ready(stack.enter_context(run_module(CLI, "gateway", *flags, stdout=subprocess.PIPE, env=env)))
+    os.environ["DURABLE_STREAMS_URL"] = f"http://{HOST}:{port}"
 
 
 def start_postgres(stack: contextlib.ExitStack, schema: Path) -> str:
@@ -254,6 +259,8 @@ def main() -> None:
             cluster_dir = data_dir / f"{options.nodes}x{options.shards}"
             base_port = options.base_port or BASE_PORTS[options.name]
             cluster = start_cluster(stack, example / "node.toml", cluster_dir, options.nodes, options.shards, base_port)
+            if options.name == "notes" and options.nodes > 1:  # The agent's YjsProvider takes only one URL.
+                start_gateway(stack, base_port + GATEWAY_PORT_OFFSET)
         aggregator = None
         if (example / "aggregator.py").exists():
             aggregator = start_aggregator(stack, example / "aggregator.py")

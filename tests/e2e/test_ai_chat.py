@@ -1,4 +1,4 @@
-"""Browser tests of ``examples/ai-chat`` with authentication, three nodes, two shards, a gateway and Next.js."""
+"""Browser tests of ``examples/ai-chat`` with authentication, three nodes, two shards and Next.js."""
 
 import asyncio
 import contextlib
@@ -104,7 +104,7 @@ def token_ttl_s() -> int:
 def example(example_dir: Path, nextjs: tuple[str, int], token_ttl_s: int) -> Iterator[Example]:
     """Start the example with its own cluster."""
     url, backend_port = nextjs
-    base_port = free_base_port(3, ports_per_node=6, shards=2)  # The gateway takes the sixth port.
+    base_port = free_base_port(3, shards=2)
     env = {"PORT": str(backend_port), "CHAT_PAUSE": "0.05", "CHAT_TOKEN_TTL": str(token_ttl_s)}
     env["CHAT_RETRY_DELAY"] = "1"
     env |= {"OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}  # Never call the model of the developer who runs the test.
@@ -189,9 +189,10 @@ async def get_chat_id(tab: Tab) -> str:
 
 
 async def get_read_url(tab: Tab) -> str:
-    """Return the URL of the tab's chat on the gateway, with a new token."""
+    """Return the URL of the tab's chat on the first node, with a new token."""
     session = await fetch_json(tab, "/api/session")
-    return f"{session['url']}/v1/stream/{session['prefix']}{await get_chat_id(tab)}?access_token={session['token']}"
+    origin = session["url"].split(",")[0]
+    return f"{origin}/v1/stream/{session['prefix']}{await get_chat_id(tab)}?access_token={session['token']}"
 
 
 async def save_screenshot(tab: Tab, name: str) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -22,12 +23,19 @@ COUNTED_COLUMN = 2
 TABLE = """[...document.querySelectorAll('tbody tr')].map(
     (row) => [...row.cells].map((cell) => cell.textContent.replaceAll(',', ''))
 )"""
-STATUS = "document.querySelector('[role=status]').textContent"
+STATUS = "document.getElementById('connection').textContent"
 WIDTH_WITH_LARGE_NUMBERS = """
     for (const cell of document.querySelectorAll('b, td + td')) cell.textContent = '9,999,999'
     document.documentElement.scrollWidth
 """
 PHONE_WIDTH = 360
+TOTALS = "[...document.querySelectorAll('section > b')].map((total) => total.textContent)"
+UNKNOWN = "\N{EN DASH}"
+PROXY_WITHOUT_BACKEND = """
+    const realFetch = fetch
+    window.fetch = async (...request) =>
+        window.isBackendUp ? realFetch(...request) : new Response('404 page not found', {status: 404})
+"""
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +47,12 @@ def run_kill_command(process: Process, name: str) -> None:
     """Kill a process with the newest command that the example has printed for it."""
     line = next(line for line in reversed(process.stdout_lines) if name in line and "kill -9" in line)
     os.kill(int(line.partition("kill -9")[2].split()[0]), signal.SIGKILL)
+
+
+def kill_nodes(process: Process) -> None:
+    """Kill all nodes, by the process IDs that the example has printed."""
+    for pid in re.findall(r" pid (\d+)", "".join(process.stdout_lines)):
+        os.kill(int(pid), signal.SIGKILL)
 
 
 async def wait_for_progress(tab: Tab, column: int) -> None:
@@ -59,7 +73,7 @@ async def stop_device(client: Client, name: str) -> list[str]:
 
 
 async def test_totals_equal_acknowledged_readings_after_kills(example_dir: Path, tmp_path: Path) -> None:
-    base_port = free_base_port(3, ports_per_node=6)  # The gateway takes the sixth port.
+    base_port = free_base_port(3)
     targets = ",".join(f"{LOOPBACK}:{base_port + 10 * node + 1}" for node in range(3))
     with examples.launch_example(example_dir, {}, "--nodes=3", f"--base-port={base_port}") as (process, url):
         async with running_browser(tmp_path) as browser, Client(targets) as client:
@@ -105,3 +119,36 @@ async def test_page_fits_a_phone_and_shows_an_outage(example_dir: Path, tmp_path
             await wait_for_progress(tab, COUNTED_COLUMN)
 
             assert await tab.evaluate(WIDTH_WITH_LARGE_NUMBERS) == PHONE_WIDTH
+
+
+async def test_reload_during_an_outage_shows_no_totals_until_enter(example_dir: Path, tmp_path: Path) -> None:
+    with examples.launch_example(example_dir, {}, "--nodes=3", f"--base-port={free_base_port(3)}") as (process, url):
+        async with running_browser(tmp_path) as browser:
+            tab = await browser.open_tab()
+            await tab.navigate(url)
+            await wait_for_progress(tab, COUNTED_COLUMN)
+
+            kill_nodes(process)
+            await tab.wait_until(f"{STATUS} === 'Reconnecting…'")
+            await asyncio.to_thread(process.wait_line, ".*no node is running")
+            await tab.navigate(url)
+            await tab.wait_until("document.body.innerText.includes('Reconnecting…')")
+            assert await tab.evaluate(TOTALS) == [UNKNOWN] * 3
+
+            process.write_stdin("\n")
+            await wait_for_progress(tab, COUNTED_COLUMN)
+            await tab.wait_until(f"{STATUS} === ''")
+
+
+async def test_page_waits_for_its_backend_behind_a_proxy(example_dir: Path, tmp_path: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (_, url):
+        async with running_browser(tmp_path) as browser:
+            tab = await browser.open_tab()
+            await tab.call("Page.enable")
+            await tab.call("Page.addScriptToEvaluateOnNewDocument", source=PROXY_WITHOUT_BACKEND)
+            await tab.navigate(url)
+            await tab.wait_until("document.body.innerText.includes('Reconnecting…')")
+
+            await tab.evaluate("window.isBackendUp = true")
+            await wait_for_progress(tab, COUNTED_COLUMN)
+            assert await tab.evaluate(STATUS) == ""

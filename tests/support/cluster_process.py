@@ -112,13 +112,13 @@ class LocalCluster(Server):
             return str(response.read(), "utf-8")
 
 
-def free_base_port(nodes: int, ports_per_node: int = PORTS_PER_NODE, *, shards: int = 1) -> int:
+def free_base_port(nodes: int, *, shards: int = 1) -> int:
     """Reserve the ports of ``nodes`` nodes and return the first."""
     for _ in range(200):
         base = free_ports(1)[0]
-        ports = [base + PORT_STRIDE * node + index for node in range(nodes) for index in range(ports_per_node)]
+        ports = [base + PORT_STRIDE * node + index for node in range(nodes) for index in range(PORTS_PER_NODE)]
         if shards > 1:
-            firsts = ports[::ports_per_node]
+            firsts = ports[::PORTS_PER_NODE]
             own = (shard_ports(first + 2, first + 3, shard) for first in firsts for shard in range(shards))
             ports = sorted({*ports, *(port for of_shard in own for port in of_shard.values())})
         if all(map(reserve_port, ports[1:])):

@@ -3,20 +3,27 @@
 import { createStateSchema } from "@durable-streams/state/db"
 import { connect } from "durable-streams-cluster"
 import { connectStreamDB } from "durable-streams-cluster/stream-db"
+import { loadJson, reportConnection } from "examples-shared"
 
 const CHART_SECONDS = 30
 // This schema accepts any row.
 const schema = { "~standard": { version: 1, vendor: "dashboard", validate: (value) => ({ value }) } }
-const roots = await fetch("/api/stream-roots")
-const connection = connect({ url: await roots.json(), onStateChange })
+const samples = []
+let isReconnecting = false
+const connection = connect({ url: await loadJson("/api/stream-roots"), onStateChange })
 
 function onStateChange(state) {
-  document.getElementById("status").textContent = state === "reconnecting" ? "Reconnecting…" : ""
+  reportConnection("streams", state)
+  isReconnecting = state === "reconnecting"
+}
+
+function onError(error) {
+  document.querySelector("[role=alert]").textContent = `The dashboard has stopped: ${error.message}`
 }
 
 async function followRows(path, type) {
   const state = createStateSchema({ rows: { schema, type, primaryKey: "path" } })
-  const db = connectStreamDB({ connection, path, state })
+  const db = connectStreamDB({ connection, path, state, onError })
   await db.preload()
   return db.collections.rows
 }
@@ -47,9 +54,8 @@ function renderTotals() {
   }
 }
 
-const samples = []
-
 function renderChart() {
+  if (isReconnecting) return // The rates are unknown, not zero.
   samples.push({ sent: sum(sent, "events"), counted: sum(totals, "events") })
   if (samples.length > CHART_SECONDS + 1) samples.shift()
   const rates = (name) => samples.slice(1).map((sample, index) => sample[name] - samples[index][name])

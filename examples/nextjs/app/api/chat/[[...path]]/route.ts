@@ -8,7 +8,7 @@ import { getUser } from "@/lib/session"
 
 const handler = createChatHandler({
   cluster: new Cluster({
-    url: process.env.DURABLE_STREAMS_URL ?? "http://127.0.0.1:4437",
+    url: process.env.DURABLE_STREAMS_URL?.split(",") ?? "http://127.0.0.1:4437",
     signingKey: process.env.DURABLE_STREAMS_SIGNING_KEY,
   }),
   async authenticate(request) {
