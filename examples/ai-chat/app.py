@@ -13,6 +13,7 @@ from typing import Annotated, Any
 from urllib.parse import unquote
 
 from fastapi import Body, Cookie, Depends, FastAPI, Header, HTTPException, Request, Response
+from fastapi.responses import JSONResponse, PlainTextResponse
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
@@ -22,13 +23,22 @@ from durable_streams_client import (
     Stream,
     StreamNotFoundError,
     Tls,
+    UnavailableError,
     WorkItem,
     tenant_prefix,
     tokens,
 )
-from durable_streams_client.ai import AiSdkChats, GenerateContext, chat_completions_prompt, ui_message_chunks
+from durable_streams_client.ai import (
+    AiSdkChats,
+    GenerateContext,
+    SendContext,
+    chat_completions_prompt,
+    ui_message_chunks,
+)
 
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your identity provider.
+TEAM = "org-team"  # The tenant of the team chat. Each user is a tenant too, so no user may have this name.
+COOKIE = "ai-chat-session"  # All ports of a host share their cookies, so the name is specific.
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5.4-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
@@ -107,7 +117,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
             worker.cancel()
 
 
-def login_stream(session: Annotated[str, Cookie()] = "") -> Stream:
+def login_stream(session: Annotated[str, Cookie(alias=COOKIE)] = "") -> Stream:
     """Return the stream that exists while a session is valid. Its path does not reveal the cookie."""
     user = session.rpartition(":")[0] or "anonymous"
     client: Client = app.state.client
@@ -131,6 +141,11 @@ Field = Annotated[str, Body(embed=True, min_length=1, max_length=10_000)]
 app = FastAPI(lifespan=lifespan)
 
 
+@app.exception_handler(UnavailableError)
+async def report_outage(_request: Request, _error: UnavailableError) -> Response:
+    return JSONResponse({"detail": "The cluster is unavailable. Try again."}, 503)
+
+
 @app.post("/api/login")
 async def log_in(user: Field, password: Field, response: Response) -> None:
     if user not in PASSWORDS or not secrets.compare_digest(password.encode(), PASSWORDS[user].encode()):
@@ -139,7 +154,7 @@ async def log_in(user: Field, password: Field, response: Response) -> None:
     async with ACCOUNT_LOCKS[user]:
         await login_stream(session).create(metadata={"user": user}, ttl_s=24 * 3600)
         await app.state.client.delete_prefix(f"deleted/{tenant_prefix(user)}")  # A login opens a new, empty account.
-    response.set_cookie("session", session, httponly=True, samesite="strict")
+    response.set_cookie(COOKIE, session, httponly=True, samesite="strict")
 
 
 @app.post("/api/logout")
@@ -167,6 +182,21 @@ async def get_session(user: User, response: Response) -> dict[str, str]:
 async def chat(request: Request, user: User) -> Response:
     chats: AiSdkChats = app.state.chats
     return await chats.dispatch_request(request, generate, user=user, sdk_version=7)
+
+
+def check_author(context: SendContext) -> Response | None:
+    """Refuse a new or edited question unless it names its sender. The page supplies the metadata."""
+    if any(message.get("metadata") != {"author": context.user} for message in context.new_messages):
+        return PlainTextResponse(f"The author of your question must be {context.user}.", 403)
+    return None
+
+
+@app.api_route("/api/team/chat{path:path}", methods=["GET", "POST", "DELETE"], include_in_schema=False)
+async def team_chat(request: Request, user: User) -> Response:
+    chats: AiSdkChats = app.state.chats
+    return await chats.dispatch_request(
+        request, generate, tenant=TEAM, user=user, before_send=check_author, sdk_version=7
+    )
 
 
 @app.post("/api/tasks")

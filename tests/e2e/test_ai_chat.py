@@ -44,6 +44,7 @@ def texts(selector: str) -> str:
 QUESTIONS = texts(".user .text")
 ANSWERS = texts(".assistant .text")
 ERRORS = texts("[role=alert]")
+BANNER = texts("#connection")
 TITLES = texts("nav .title")
 RUN_STATUSES = texts(".run b")
 ANSWER_LENGTH = f"({ANSWERS}.at(-1) ?? '').length"
@@ -403,7 +404,7 @@ async def test_killed_backend_fails_its_runs_and_continues_them_after_restart(ex
 
         await example.kill("backend")
         await expect(tab, RUN_STATUSES, ["failed", "failed"])
-        await tab.wait_until(f"{ERRORS}.length && {IS_IDLE}")
+        await expect(tab, f"[{BANNER}, {ERRORS}, {IS_IDLE}]", [["Reconnecting…"], [], True])
         await expect(tab, texts(".stop"), ["Stop"])
         await save_screenshot(tab, "error")
         (shown,) = await tab.evaluate(ANSWERS)

@@ -1,26 +1,52 @@
 // Requests to the backend. The browser adds the session cookie.
+import { loadJson } from "examples-shared"
+
+const OUTAGE_TEXT = "The request failed during an outage. Try again."
 
 let isDeletingAccount = false
 
 /** Names the page's user, so that the backend refuses the page after another user has logged in from another tab. */
 export const userHeaders = {}
 
-async function request(path, options) {
-  const response = await fetch(`/api${path}`, { ...options, headers: { ...userHeaders, ...options?.headers } })
-  // The session has ended, possibly in another tab.
-  if (response.status === 401 && !isDeletingAccount) location.replace("/?login")
-  if (!response.ok) {
-    const { detail } = await response.json().catch(() => ({}))
-    const message = typeof detail === "string" ? detail : `The backend responded with status ${response.status}.`
-    throw Object.assign(new Error(message), { status: response.status })
-  }
-  return response.status === 204 ? null : response.json()
+/** Throw the error of a request. If the session has ended, possibly in another tab, also open the login form. */
+function fail(error) {
+  if (error.status === 401 && !isDeletingAccount) location.replace("/?login")
+  throw error
 }
 
-export const get = (path) => request(path)
+/** Return whether an HTTP status means an outage. Only a proxy responds with 404 to the routes of this page. */
+const isOutage = (status) => status === 404 || status >= 500
 
-export const post = (path, body = {}) =>
-  request(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) })
+/** Return the reason in the body of a refusal. FastAPI sends JSON, and the chat routes send plain text. */
+function parseRefusal(body) {
+  if (!body.startsWith('{"detail"')) return body
+  const { detail } = JSON.parse(body)
+  return Array.isArray(detail) ? detail[0].msg : detail
+}
+
+/** Return the text to show for an error of `useChat`. */
+export function describeChatError(error) {
+  const isNetworkError = error instanceof TypeError || error instanceof DOMException
+  return isNetworkError || isOutage(error.statusCode) ? OUTAGE_TEXT : parseRefusal(error.message)
+}
+
+/** Send a change once. A retry could apply it twice, so the user decides. */
+async function send(method, path, body) {
+  const headers = { ...userHeaders, "Content-Type": "application/json" }
+  const response = await fetch(`/api${path}`, { method, headers, body: JSON.stringify(body) }).catch(() => null)
+  if (!response || isOutage(response.status)) {
+    loadJson("/api/session").catch(() => {}) // This shows the banner until the backend responds, even with a refusal.
+    throw new Error(OUTAGE_TEXT)
+  }
+  if (!response.ok) fail(Object.assign(new Error(parseRefusal(await response.text())), { status: response.status }))
+}
+
+/** Load a document. During an outage, the call waits, and the page shows a banner. */
+export const get = (path) => loadJson(`/api${path}`, { headers: userHeaders }).catch(fail)
+
+export const post = (path, body = {}) => send("POST", path, body)
+
+export const remove = (path) => send("DELETE", path)
 
 export async function loadSession() {
   const session = await get("/session")
@@ -29,7 +55,7 @@ export async function loadSession() {
 }
 
 export async function deleteAccount() {
-  if (!confirm("Delete all of your chats and tasks permanently?")) return
+  if (!confirm("Delete your private chats and tasks permanently? Your questions in the team chat remain.")) return
   isDeletingAccount = true // The session ends first, but this page must stay to report a failure.
   await post("/delete-account").catch(() => alert("The deletion is incomplete. Log in and try again."))
   location.replace("/?login")

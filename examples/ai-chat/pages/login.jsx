@@ -1,23 +1,33 @@
 // The login form.
+import { textInput } from "examples-shared"
 import { useState } from "react"
 import { post } from "./api.js"
 
 export function Login() {
   const [error, setError] = useState()
-  const logIn = (form) => post("/login", Object.fromEntries(form)).then(() => location.replace("/"), setError)
+  const [isPending, setIsPending] = useState(false)
+
+  async function logIn(event) {
+    event.preventDefault() // A form's `action` would erase the fields, even after a failure.
+    setError(undefined)
+    setIsPending(true)
+    await post("/login", Object.fromEntries(new FormData(event.target))).then(() => location.replace("/"), setError)
+    setIsPending(false)
+  }
+
   return (
-    <form className="login" action={logIn}>
+    <form className="login" onSubmit={logIn}>
       <span className="brand">Durable Chat</span>
       <h1>Log in</h1>
       <label>
-        User name <input name="user" autoComplete="username" required autoFocus />
+        User name <input name="user" {...textInput} autoComplete="username" autoCapitalize="off" autoFocus />
       </label>
       <label>
         Password <input name="password" type="password" autoComplete="current-password" required />
       </label>
       {error && <p role="alert">{error.message}</p>}
-      <button type="submit" className="primary">
-        Log in
+      <button type="submit" className="primary" disabled={isPending}>
+        {isPending ? "Logging in…" : "Log in"}
       </button>
       <small>
         Use <b>alice</b> with the password <b>wonderland</b>, or <b>bob</b> with <b>builder</b>.

@@ -1,7 +1,8 @@
-// The layout and the chat list. A chat's URL is /?chat=ID.
+// The layout and the chat list. A private chat's URL is /?chat=ID, and the team chat's is /?team.
 import { Chat } from "@ai-sdk/react"
 import { generateId } from "ai"
 import { createChat } from "durable-streams-cluster/ai-sdk"
+import { ignoreDoubleClicks } from "examples-shared"
 import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
 import { deleteAccount, get, loadSession, pageUrl, post, userHeaders } from "./api.js"
@@ -12,7 +13,7 @@ import { Login } from "./login.jsx"
 const LIST_INTERVAL_MS = 2000
 const TIME_FORMAT = new Intl.DateTimeFormat([], { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" })
 
-function Sidebar({ session, chats, currentId }) {
+function Sidebar({ session, chats, currentId, isTeam }) {
   const [error, setError] = useState()
   const logOut = () => post("/logout").then(() => location.replace("/?login"), setError)
   return (
@@ -22,8 +23,12 @@ function Sidebar({ session, chats, currentId }) {
         New chat
       </button>
       <nav>
+        <a className="team" href="/?team" aria-current={isTeam ? "page" : undefined}>
+          <b>Team chat</b>
+          <small>Shared by all users</small>
+        </a>
         {chats.map(({ id, title, updatedAtMs }) => (
-          <a key={id} href={pageUrl(id)} aria-current={id === currentId ? "page" : undefined}>
+          <a key={id} href={pageUrl(id)} aria-current={!isTeam && id === currentId ? "page" : undefined}>
             <span className="title">{title}</span>
             <small>{TIME_FORMAT.format(updatedAtMs)}</small>
           </a>
@@ -46,18 +51,19 @@ function Sidebar({ session, chats, currentId }) {
   )
 }
 
-function App({ session, chat }) {
+function App({ session, chat, isTeam }) {
   const [chats, setChats] = useState([])
   useEffect(() => {
-    const refresh = () => document.hidden || get("/chat").then((list) => setChats(list.chats), console.warn)
-    refresh()
-    const timer = setInterval(refresh, LIST_INTERVAL_MS)
-    return () => clearInterval(timer)
+    async function refresh() {
+      if (!document.hidden) await get("/chat").then((list) => setChats(list.chats), console.warn)
+      setTimeout(refresh, LIST_INTERVAL_MS)
+    }
+    refresh() // This continues for the life of the page, as the component does.
   }, [])
   return (
     <>
-      <Sidebar session={session} chats={chats} currentId={chat.id} />
-      <Conversation chat={chat} />
+      <Sidebar session={session} chats={chats} currentId={chat.id} isTeam={isTeam} />
+      <Conversation chat={chat} user={session.user} isTeam={isTeam} />
       <Dashboard session={session} chats={chats} />
     </>
   )
@@ -67,10 +73,16 @@ async function loadPage() {
   const query = new URLSearchParams(location.search)
   if (query.has("login")) return <Login />
   const session = await loadSession()
+  if (query.has("team")) {
+    const chat = createChat(Chat, { id: "general", api: "/api/team/chat", headers: userHeaders })
+    return <App session={session} chat={chat} isTeam />
+  }
   const id = query.get("chat") || `${Date.now()}-${generateId()}` // The dashboard needs IDs that sort by time.
   history.replaceState(null, "", pageUrl(id))
   return <App session={session} chat={createChat(Chat, { id, headers: userHeaders })} />
 }
 
-const page = await loadPage().catch((error) => <p className="notice">{error.message}</p>)
-createRoot(document.getElementById("root")).render(page)
+ignoreDoubleClicks()
+const root = createRoot(document.getElementById("root"))
+root.render(<p className="notice">Loading…</p>)
+root.render(await loadPage().catch((error) => <p className="notice">{error.message}</p>))
