@@ -23,7 +23,7 @@ COUNTED_COLUMN = 2
 TABLE = """[...document.querySelectorAll('tbody tr')].map(
     (row) => [...row.cells].map((cell) => cell.textContent.replaceAll(',', ''))
 )"""
-STATUS = "document.getElementById('connection').textContent"
+STATUS = "document.getElementById('connection')?.textContent"
 WIDTH_WITH_LARGE_NUMBERS = """
     for (const cell of document.querySelectorAll('b, td + td')) cell.textContent = '9,999,999'
     document.documentElement.scrollWidth
@@ -132,7 +132,7 @@ async def test_reload_during_an_outage_shows_no_totals_until_enter(example_dir: 
             await tab.wait_until(f"{STATUS} === 'Reconnecting…'")
             await asyncio.to_thread(process.wait_line, ".*no node is running")
             await tab.navigate(url)
-            await tab.wait_until("document.body.innerText.includes('Reconnecting…')")
+            await tab.wait_until(f"{STATUS} === 'Reconnecting…'")
             assert await tab.evaluate(TOTALS) == [UNKNOWN] * 3
 
             process.write_stdin("\n")
@@ -147,7 +147,7 @@ async def test_page_waits_for_its_backend_behind_a_proxy(example_dir: Path, tmp_
             await tab.call("Page.enable")
             await tab.call("Page.addScriptToEvaluateOnNewDocument", source=PROXY_WITHOUT_BACKEND)
             await tab.navigate(url)
-            await tab.wait_until("document.body.innerText.includes('Reconnecting…')")
+            await tab.wait_until(f"{STATUS} === 'Reconnecting…'")
 
             await tab.evaluate("window.isBackendUp = true")
             await wait_for_progress(tab, COUNTED_COLUMN)
