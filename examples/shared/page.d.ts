@@ -2,3 +2,4 @@ export const textInput: { required: true; autoComplete: "off"; pattern: string; 
 export function reportConnection(source: unknown, state: string): void
 export function loadJson<Body>(url: string, options?: Omit<RequestInit, "signal">): Promise<Body>
 export function ignoreDoubleClicks(): void
+export const fetchBehindProxy: typeof fetch

@@ -57,6 +57,17 @@ async function askBackend(url, options) {
   }
 }
 
+/**
+ * The `fetch` option of `connect`. It reports a proxy's 404 as a network error, so that reads retry without a limit.
+ * By default, they stop at once if the page has just loaded, because the URL may be wrong.
+ */
+export async function fetchBehindProxy(input, options) {
+  const response = await fetch(input, options)
+  const isFromBackend = response.headers.get("cache-control")?.includes("no-store")
+  if (response.status === 404 && !isFromBackend) throw new TypeError("the proxy has no route to the backend")
+  return response
+}
+
 /** Discard the second click of a double click on a button. The first one may have put another button in its place. */
 export function ignoreDoubleClicks() {
   addEventListener("click", discardRepeatedClick, { capture: true })
