@@ -12,7 +12,7 @@ import random
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import psycopg
 from fastapi import Body, Depends, FastAPI, HTTPException, Request
@@ -21,15 +21,8 @@ from fastapi.staticfiles import StaticFiles
 
 from durable_streams_client import Client
 from durable_streams_client.ai import ReadProxy
-from durable_streams_client.errors import DurableStreamError, OutcomeUnknownError
-from durable_streams_client.state import (
-    Collection,
-    Malformed,
-    StateSchema,
-    StreamDB,
-    TxidNotObservedError,
-    parse_events,
-)
+from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.state import Collection, StateSchema, StreamDB, TxidNotObservedError
 
 HERE = Path(__file__).parent
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
@@ -37,9 +30,15 @@ URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
 DSN = os.environ.get("DURABLE_STREAMS_POSTGRES_DSN", "")
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "4"))
 """The time that an agent spends on one task."""
+PRESENCE_TIMEOUT_S = 10
+"""The time without a heartbeat after which a person leaves the board. A page sends one every 3 seconds."""
 ACTIVITIES = ("reading the history", "searching the docs", "writing a draft", "checking the result")
 ORGS_BY_TOKEN = {"demo-acme": "acme", "demo-globex": "globex"}
 """The tenant of each bearer token. A real application would issue secret tokens when its users log in."""
+CONSTRAINT_MESSAGES = {
+    "tasks_title_check": "A title must have 1 to 80 characters.",
+    "tasks_org_id_title_key": "A task with this title already exists.",
+}
 
 
 @dataclass(frozen=True)
@@ -73,6 +72,43 @@ class Team(StateSchema):
     members = Collection("member", Member, key="id")
 
 
+async def try_write(team: StreamDB, event: dict[str, Any]) -> None:
+    """Write an event, and ignore an outage of the cluster. Every caller writes again soon."""
+    with contextlib.suppress(DurableStreamError, TxidNotObservedError):
+        await team.write(event)
+
+
+class Presence:
+    """The people on one tenant's board. Heartbeats stay in memory, and only changes are written to the stream."""
+
+    def __init__(self, team: StreamDB) -> None:
+        self._team = team
+        self._last_seen_s: dict[str, float] = {}
+
+    async def renew(self, member: Member) -> None:
+        """Record a heartbeat, and write the person's row if it is missing or has changed."""
+        self._last_seen_s[member.id] = asyncio.get_running_loop().time()
+        if self._team[Team.members].get(member.id) != member:
+            await try_write(self._team, Team.members.upsert(member))
+
+    async def remove(self, member_id: str) -> None:
+        """Delete a person's row."""
+        if member_id in self._team[Team.members]:
+            await try_write(self._team, Team.members.delete(member_id))
+
+    async def run_expiry(self) -> None:
+        """Repeatedly remove the people whose heartbeats have stopped."""
+        while True:
+            now_s = asyncio.get_running_loop().time()
+            for member in self._team[Team.members].where(lambda member: not member.is_agent):
+                self._last_seen_s.setdefault(member.id, now_s)  # After a restart, each page gets a full timeout.
+            for member_id in list(self._last_seen_s):
+                if now_s - self._last_seen_s[member_id] > PRESENCE_TIMEOUT_S:
+                    del self._last_seen_s[member_id]
+                    await self.remove(member_id)
+            await asyncio.sleep(1)
+
+
 async def run_agents(team: StreamDB, tasks: Mapping[str, Task], *names: str) -> None:
     """Repeatedly move each agent to an open, unassigned task, and report what it does.
 
@@ -87,23 +123,24 @@ async def run_agents(team: StreamDB, tasks: Mapping[str, Task], *names: str) -> 
         if not free and name in members and members[name].task in open_tasks:
             free = [members[name].task]
         agent = Member(name, name, next(iter(free), ""), is_agent=True, activity=random.choice(ACTIVITIES))  # noqa: S311
-        with contextlib.suppress(DurableStreamError, TxidNotObservedError):  # The agent moves again soon.
-            await team.write(Team.members.upsert(agent))
+        await try_write(team, Team.members.upsert(agent))
         await asyncio.sleep(PAUSE_S / len(names))
 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with Client(TARGETS) as client, contextlib.AsyncExitStack() as stack:
-        app.state.team_streams = {}
+        app.state.presence = {}
         for org in ORGS_BY_TOKEN.values():
             team_stream = client.stream(f"presence/org/{org}/team", content_type="application/json")
             tasks_stream = client.stream(f"presence/org/{org}/tasks", content_type="application/json")
             await team_stream.create()
+            await team_stream.replace_metadata({"compact-state": True})  # The cluster discards superseded events.
             await tasks_stream.create()  # The agents need it before the connector writes the tenant's first row.
             team = await stack.enter_async_context(StreamDB(team_stream, Team))
             tables = await stack.enter_async_context(StreamDB(tasks_stream, Tables))
-            app.state.team_streams[org] = team_stream
+            app.state.presence[org] = Presence(team)
+            stack.callback(asyncio.create_task(app.state.presence[org].run_expiry()).cancel)
             stack.callback(asyncio.create_task(run_agents(team, tables[Tables.tasks], "Ada", "Grace")).cancel)
         yield
     await read_proxy.aclose()
@@ -134,15 +171,16 @@ def commit(statement: str, *parameters: object) -> dict[str, str]:
         with psycopg.connect(DSN) as connection:  # Commits when the block ends.
             row = connection.execute(statement + " RETURNING pg_current_xact_id()::xid::text", parameters).fetchone()
     except psycopg.IntegrityError as error:
-        raise HTTPException(409, error.diag.message_primary) from None
+        message = CONSTRAINT_MESSAGES.get(error.diag.constraint_name or "", error.diag.message_primary)
+        raise HTTPException(409, message) from None
     if row is None:  # Nothing changed, so no event will carry the transaction ID.
-        raise HTTPException(404, "the task no longer exists")
+        raise HTTPException(404, "The task no longer exists.")
     return {"txid": row[0]}
 
 
 @app.post("/api/tasks/{task_id}")
 def add_task(org: Org, task_id: str, title: Annotated[str, Body(embed=True)]) -> dict[str, str]:
-    return commit("INSERT INTO tasks (id, org_id, title) VALUES (%s, %s, %s)", task_id, org, title)
+    return commit("INSERT INTO tasks (id, org_id, title) VALUES (%s, %s, %s)", task_id, org, title.strip())
 
 
 @app.patch("/api/tasks/{task_id}")
@@ -155,21 +193,14 @@ def remove_task(org: Org, task_id: str) -> dict[str, str]:
     return commit("DELETE FROM tasks WHERE id = %s AND org_id = %s", task_id, org)
 
 
-@app.post("/api/members")
-async def write_members(org: Org, request: Request) -> None:
-    """Append a page's events. The page has applied them optimistically, and waits to read them back."""
-    events = await request.body()
-    # Validate the events, because every reader would have to skip a malformed one.
-    try:
-        errors = [event.reason for event in parse_events(events) if isinstance(event, Malformed)]
-    except ValueError as error:
-        errors = [str(error)]
-    if errors:
-        raise HTTPException(400, errors[0])
-    while True:
-        with contextlib.suppress(OutcomeUnknownError):  # A node failed. Retrying is safe: the events are idempotent.
-            await app.state.team_streams[org].append(events)
-            return
+@app.put("/api/members/{member_id}")
+async def renew_member(org: Org, member_id: str, name: Annotated[str, Body()], task: Annotated[str, Body()]) -> None:
+    await app.state.presence[org].renew(Member(member_id, name, task))
+
+
+@app.delete("/api/members/{member_id}")
+async def remove_member(org: Org, member_id: str) -> None:
+    await app.state.presence[org].remove(member_id)
 
 
 def allow(request: Request, path: str) -> bool:

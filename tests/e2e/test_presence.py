@@ -16,7 +16,7 @@ import pytest
 
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
-from tests.support.cluster_process import LocalCluster
+from tests.support.cluster_process import LocalCluster, wait_for_exit
 from tests.support.server_process import Process, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
@@ -37,6 +37,9 @@ ALL_TASKS_ASSIGNED = (
 """True when every open task has exactly one assignee. Agents move to unassigned tasks until none is left."""
 IS_SETTLED = "!document.querySelector('[aria-busy=true]')"
 """True when no task shows an optimistic write."""
+ALERT = "document.querySelector('[role=alert]')?.innerText"
+IS_RECONNECTING = "document.body.innerText.includes('Reconnecting…')"
+TYPED_TITLE = "document.forms[0].elements.title.value"
 
 
 @dataclass
@@ -65,6 +68,16 @@ class Board:
         yield
         self.process.write_stdin("\n")
         self.process.wait_line("kill the connector")
+
+    @contextlib.contextmanager
+    def backend_killed(self) -> Iterator[None]:
+        """Kill the backend with the printed process ID, and restart it with Enter when the block ends."""
+        pid = int(self.find_last_line("kill the backend").split()[-1])
+        os.kill(pid, signal.SIGKILL)
+        wait_for_exit([pid])
+        yield
+        self.process.write_stdin("\n")
+        self.process.wait_line("open http")
 
 
 @pytest.fixture(scope="module")
@@ -115,9 +128,7 @@ async def click(tab: Tab, task: int, selector: str) -> None:
 
 
 async def add_task(tab: Tab, title: str) -> None:
-    await tab.evaluate(
-        f"document.forms[0].elements.title.value = {json.dumps(title)}; document.forms[0].requestSubmit()"
-    )
+    await tab.evaluate(f"{TYPED_TITLE} = {json.dumps(title)}; document.forms[0].requestSubmit()")
 
 
 def is_assigned(task: int, name: str) -> str:
@@ -192,10 +203,10 @@ async def test_optimistic_write_settles_with_its_transaction_or_rolls_back(board
         await expect_titles(tab, titles)
         await tab.wait_until(f"{IS_SETTLED} && {ROWS}[0].querySelector(':checked')")
         wait_until(lambda: board.psql("SELECT count(*) FROM tasks WHERE NOT done") == "5", "a write is missing")
-        assert not await tab.evaluate("document.querySelector('[role=alert]')?.innerText")
+        assert not await tab.evaluate(ALERT)
 
         await add_task(tab, "Optimistic")
-        await tab.wait_until("document.querySelector('[role=alert]')?.innerText.includes('duplicate key')")
+        await tab.wait_until(f"{ALERT}?.includes('already exists')")
         await expect_titles(tab, titles)
 
 
@@ -211,6 +222,92 @@ async def test_page_reconciles_after_slot_is_lost(board: Board, tmp_path: Path) 
         await tab.navigate("about:blank")
         await tab.navigate(board.url)  # A new reader replays both snapshots.
         await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
+
+
+async def test_person_stays_on_board_only_while_page_runs(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        await click(tab, 0, ".title")
+        async with join_as("Sam", board, tmp_path) as other:
+            await click(other, 1, ".title")
+            await tab.wait_until(is_assigned(1, "Sam"))
+            await other.call("Network.enable")
+            await other.call("Network.setBlockedURLs", urls=["*/api/*"])
+            await tab.wait_until(f"!{is_assigned(1, 'Sam')}")
+            await other.call("Network.setBlockedURLs", urls=[])
+            await tab.wait_until(is_assigned(1, "Sam"))
+            with board.backend_killed():
+                await other.navigate("about:blank")
+                await tab.wait_until(IS_RECONNECTING)
+            await tab.wait_until(f"!{IS_RECONNECTING} && !{is_assigned(1, 'Sam')}")
+
+        # Kyle has outlasted two timeouts, and his heartbeats have written nothing.
+        async with httpx.AsyncClient(base_url=board.url, headers={"authorization": "Bearer demo-acme"}) as http:
+            events = (await http.get("/streams/presence/org/acme/team")).json()
+        me = next(event["key"] for event in events if event.get("value", {}).get("name") == "Kyle")
+        assert [event["headers"]["operation"] for event in events if event["key"] == me] == ["upsert"]
+
+        await tab.navigate("about:blank")
+        await tab.navigate(board.url)
+        await tab.wait_until("document.querySelector('.me')?.innerText.includes('Kyle')")
+
+
+async def test_failed_add_keeps_title_and_explains_cause(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        await add_task(tab, "x" * 81)
+        await tab.wait_until(ALERT)
+        assert await tab.evaluate(TYPED_TITLE) == "x" * 81
+        assert "1 to 80 characters" in await tab.evaluate(ALERT)
+
+        with board.backend_killed():
+            await add_task(tab, "Unsent")
+            await tab.wait_until(f"{IS_RECONNECTING} && {ALERT}?.includes('unavailable')")
+            await expect_titles(tab, TITLES)
+        await tab.wait_until(f"!{IS_RECONNECTING} && !{ALERT}")
+        assert await tab.evaluate(TYPED_TITLE) == "Unsent"
+
+
+async def test_page_that_loads_while_proxy_has_no_route_recovers(board: Board, tmp_path: Path) -> None:
+    proxy = """window.hasRoute = false
+        const send = fetch
+        window.fetch = async (...args) => hasRoute ? send(...args) : new Response("not found", { status: 404 })"""
+    async with running_browser(tmp_path) as browser:
+        tab = await browser.open_tab()
+        await tab.call("Page.enable")
+        await tab.call("Page.addScriptToEvaluateOnNewDocument", source=proxy)
+        await tab.navigate(board.url)
+        await tab.wait_until(f"document.body && {IS_RECONNECTING}")
+        await tab.evaluate("hasRoute = true")
+        await expect_titles(tab, TITLES)
+        await tab.wait_until(f"!{IS_RECONNECTING}")
+
+
+async def test_refuses_title_of_only_spaces(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        await add_task(tab, "   ")
+        assert await tab.evaluate(f"{ROWS}.length") == len(TITLES)
+        assert await tab.evaluate("document.forms[0].elements.title.validity.patternMismatch")
+    async with httpx.AsyncClient(base_url=board.url, headers={"authorization": "Bearer demo-acme"}) as http:
+        assert (await http.post("/api/tasks/blank", json={"title": "   "})).status_code == 409
+
+
+async def test_double_click_deletes_one_task(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        box = await tab.evaluate("document.querySelector('.remove').getBoundingClientRect().toJSON()")
+        pointer = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2, "button": "left"}
+        for count in (1, 2):
+            for kind in ("mousePressed", "mouseReleased"):
+                await tab.call("Input.dispatchMouseEvent", type=kind, clickCount=count, **pointer)
+            await tab.wait_until(f"{ROWS}.length < {len(TITLES)}")
+        await add_task(tab, "Last")
+        await expect_titles(tab, [*TITLES[1:], "Last"])
+
+
+async def test_titles_stay_readable_on_narrow_screen(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        await tab.call("Emulation.setDeviceMetricsOverride", width=360, height=640, deviceScaleFactor=1, mobile=False)
+        await tab.wait_until("document.querySelector('.agent')")
+        assert min(await tab.evaluate(f"{ROWS}.map((row) => row.querySelector('.title').offsetWidth)")) > 180
+        assert await tab.evaluate("document.documentElement.scrollWidth") <= 360
 
 
 def test_second_run_shows_rows_of_its_new_database(example_dir: Path, cluster: LocalCluster, tmp_path: Path) -> None:

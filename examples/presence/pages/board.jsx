@@ -2,9 +2,11 @@
 
 import { eq } from "@durable-streams/state/db"
 import { useLiveQuery } from "@tanstack/react-db"
-import { useState } from "react"
+import { ignoreDoubleClicks, textInput } from "examples-shared"
+import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
-import { me, org, orgs, postgres, team } from "./db.js"
+import { org, orgs, postgres, team } from "./db.js"
+import { join, me } from "./presence.js"
 
 function groupByTask(rows) {
   const groups = new Map()
@@ -16,15 +18,20 @@ function groupByTask(rows) {
 }
 
 function Board() {
-  const { data: rows, isError } = useLiveQuery((query) =>
+  const { data: rows, isLoading, isError } = useLiveQuery((query) =>
     query
       .from({ task: postgres.collections.tasks })
       .leftJoin({ member: team.collections.members }, ({ task, member }) => eq(task.id, member.task))
       .orderBy(({ task }) => task.created_at)
       .orderBy(({ task }) => task.id),
   )
-  const [name, setName] = useState(sessionStorage.name ?? "Me")
   const [error, setError] = useState()
+
+  useEffect(() => {
+    const clearError = () => setError()
+    addEventListener("connected", clearError)
+    return () => removeEventListener("connected", clearError)
+  }, [])
 
   function run(action, argument) {
     setError()
@@ -33,13 +40,18 @@ function Board() {
 
   function rename(event) {
     sessionStorage.name = event.target.value
-    setName(event.target.value)
   }
 
   function addTask(event) {
     event.preventDefault()
-    run(postgres.actions.add, { id: crypto.randomUUID(), title: event.target.elements.title.value })
-    event.target.reset()
+    const input = event.target.elements.title
+    const title = input.value.trim()
+    input.value = ""
+    setError()
+    postgres.actions.add({ id: crypto.randomUUID(), title }).isPersisted.promise.catch((cause) => {
+      input.value ||= title // If the user is typing the next title, only the message keeps this one.
+      setError(`Cannot add “${title}”. ${cause.message}`)
+    })
   }
 
   return (
@@ -55,7 +67,7 @@ function Board() {
         </nav>
         <label>
           <small>Your name</small>
-          <input name="name" value={name} onChange={rename} />
+          <input name="name" defaultValue={sessionStorage.name ?? "Me"} maxLength={40} onChange={rename} />
         </label>
         <small>Try these in psql. The terminal shows how to connect.</small>
         <code>UPDATE tasks SET done = true WHERE id = '1';</code>
@@ -66,6 +78,7 @@ function Board() {
       <main>
         <h1>Who works on what at {orgs[org]}</h1>
         <p>Tasks come from Postgres, and people and agents from a stream. Click a task to join it.</p>
+        {isLoading && <p>Loading…</p>}
         <ul>
           {groupByTask(rows).map((group) => {
             const { id, title, done, $synced } = group[0].task
@@ -77,21 +90,19 @@ function Board() {
                   checked={done}
                   onChange={() => run(postgres.actions.mark, { id, done: !done })}
                 />
-                <button
-                  type="button"
-                  className="title"
-                  onClick={() => run(team.actions.assign, { id: me, name, task: id })}
-                >
+                <button type="button" className="title" onClick={() => join(id)}>
                   {title}
                 </button>
-                {group.map(
-                  ({ member }) =>
-                    member && (
-                      <span key={member.id} className={member.id === me ? "me" : member.is_agent ? "agent" : ""}>
-                        <b>{member.name}</b> {member.activity}
-                      </span>
-                    ),
-                )}
+                <div className="members">
+                  {group.map(
+                    ({ member }) =>
+                      member && (
+                        <span key={member.id} className={member.id === me ? "me" : member.is_agent ? "agent" : ""}>
+                          <b>{member.name}</b> {member.activity}
+                        </span>
+                      ),
+                  )}
+                </div>
                 <button
                   type="button"
                   className="remove"
@@ -105,12 +116,7 @@ function Board() {
           })}
         </ul>
         <form onSubmit={addTask}>
-          <input
-            name="title"
-            placeholder="Add a task. Postgres rejects a duplicate title."
-            autoComplete="off"
-            required
-          />
+          <input name="title" aria-label="Title" placeholder="Add a task" {...textInput} />
           <button type="submit">Add</button>
         </form>
         {isError && <p role="alert">The board has stopped: {(postgres.error ?? team.error)?.message}</p>}
@@ -120,5 +126,5 @@ function Board() {
   )
 }
 
-await Promise.allSettled([postgres.preload(), team.preload()])
+ignoreDoubleClicks()
 createRoot(document.querySelector("#root")).render(<Board />)

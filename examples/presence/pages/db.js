@@ -1,24 +1,39 @@
 // Two live databases: the tasks, which the connector copies from Postgres, and the team of users and agents.
-// Every action is optimistic. The page applies it immediately, keeps it until its transaction ID arrives in the stream,
-// and rolls it back if the server rejects it.
+// Every action on a task is optimistic. The page applies it immediately, keeps it until its transaction ID arrives in
+// the stream, and rolls it back if the server rejects it.
 
 import { createStateSchema } from "@durable-streams/state/db"
 import { connect } from "durable-streams-cluster"
 import { connectStreamDB } from "durable-streams-cluster/stream-db"
+import { fetchBehindProxy, reportConnection } from "examples-shared"
 
 export const orgs = { acme: "Acme", globex: "Globex" }
 export const org = new URLSearchParams(location.search).get("org") ?? "acme"
 const token = `demo-${org}` // A real page would get its token when the user logs in.
 
 const schema = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } } // Accepts any row.
-const connection = connect({ url: "/streams/", token: () => token })
+const connection = connect({
+  url: "/streams/",
+  token: () => token,
+  fetch: fetchBehindProxy,
+  onStateChange(state) {
+    reportConnection("streams", state)
+    if (state === "connected") dispatchEvent(new Event("connected"))
+  },
+})
 
-async function request(method, path, body) {
+export async function request(method, path, body, signal) {
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" }
-  const response = await fetch(`/api/${path}`, { method, headers, body: JSON.stringify(body), keepalive: true })
-  if (response.ok) return response.json()
-  const { detail = response.statusText } = await response.json().catch(() => ({}))
-  throw new Error(`Rolled back: ${detail}`)
+  let response
+  let result
+  try {
+    response = await fetch(`/api/${path}`, { method, headers, body: JSON.stringify(body), keepalive: true, signal })
+    result = await response.json() // A proxy's error page is not JSON.
+  } catch (cause) {
+    throw new Error("The server is unavailable. Try again.", { cause })
+  }
+  if (!response.ok) throw new Error(result.detail ?? response.statusText)
+  return result
 }
 
 export const postgres = connectStreamDB({
@@ -51,31 +66,8 @@ export const postgres = connectStreamDB({
   },
 })
 
-const teamState = createStateSchema({ members: { schema, type: "member", primaryKey: "id" } })
-
 export const team = connectStreamDB({
   connection,
   path: `presence/org/${org}/team`,
-  state: teamState,
-  actions: ({ db }) => ({
-    assign: {
-      onMutate: (member) => {
-        const { members } = db.collections
-        members.has(member.id)
-          ? members.update(member.id, (draft) => Object.assign(draft, member))
-          : members.insert(member)
-      },
-      mutationFn: async (member) => {
-        const txid = crypto.randomUUID()
-        await request("POST", "members", [teamState.members.upsert({ value: member, headers: { txid } })])
-        await db.utils.awaitTxId(txid)
-      },
-    },
-  }),
+  state: createStateSchema({ members: { schema, type: "member", primaryKey: "id" } }),
 })
-
-sessionStorage.me ??= crypto.randomUUID()
-export const me = sessionStorage.me
-addEventListener("pagehide", () =>
-  request("POST", "members", [teamState.members.delete({ key: me, oldValue: { id: me } })]),
-)

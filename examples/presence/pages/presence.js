@@ -1,0 +1,30 @@
+// This window's row on the board. Each heartbeat carries the whole row, so it also restores a row that has expired.
+// The backend deletes the row when the heartbeats stop.
+
+import { org, request } from "./db.js"
+
+const HEARTBEAT_INTERVAL_MS = 3000
+const TASK_KEY = `task-${org}`
+
+export const me = crypto.randomUUID() // It is not stored, because a duplicated tab would share it.
+
+export function join(task) {
+  sessionStorage[TASK_KEY] = task
+  sendHeartbeat()
+}
+
+function sendHeartbeat() {
+  const task = sessionStorage[TASK_KEY]
+  if (task === undefined) return
+  const name = sessionStorage.name?.trim() || "Me"
+  // The next heartbeat replaces one that fails.
+  request("PUT", `members/${me}`, { name, task }, AbortSignal.timeout(HEARTBEAT_INTERVAL_MS)).catch(() => {})
+}
+
+// A background tab may run its own timers only once a minute. A worker's timers are not throttled.
+const timer = new Blob([`setInterval(() => postMessage(null), ${HEARTBEAT_INTERVAL_MS})`], { type: "text/javascript" })
+new Worker(URL.createObjectURL(timer)).onmessage = sendHeartbeat
+sendHeartbeat()
+
+// This only saves the wait for the timeout.
+addEventListener("pagehide", () => request("DELETE", `members/${me}`).catch(() => {}))
