@@ -6,6 +6,7 @@ import { tabs } from "../../components/tabs.js";
 import { toast } from "../../components/toast.js";
 import { h } from "../../lib/dom.js";
 import { formatBytes } from "../../lib/format.js";
+import { parseOffset } from "../../lib/offsets.js";
 import { href, navigate } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { pathInput } from "../streams/create.js";
@@ -49,7 +50,8 @@ async function fork(stream) {
       ),
     ],
     async onSubmit(values) {
-      await forkStream(stream.path, values.path, values.offset.trim());
+      const text = values.offset.trim();
+      await forkStream(stream.path, values.path, parseOffset(text) ?? text);
       return values.path;
     },
   });

@@ -6,7 +6,7 @@ import { pathLabel } from "../../components/path.js";
 import { banner, emptyState } from "../../components/states.js";
 import { h, loadStyles, replace } from "../../lib/dom.js";
 import { poll } from "../../lib/poll.js";
-import { href, refresh } from "../../lib/router.js";
+import { href, refresh, updateQuery } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { addShortcut } from "../../lib/shortcuts.js";
 import { openCreateDialog } from "../streams/create.js";
@@ -28,8 +28,10 @@ export async function render({ root, path, signal }) {
   const breadcrumbs = folderBreadcrumbs(path);
   if (stream === null) {
     root.append(pageHeader({ title: pathLabel(path), breadcrumbs }), card({}, notFoundState(path)));
+    refreshOnceCreated(path, signal);
     return;
   }
+  const { contentType } = stream;
   const details = detailsPanel(await fetchAncestors(stream, signal));
   const notice = h("div", { class: "stream-region" });
   const header = region(() =>
@@ -61,7 +63,10 @@ export async function render({ root, path, signal }) {
   async function reload() {
     const latest = await describeStream(path, signal);
     // A new stream at the same path has its own messages, content type and lineage.
-    if (latest && (stream === null || isRecreated(stream, latest))) return refresh();
+    if (latest && (stream === null || isRecreated(stream, latest))) {
+      if (latest.contentType !== contentType) updateQuery({ view: null });
+      return refresh();
+    }
     stream = latest;
     replace(notice);
     update();
@@ -75,15 +80,24 @@ export async function render({ root, path, signal }) {
     if (action.keys) addShortcut({ keys: action.keys, description: action.label, run: () => run(action), signal });
   }
   const messages = session.can("read", path)
-    ? createViewer({ path, contentType: stream.contentType, signal })
+    ? createViewer({ path, contentType, onDeleted: () => reload().catch(onError), signal })
     : card({}, emptyState({ icon: "lock", title: "Messages are hidden", message: "Your token may not read them." }));
   update();
   root.append(header.element, notice, h("div", { class: "stream-body" }, messages, details.element));
   poll(reload, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });
 }
 
+/** Compare each identifying field that both descriptions have. That depends on the token's scopes. */
 function isRecreated(before, after) {
-  return Boolean(before.createdAt && after.createdAt) && before.createdAt !== after.createdAt;
+  return ["id", "createdAt"].some((name) => before[name] && after[name] && before[name] !== after[name]);
+}
+
+function refreshOnceCreated(path, signal) {
+  async function check() {
+    if (await describeStream(path, signal)) refresh();
+  }
+  // The next check repeats a failed one.
+  poll(check, { intervalMs: REFRESH_INTERVAL_MS, signal, onError: () => {} });
 }
 
 function notFoundState(path) {

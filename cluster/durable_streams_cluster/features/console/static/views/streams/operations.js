@@ -15,6 +15,7 @@ const OPTIONAL_LISTING_TIMEOUT_MS = 3000;
  * @property {string} contentType
  * @property {string} nextOffset
  * @property {boolean} closed
+ * @property {string} [id] It comes only from `HEAD`, so it needs the `read` scope.
  * @property {string} [firstOffset]
  * @property {string} [metadataJson]
  * @property {number} [ttlSeconds]
@@ -89,6 +90,7 @@ async function headStream(path, signal) {
   const number = (name) => (headers.has(name) ? Number(headers.get(name)) : undefined);
   return {
     path,
+    id: headers.get("Stream-Id") ?? undefined,
     contentType: headers.get("Content-Type"),
     firstOffset: headers.get("Stream-First-Offset") ?? undefined,
     nextOffset: headers.get("Stream-Next-Offset"),

@@ -4,10 +4,13 @@ import { openDialog } from "../../components/dialog.js";
 import { field } from "../../components/form.js";
 import { h } from "../../lib/dom.js";
 import { formatPreciseTime } from "../../lib/format.js";
+import { parseOffset } from "../../lib/offsets.js";
 
-const OFFSET_PART_DIGITS = 16;
-
-/** Ask for a time or an offset. Resolve to the page that starts there, or to null if the user cancels. */
+/**
+ * Ask for a time or an offset. Resolve to the page that starts there, or to null if the user cancels.
+ *
+ * The page is empty only for the tail offset.
+ */
 export function askForPage(reader, signal) {
   const now = formatPreciseTime(Date.now()).slice(0, -".000".length);
   const hint = `A local time such as 14:05 or ${now}, an RFC 3339 time, or an offset. -1 is the oldest message.`;
@@ -15,23 +18,21 @@ export function askForPage(reader, signal) {
 
   async function onSubmit() {
     const text = input.value.trim();
-    const page = await reader.readFrom(parseStart(text), signal);
-    if (page.startOffset === page.nextOffset) throw new Error(`The stream has no message at or after ${text}.`);
-    return page;
+    const start = parseStart(text);
+    const page = await reader.readFrom(start, signal);
+    if (page.startOffset !== page.nextOffset) return page;
+    // An offset past the tail also yields an empty page.
+    if (start.offset === (await reader.readLatest(signal)).nextOffset) return page;
+    throw new Error(`The stream has no message at or after ${text}.`);
   }
 
   const body = field({ label: "Time or offset", hint }, input);
   return openDialog({ title: "Go to a message", body, submitLabel: "Go", onSubmit });
 }
 
-/** Return an offset without its leading zeros. The dialog accepts this form. */
-export function shortenOffset(offset) {
-  return offset.replace(/(^|_)0+(?=\d)/g, "$1");
-}
-
 function parseStart(text) {
-  if (text === "-1") return { offset: text };
-  if (/^\d+_\d+$/.test(text)) return { offset: text.replace(/\d+/g, (part) => part.padStart(OFFSET_PART_DIGITS, "0")) };
+  const offset = text === "-1" ? text : parseOffset(text);
+  if (offset) return { offset };
   const [today] = formatPreciseTime(Date.now()).split(" ");
   const match = text.match(/^(\d{4}-\d\d-\d\d)?[T ]?(\d\d:.+)?$/);
   const date = match?.[1] ?? today;

@@ -46,6 +46,7 @@ const SKIP_NOTICES = {
  * @param {object} options
  * @param {string} options.path
  * @param {string} options.contentType
+ * @param {() => void} options.onDeleted Called when a read finds that the stream does not exist.
  * @param {AbortSignal} options.signal Stops the viewer and releases its connection.
  * @returns {HTMLElement}
  */
@@ -55,6 +56,7 @@ export function createViewer(options) {
 
 class Viewer {
   #signal;
+  #onDeleted;
   #reader;
   #isJson;
   #views;
@@ -78,10 +80,11 @@ class Viewer {
   #goToButton = button({ label: "Go to", onclick: () => this.#goTo() });
   #latestButton = button({ label: "Latest", icon: "arrow-down", onclick: () => this.#jumpToLatest() });
 
-  constructor({ path, contentType, signal }) {
+  constructor({ path, contentType, onDeleted, signal }) {
     const { query } = currentRoute();
     const mediaType = contentType.split(";")[0].trim().toLowerCase();
     this.#signal = signal;
+    this.#onDeleted = onDeleted;
     this.#reader = new StreamReader(path);
     this.#isJson = mediaType === "application/json";
     this.#views = ["json", "text", "hex"];
@@ -147,6 +150,7 @@ class Viewer {
     if (this.#goToButton.hidden) return;
     const page = await askForPage(this.#reader, this.#signal);
     if (!page) return;
+    if (page.startOffset === page.nextOffset) return this.#jumpToLatest();
     this.#setPausedBy("user");
     this.#messages.model.reset(page);
     this.#render();
@@ -217,6 +221,7 @@ class Viewer {
     if (status === this.#status && this.#pane.element.isConnected) return;
     this.#status = status;
     this.#error = error;
+    if (status === "deleted") this.#onDeleted();
     this.#render();
   }
 
