@@ -1,0 +1,198 @@
+"""Browser tests of the pages of ``examples/ai-chat``: outages, input, the team chat and deletion. They use one node."""
+
+import contextlib
+import json
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.e2e import examples
+from tests.e2e.devtools import TIMEOUT_S, Browser, Tab
+from tests.e2e.test_ai_chat import (
+    ANSWER_LENGTH,
+    BANNER,
+    ERRORS,
+    IS_IDLE,
+    LONG_QUESTION,
+    PASSWORDS,
+    QUESTION,
+    QUESTIONS,
+    SHOWS_LOGIN,
+    TITLES,
+    click,
+    duplicate,
+    expect,
+    expect_answer,
+    expect_growth,
+    fetch_json,
+    fetch_status,
+    load,
+    log_in,
+    logged_in,
+    send_message,
+    submit,
+    texts,
+)
+from tests.support.cluster_process import free_base_port
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+AUTHORS = texts(".author")
+DELIVERIES = texts(".delivery")
+OUTAGES = {
+    "network": "Promise.reject(new TypeError('Failed to fetch'))",
+    "proxy-404": "Promise.resolve(new Response('404 page not found', { status: 404 }))",
+    "proxy-502": "Promise.resolve(new Response('<h1>Bad Gateway</h1>', { status: 502 }))",
+}
+"""The results of ``fetch`` during an outage."""
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Serve the example, and yield its URL."""
+    example_dir = examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
+    env = {"CHAT_PAUSE": "0.02", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
+    with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+        yield url
+
+
+@contextlib.asynccontextmanager
+async def as_alice(url: str, directory: Path) -> AsyncIterator[tuple[Browser, Tab]]:
+    """Log in as Alice. Afterwards, delete her account, which ends her answers."""
+    try:
+        async with logged_in(url, "alice", directory) as (browser, tab):
+            yield browser, tab
+    finally:
+        async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT_S) as client:
+            await client.post("/api/login", json={"user": "alice", "password": PASSWORDS["alice"]})
+            (await client.post("/api/delete-account")).raise_for_status()
+
+
+async def begin_outage(tab: Tab, result: str) -> None:
+    """Fail the requests of this page and of later ones, until ``end_outage``."""
+    source = f"""{{
+        const original = fetch
+        window.fetch = (...request) => sessionStorage.isDown ? {result} : original(...request)
+    }}"""
+    await tab.call("Page.enable")
+    await tab.call("Page.addScriptToEvaluateOnNewDocument", source=source, runImmediately=True)
+    await tab.evaluate("sessionStorage.isDown = true")
+
+
+async def end_outage(tab: Tab) -> None:
+    await tab.evaluate("delete sessionStorage.isDown")
+    await expect(tab, BANNER, [""])
+
+
+async def confirm(tab: Tab, selector: str) -> None:
+    await tab.evaluate("window.confirm = () => true")
+    await click(tab, selector)
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+async def test_outage_shows_banner_and_marks_unsent_question(url: str, tmp_path: Path, outage: str) -> None:
+    async with as_alice(url, tmp_path) as (_, tab):
+        await load(tab)
+        await begin_outage(tab, OUTAGES[outage])
+        await send_message(tab, QUESTION)
+        await expect(tab, f"[{BANNER}, {QUESTIONS}, {DELIVERIES}]", [["Reconnecting…"], [QUESTION], ["Not sent"]])
+        await expect(tab, ERRORS, [])
+        await end_outage(tab)
+        await expect(tab, f"[{DELIVERIES}, {texts('.regenerate')}]", [["Not sent"], ["Send again"]])
+        await click(tab, ".regenerate")
+        await expect_answer(tab, [QUESTION])
+        assert await tab.evaluate(DELIVERIES) == []
+
+        await tab.evaluate("sessionStorage.isDown = true")
+        await tab.call("Page.reload")
+        await expect(tab, f"[{BANNER}, {texts('.notice')}]", [["Reconnecting…"], ["Loading…"]])
+        await end_outage(tab)
+        await expect_answer(tab, [QUESTION])
+
+
+async def test_failed_login_keeps_fields_and_explains(url: str, tmp_path: Path) -> None:
+    async with as_alice(url, tmp_path) as (browser, _):
+        tab = await browser.open_tab(f"{url}/?login")
+        lengths = "[...document.querySelectorAll('input')].map((input) => input.value.length)"
+        await tab.wait_until(SHOWS_LOGIN)
+        await submit(tab, ".login", user="alice", password="x" * 10_001)
+        await expect(tab, f"[{ERRORS}, {lengths}]", [["String should have at most 10000 characters"], [5, 10_001]])
+        await begin_outage(tab, OUTAGES["proxy-404"])
+        await click(tab, ".login button")
+        await expect(tab, f"[{BANNER}, {lengths}]", [["Reconnecting…"], [5, 10_001]])
+        await end_outage(tab)
+
+
+async def test_small_screen_refuses_spaces_and_survives_double_click(url: str, tmp_path: Path) -> None:
+    async with as_alice(url, tmp_path) as (_, tab):
+        await tab.call("Emulation.setDeviceMetricsOverride", width=360, height=640, deviceScaleFactor=1, mobile=True)
+        await send_message(tab, "   ")
+        assert await tab.evaluate("document.querySelector('footer input').value") == "   "
+
+        await tab.call("Input.insertText", text=LONG_QUESTION)
+        box = await tab.evaluate(
+            "scrollTo(0, 0), document.querySelector('footer .primary').getBoundingClientRect().toJSON()"
+        )
+        assert box["bottom"] <= 640
+        assert await tab.evaluate("document.documentElement.scrollWidth") == 360
+        for count in (1, 2):
+            for event in ("mousePressed", "mouseReleased"):
+                point = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+                await tab.call("Input.dispatchMouseEvent", type=event, button="left", clickCount=count, **point)
+            await expect_growth(tab, ANSWER_LENGTH)
+
+
+async def test_deletion_empties_chat_in_every_tab(url: str, tmp_path: Path) -> None:
+    async with as_alice(url, tmp_path) as (browser, first):
+        await send_message(first, LONG_QUESTION)
+        await expect_growth(first, ANSWER_LENGTH)
+        second = await duplicate(browser, first)
+        await expect_growth(second, ANSWER_LENGTH)
+        await confirm(first, ".delete-chat")
+        for tab in (first, second):
+            await expect(tab, f"[{QUESTIONS}, {TITLES}, {ERRORS}, {BANNER}, {IS_IDLE}]", [[], [], [], [""], True])
+        await send_message(second, QUESTION)
+        await expect_answer(second, [QUESTION])
+        await expect(first, TITLES, [QUESTION])
+
+
+async def test_team_shares_one_chat_with_authors(url: str, tmp_path: Path) -> None:
+    questions = [LONG_QUESTION, QUESTION]
+    async with as_alice(url, tmp_path) as (_, tab), logged_in(url, "bob", tmp_path) as (_, bob):
+        await load(tab, f"{url}/?chat=general")  # This private chat has the ID of the team chat.
+        await send_message(tab, "A secret")
+        await expect_answer(tab, ["A secret"])
+        for member in (tab, bob):
+            await load(member, f"{url}/?team")
+        await send_message(tab, questions[0])
+        await expect_growth(bob, ANSWER_LENGTH)
+
+        await bob.evaluate("document.querySelector('footer input').focus()")
+        await bob.call("Input.insertText", text=questions[1])
+        await click(bob, "footer .primary")
+        await expect_growth(bob, ANSWER_LENGTH)
+        assert await bob.evaluate(DELIVERIES) == ["Waiting to be sent…"]
+        await click(tab, "footer form button")
+        for member in (tab, bob):
+            await expect_answer(member, questions)
+            await expect(member, f"[{AUTHORS}, {DELIVERIES}]", [["alice", "bob"], []])
+        assert (await fetch_json(bob, "/api/chat"))["chats"] == []
+
+        message = {"id": "1", "role": "user", "parts": [{"type": "text", "text": "?"}], "metadata": {"author": "alice"}}
+        request = {"headers": {"Content-Type": "application/json"}, "method": "POST"}
+        body = json.dumps({"id": "general", "message": message})
+        assert await fetch_status(bob, "/api/team/chat", body=body, **request) == 403
+
+        await confirm(tab, ".delete-account")
+        await tab.wait_until(SHOWS_LOGIN)
+        assert await fetch_status(tab, "/api/team/chat/general") == 401
+        await load(bob)
+        await expect(bob, AUTHORS, ["alice", "bob"])
+
+        await log_in(tab, "alice")
+        await load(tab, f"{url}/?team")
+        await confirm(bob, ".delete-chat")
+        for member in (tab, bob):
+            await expect(member, f"[{QUESTIONS}, {ERRORS}]", [[], []])
