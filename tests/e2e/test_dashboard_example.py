@@ -127,6 +127,7 @@ async def test_reload_during_an_outage_shows_no_totals_until_enter(example_dir: 
             tab = await browser.open_tab()
             await tab.navigate(url)
             await wait_for_progress(tab, COUNTED_COLUMN)
+            assert list(example_dir.parent.glob("*/data/examples/dashboard/3x1")), "the directory names its example"
 
             kill_nodes(process)
             await tab.wait_until(f"{STATUS} === 'Reconnecting…'")
