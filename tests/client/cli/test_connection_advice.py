@@ -75,6 +75,17 @@ def test_sdk_errors_include_advice(names: dict[str, str], target: str, expected:
         assert expected in str(error)
 
 
+async def test_sdk_without_ca_stops_retrying(names: dict[str, str]) -> None:
+    # With this timeout, the test would hang if the client retried.
+    async with Client(f"https://{names['tls_http']}", timeout_s=3600) as client:
+        stream = client.stream("x")
+        for operation in (stream.create, stream.read, lambda: stream.append(b"x")):
+            with pytest.raises(UnavailableError, match="not trusted"):
+                await operation()
+        with pytest.raises(UnavailableError, match="not trusted"):
+            await anext(stream.consume().iter_bytes())
+
+
 async def test_sdk_explains_url_given_as_path(target: str) -> None:
     with pytest.raises(BadRequestError, match="is a URL: pass only the part after /v1/stream/"):
         async with Client(target) as client:

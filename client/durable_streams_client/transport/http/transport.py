@@ -27,6 +27,7 @@ from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
 from durable_streams_client.transport.http.connector import default_ssl_context
 from durable_streams_client.transport.http.exchange import ExchangeError, HttpClient, Request
+from durable_streams_client.transport.http.missing_ca import MissingCaDetector
 from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
 from durable_streams_client.transport.http.multiplexer import Multiplexer
 from durable_streams_client.transport.http.prefix import PrefixRead, Send, ends_outage, read_changes, starts_outage
@@ -127,6 +128,7 @@ class HttpTransport:
         self._build_headers = partial(codec.common_headers, token, headers or {})
         self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
         """The common headers, or None if a function provides them for each request."""
+        self._missing_ca = MissingCaDetector(self._bases) if tls is None and client is None else None
         if client is None:
             get_ssl_context = TlsReloader(tls).load_context if tls is not None else default_ssl_context
             if any(base.startswith("https:") for base in self._bases):
@@ -406,6 +408,7 @@ class HttpTransport:
                 if not response.headers.get("content-type", "").startswith("text/event-stream"):
                     result = codec.Response(response.status, response.headers, await bodies.read(response))
                     raise decode_error(result, "POST", _request_target(url), [])
+                self._has_response = True
                 self._missing_routes.confirm_server()  # Through a ReadProxy, the response has no deployment ID.
                 async for events in sse.split_events(bodies.iter_decoded(response)):
                     for event in map(sse.parse_event, events):
@@ -565,7 +568,10 @@ class HttpTransport:
         if error.redirected_to:
             peer = f"{error.redirected_to} (redirected from {peer})"
         if not error.was_sent:
-            return errors.UnavailableError(with_advice(f"cannot connect to {peer}: {self._describe(error)}"))
+            failure = errors.UnavailableError(with_advice(f"cannot connect to {peer}: {self._describe(error)}"))
+            if self._missing_ca is not None and not self._has_response:
+                failure.retryable = not self._missing_ca.detect(base, str(error), loop_time())
+            return failure
         message = f"no response from {peer}: {self._describe(error)}"
         if method not in WRITE_METHODS:
             return errors.UnavailableError(with_advice(message))
