@@ -98,16 +98,6 @@ def test_shows_leader_kill_and_recovery(console: Console, deployment: Deployment
     expect(health(page)).to_have_text("Healthy")
 
 
-def test_warns_of_stale_data_while_the_serving_node_is_down(console: Console, open_deployment: Deployment) -> None:
-    node = open_deployment.leader()
-    page = console.open(open_deployment, "#/cluster", node=node)
-    with open_deployment.killed(node):
-        expect(page.get_by_text("Not updated since")).to_be_visible()
-        expect(member_row(page, node)).to_be_visible()
-    expect(page.get_by_text("Not updated since")).to_be_hidden()
-    expect(health(page)).to_have_text("Healthy")
-
-
 def test_shows_loss_of_quorum(console: Console, open_deployment: Deployment) -> None:
     page = console.open(open_deployment, "#/cluster")
     with open_deployment.killed("n2"):

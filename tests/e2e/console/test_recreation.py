@@ -39,7 +39,7 @@ def test_shows_new_stream_to_token_without_list(
 
     # The page must not see that the path was ever empty.
     viewer.page.route("**/v1/**", lambda route: route.abort() if route.request.method == "HEAD" else route.fallback())
-    expect(viewer.page.get_by_text("may be out of date")).to_be_visible()
+    expect(viewer.page.get_by_text("Not updated since")).to_be_visible()
     secured_deployment.http.delete(stream_url(path)).raise_for_status()
     expect(viewer.status).to_have_text("Deleted")
     create_stream(secured_deployment, path, body, Content_Type=content_type)

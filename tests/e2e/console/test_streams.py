@@ -152,7 +152,7 @@ def test_keeps_rows_while_server_is_unreachable(console: Console, open_deploymen
     expect(listed_paths(page)).to_have_count(1)
 
     page.context.set_offline(True)
-    expect(page.get_by_text("This list may be out of date")).to_be_visible()
+    expect(page.get_by_text("Not updated since")).to_be_visible()
     expect(listed_paths(page)).to_have_count(1)
     page.get_by_label("Path prefix").fill(f"{prefix}a")
     expect(listed_paths(page)).to_have_count(0)

@@ -4,11 +4,17 @@ import { h, replace, uniqueId } from "../lib/dom.js";
 import { button } from "./button.js";
 import { field } from "./form.js";
 import { banner } from "./states.js";
+import { toast } from "./toast.js";
 
 /** @import { Child } from "../lib/dom.js" */
 
+/** The statuses of a request whose response was lost. */
+const UNKNOWN_OUTCOME_STATUSES = new Set([0, 502, 504]);
+
 /**
  * Show a dialog with a form.
+ *
+ * The user can close it while its request is in flight. That does not undo the request, so toasts report the outcome.
  *
  * @param {object} options
  * @param {string} options.title
@@ -16,11 +22,20 @@ import { banner } from "./states.js";
  * @param {string} [options.submitLabel] Without it, the dialog has only a Close button.
  * @param {boolean} [options.isDanger] Whether submitting destroys data.
  * @param {boolean} [options.isWide]
- * @param {(values: Record<string, string>) => any} [options.onSubmit] Receives the values of the named controls. If it
- *   throws, the dialog stays open and shows the error.
+ * @param {boolean} [options.isReadOnly] Whether submitting changes nothing on the server.
+ * @param {(values: Record<string, string>, signal: AbortSignal) => any} [options.onSubmit] Receives the values of the
+ *   named controls, and a signal that aborts when the dialog closes. If it throws, the dialog shows the error.
  * @returns {Promise<any>} The result of `onSubmit` (true if it has none), or null if the user cancelled.
  */
-export function openDialog({ title, body, submitLabel, isDanger = false, isWide = false, onSubmit = () => {} }) {
+export function openDialog({
+  title,
+  body,
+  submitLabel,
+  isDanger = false,
+  isWide = false,
+  isReadOnly = false,
+  onSubmit = () => {},
+}) {
   const titleId = uniqueId("dialog");
   const failure = h("div", { class: "dialog-error" });
   const cancel = button({ label: submitLabel ? "Cancel" : "Close", onclick: () => dialog.close() });
@@ -34,7 +49,8 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
     h("div", { class: "dialog-actions" }, cancel, submit),
   );
   const classes = ["dialog", isWide && "dialog-wide"];
-  const dialog = h("dialog", { class: classes, "aria-labelledby": titleId, oncancel }, form);
+  const dialog = h("dialog", { class: classes, "aria-labelledby": titleId }, form);
+  const closed = new AbortController();
   let result = null;
   let isPending = false;
 
@@ -44,23 +60,28 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
     setPending(true);
     replace(failure);
     try {
-      result = (await onSubmit(readValues(form))) ?? true;
-      dialog.close();
+      result = (await onSubmit(readValues(form), closed.signal)) ?? true;
+      if (dialog.open) dialog.close();
+      else notify(`"${submitLabel}" succeeded.`, "success");
     } catch (error) {
-      replace(failure, banner("danger", error.message));
+      if (dialog.open) replace(failure, banner("danger", describe(error)));
+      else if (error.name !== "AbortError") notify(`"${submitLabel}": ${describe(error)}`, "danger");
     } finally {
       setPending(false);
     }
   }
 
-  /** Ignore Escape while a request is in flight, because closing the dialog would not undo it. */
-  function oncancel(event) {
-    if (isPending) event.preventDefault();
+  function describe(error) {
+    const mayHaveEffect = !isReadOnly && UNKNOWN_OUTCOME_STATUSES.has(error.status);
+    return mayHaveEffect ? `${error.message} The request may have taken effect.` : error.message;
+  }
+
+  function notify(message, tone) {
+    if (!isReadOnly) toast(message, tone);
   }
 
   function setPending(value) {
     isPending = value;
-    cancel.disabled = value;
     if (submit) submit.ariaDisabled = String(value); // Unlike `disabled`, this keeps the focus.
   }
 
@@ -68,6 +89,8 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
   dialog.showModal();
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => {
+      if (isPending) notify("The request was already sent, and may still take effect.", "warning");
+      closed.abort();
       dialog.remove();
       resolve(result);
     });
@@ -82,7 +105,7 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
  * @param {Child} options.message
  * @param {string} options.confirmLabel
  * @param {string} [options.typeToConfirm] A text that the user must type, such as the name of the stream.
- * @param {() => Promise<any>} [options.onConfirm] Performs the action while the dialog is still open.
+ * @param {(values: object, signal: AbortSignal) => Promise<any>} [options.onConfirm] The `onSubmit` of the dialog.
  * @returns {Promise<boolean>} Whether the user confirmed and `onConfirm` succeeded.
  */
 export async function confirmAction({ title, message, confirmLabel, typeToConfirm, onConfirm }) {

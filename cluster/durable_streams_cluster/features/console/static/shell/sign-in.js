@@ -8,7 +8,7 @@ import { token } from "../lib/api.js";
 import { h, replace } from "../lib/dom.js";
 import { loadSession } from "../lib/session.js";
 
-const MINT_COMMAND = "durable-streams token mint --auth-file auth.toml \\\n  --all '*' --allow admin";
+const MINT_COMMAND = "durable-streams token mint \\\n  --auth-file secure/auth.toml \\\n  --all '*' --allow admin";
 
 /**
  * Create the sign-in page.

@@ -20,7 +20,7 @@ const trafficHistory = new TrafficHistory();
 /** Render `#/cluster`. */
 export async function render({ root, signal }) {
   const healthBadge = h("span", { role: "status" });
-  const problems = h("div");
+  const problems = h("div", { class: "live-detail" });
   const summary = h("div", { class: "grid" });
   const members = h("div", { class: "stack" });
   const cardsByShard = new Map();
@@ -55,12 +55,12 @@ export async function render({ root, signal }) {
     charts.setPoints(trafficHistory.points);
   }
 
-  const notice = await keepUpdated("v1/admin/status", update, signal);
+  const notice = await keepUpdated("v1/admin/status", update, { root, signal });
   // The members of many shards would push the charts far down the page.
   const sections = isSharded
     ? [overview.element, buckets.element, charts.element, members]
     : [members, buckets.element, charts.element];
-  root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice, problems, summary, ...sections);
+  root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice.element, problems, summary, ...sections);
 }
 
 function summaryStats({ cluster, servedBy, shards, nodes, gateway }) {

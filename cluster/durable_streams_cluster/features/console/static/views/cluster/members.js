@@ -2,6 +2,7 @@
 
 import { button } from "../../components/button.js";
 import { badge, card } from "../../components/page.js";
+import { liveValue } from "../../components/stale.js";
 import { table } from "../../components/table.js";
 import { h } from "../../lib/dom.js";
 import { formatBytes, formatCount } from "../../lib/format.js";
@@ -24,7 +25,7 @@ const COLUMNS = [
   { header: "Status", cell: ({ node }) => healthCell(assessNode(node)) },
   { header: "Peer address", class: "mono", cell: ({ member }) => member.address || UNKNOWN },
   { header: "Applied index", align: "end", cell: ({ member }) => indexCell(member) },
-  { header: "Replication lag", align: "end", cell: ({ member }) => lagCell(member) },
+  { header: "Replication lag", align: "end", cell: ({ member }) => liveValue(lagCell(member)) },
   { header: "Disk", cell: ({ node }) => diskCell(node) },
   { header: "Version", class: "mono", cell: ({ node }) => node.version ?? UNKNOWN },
 ];
@@ -67,7 +68,7 @@ function roleCell({ role, voter }) {
  * @param {Health} health
  */
 export function healthCell({ label, tone, detail }) {
-  return [badge(label, tone), detail ? h("div", { class: "member-detail muted" }, detail) : null];
+  return [badge(label, tone), detail ? h("div", { class: "member-detail live-detail muted" }, detail) : null];
 }
 
 function indexCell({ appliedIndex }) {

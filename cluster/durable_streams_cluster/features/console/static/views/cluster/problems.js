@@ -22,8 +22,8 @@ export function showProblems(element, status, link) {
 export function watchProblems(signal) {
   const element = h("div", { hidden: true });
 
-  async function update() {
-    const status = omitExpectedRejections(await getJson("v1/admin/status", { signal }));
+  async function update(requestSignal) {
+    const status = omitExpectedRejections(await getJson("v1/admin/status", { signal: requestSignal }));
     showProblems(element, status, h("a", { href: href("cluster") }, "Show details"));
   }
 

@@ -1,6 +1,7 @@
 /** The overview table of a deployment with several shards. */
 
 import { card } from "../../components/page.js";
+import { liveValue } from "../../components/stale.js";
 import { table } from "../../components/table.js";
 import { h } from "../../lib/dom.js";
 import { formatCount } from "../../lib/format.js";
@@ -14,9 +15,9 @@ import { healthCell, UNKNOWN } from "./members.js";
 const COLUMNS = [
   { header: "Shard", cell: ({ shard }) => h("strong", {}, String(shard.id)) },
   { header: "Status", cell: ({ shard, nodes }) => healthCell(assessShard(shard, nodes)) },
-  { header: "Leader", cell: ({ shard }) => shard.leader ?? "None" },
+  { header: "Leader", cell: ({ shard }) => liveValue(shard.leader ?? "None") },
   { header: "Term", align: "end", cell: ({ shard }) => countCell(shard.term || null) },
-  { header: "Reachable members", align: "end", cell: ({ nodes }) => countReachable(nodes) },
+  { header: "Reachable members", align: "end", cell: ({ nodes }) => liveValue(countReachable(nodes)) },
   { header: "Streams", align: "end", cell: ({ shard }) => countCell(shard.streams) },
 ];
 

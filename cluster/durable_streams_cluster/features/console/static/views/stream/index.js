@@ -3,8 +3,10 @@
 import { button } from "../../components/button.js";
 import { badge, card, pageHeader } from "../../components/page.js";
 import { pathLabel } from "../../components/path.js";
-import { banner, emptyState } from "../../components/states.js";
-import { h, loadStyles, replace } from "../../lib/dom.js";
+import { StaleNotice } from "../../components/stale.js";
+import { emptyState } from "../../components/states.js";
+import { h, loadStyles } from "../../lib/dom.js";
+import { patch } from "../../lib/patch.js";
 import { poll } from "../../lib/poll.js";
 import { href, refresh, updateQuery } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
@@ -33,12 +35,13 @@ export async function render({ root, path, signal }) {
   }
   const { contentType } = stream;
   const details = detailsPanel(await fetchAncestors(stream, signal));
-  const notice = h("div", { class: "stream-region" });
+  const badges = h("span", { class: "stream-region" });
+  const notice = new StaleNotice(badges);
   const header = region(() =>
     pageHeader({
       title: pathLabel(path),
       breadcrumbs,
-      badges: stream ? stateBadges(stream) : [badge("Deleted", "danger")],
+      badges,
       actions: ACTIONS.filter(isAvailable).map((action) =>
         button({ label: action.label, icon: action.icon, variant: action.variant, onclick: () => run(action) }),
       ),
@@ -56,24 +59,25 @@ export async function render({ root, path, signal }) {
   }
 
   function update() {
+    patch(badges, ...(stream ? stateBadges(stream) : [badge("Deleted", "danger")]));
     header.update(stream?.closed ?? null);
     if (stream) details.update(stream);
   }
 
-  async function reload() {
-    const latest = await describeStream(path, signal);
+  async function reload(requestSignal = signal) {
+    const latest = await describeStream(path, requestSignal);
     // A new stream at the same path has its own messages, content type and lineage.
     if (latest && (stream === null || isRecreated(stream, latest))) {
       if (latest.contentType !== contentType) updateQuery({ view: null });
       return refresh();
     }
     stream = latest;
-    replace(notice);
+    notice.hide();
     update();
   }
 
   function onError(error) {
-    if (!signal.aborted) replace(notice, banner("warning", `The details may be out of date: ${error.message}`));
+    if (!signal.aborted) notice.show(error);
   }
 
   for (const action of ACTIONS.filter(isAvailable)) {
@@ -83,7 +87,7 @@ export async function render({ root, path, signal }) {
     ? createViewer({ path, contentType, onDeleted: () => reload().catch(onError), signal })
     : card({}, emptyState({ icon: "lock", title: "Messages are hidden", message: "Your token may not read them." }));
   update();
-  root.append(header.element, notice, h("div", { class: "stream-body" }, messages, details.element));
+  root.append(header.element, notice.element, h("div", { class: "stream-body" }, messages, details.element));
   poll(reload, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });
 }
 
@@ -93,8 +97,8 @@ function isRecreated(before, after) {
 }
 
 function refreshOnceCreated(path, signal) {
-  async function check() {
-    if (await describeStream(path, signal)) refresh();
+  async function check(requestSignal) {
+    if (await describeStream(path, requestSignal)) refresh();
   }
   // The next check repeats a failed one.
   poll(check, { intervalMs: REFRESH_INTERVAL_MS, signal, onError: () => {} });

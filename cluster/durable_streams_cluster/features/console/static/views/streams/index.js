@@ -3,7 +3,8 @@
 import { button } from "../../components/button.js";
 import { card, pageHeader } from "../../components/page.js";
 import { searchField } from "../../components/search.js";
-import { banner, errorState, loadingState } from "../../components/states.js";
+import { StaleNotice } from "../../components/stale.js";
+import { errorState, loadingState } from "../../components/states.js";
 import { tabs } from "../../components/tabs.js";
 import { h, loadStyles, replace } from "../../lib/dom.js";
 import { poll } from "../../lib/poll.js";
@@ -48,7 +49,7 @@ export async function render({ root, query, signal }) {
   const usage = button({ label: "Usage", onclick: () => openUsageDialog(position.prefix) });
   usage.title = "Measure the streams under a prefix that ends with /";
   usage.disabled = !isMeasurable(position.prefix);
-  const deletion = button({ label: "Delete prefix…", onclick: () => openDeleteDialog(position.prefix, signal) });
+  const deletion = button({ label: "Delete prefix…", onclick: () => openDeleteDialog(position.prefix) });
   deletion.hidden = !isDeletable(position.prefix);
   const create = () => openCreateDialog(position.prefix);
   const mayCreate = session.canAny("create");
@@ -110,8 +111,8 @@ function resultsPanel({ onPage, signal: viewSignal }) {
   const table = streamTable();
   const tableCard = card({ isFlush: true }, table.element);
   const paging = pager({ onSelect: onPage, signal: viewSignal });
-  const notice = h("div", { class: "streams-notice" });
   const content = h("div", loadingState("Loading streams"));
+  const notice = new StaleNotice(content);
   let controller;
 
   function setContent(node) {
@@ -123,7 +124,7 @@ function resultsPanel({ onPage, signal: viewSignal }) {
     controller?.abort();
     controller = new AbortController();
     const signal = AbortSignal.any([viewSignal, controller.signal]);
-    replace(notice);
+    notice.hide();
     if (!session.canList(position.prefix)) {
       setContent(card({}, restrictedState(position.prefix)));
       paging.update(position, undefined, "");
@@ -133,11 +134,11 @@ function resultsPanel({ onPage, signal: viewSignal }) {
     let hasLoaded = false;
     let emptyCard;
 
-    async function refresh() {
-      const { entries, next } = await fetchPage(position, signal);
+    async function refresh(requestSignal) {
+      const { entries, next } = await fetchPage(position, requestSignal);
       if (signal.aborted) return;
       hasLoaded = true;
-      replace(notice);
+      notice.hide();
       table.setRows(entries);
       if (entries.length > 0) {
         setContent(tableCard);
@@ -150,7 +151,7 @@ function resultsPanel({ onPage, signal: viewSignal }) {
 
     function onError(error) {
       if (hasLoaded) {
-        replace(notice, banner("warning", `This list may be out of date: ${error.message}`));
+        notice.show(error);
         return;
       }
       setContent(card({}, errorState(error, { onRetry: () => show(position) })));
@@ -160,7 +161,7 @@ function resultsPanel({ onPage, signal: viewSignal }) {
     poll(refresh, { intervalMs: REFRESH_INTERVAL_MS, signal, changes: watchListing(position.prefix, signal), onError });
   }
 
-  return { element: h("div", { class: "stack streams-results" }, notice, content, paging.element), show };
+  return { element: h("div", { class: "stack streams-results" }, notice.element, content, paging.element), show };
 }
 
 function summarize(entries) {

@@ -16,7 +16,7 @@ export function stateBadges(stream) {
     stream.forkOffset && badge("Fork", "accent"),
     stream.ttlSeconds !== undefined && badge(`TTL ${formatDuration(stream.ttlSeconds * 1000)}`, "neutral"),
     stream.expiresAt && badge("Expires", "neutral"),
-  ].filter(Boolean);
+  ].filter((element) => element instanceof Node);
 }
 
 /** Return the breadcrumbs of a path: the root, and each enclosing folder that the session may list. */

@@ -8,6 +8,7 @@ import { session } from "../../lib/session.js";
 import { classifyContent } from "./content-types.js";
 
 const TOKEN_VARIABLE = "DURABLE_STREAMS_TOKEN";
+const CA_VARIABLES = { curl: "CURL_CA_BUNDLE", python: "SSL_CERT_FILE" };
 const TAIL_COUNT = 10;
 const SAMPLE_JSON = '{"text": "hello"}';
 
@@ -69,6 +70,18 @@ function pythonProgram(operations, stream) {
   ].join("\n");
 }
 
+/** Return a paragraph on what code in a language needs to run, or false if it needs nothing. */
+export function setupNote(language) {
+  // A page cannot find out who has issued the server's certificate.
+  const notes = [
+    language === "python" && "The SDK needs its http extra.",
+    session.isAuthEnabled && `Set the environment variable ${TOKEN_VARIABLE} to your token.`,
+    location.protocol === "https:" &&
+      `If the server has its own CA, set ${CA_VARIABLES[language]} to the CA certificate, such as secure/ca.crt.`,
+  ].filter(Boolean);
+  return notes.length > 0 && h("p", { class: "muted" }, notes.join(" "));
+}
+
 /**
  * Return a panel that shows a sequence of operations as curl commands or as a Python program.
  * @param {{path: string, contentType: string}} stream
@@ -85,15 +98,7 @@ export function snippetPanel(stream, operations) {
     const code = isPython
       ? pythonProgram(operations, stream)
       : operations.map((operation) => curlCommand(operation, stream)).join("\n\n");
-    const notes = [
-      isPython && "The SDK needs its http extra.",
-      session.isAuthEnabled && `Set the environment variable ${TOKEN_VARIABLE} to your token.`,
-    ].filter(Boolean);
-    replace(
-      output,
-      codeBlock(code, { label: isPython ? "Python program" : "curl command" }),
-      notes.length > 0 && h("p", { class: "muted" }, notes.join(" ")),
-    );
+    replace(output, codeBlock(code, { label: isPython ? "Python program" : "curl command" }), setupNote(language));
   }
 
   const languages = tabs({

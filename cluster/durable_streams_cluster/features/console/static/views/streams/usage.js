@@ -33,14 +33,14 @@ export function isDeletable(prefix) {
 }
 
 /** Show how many streams a prefix has, and delete them after a confirmation. */
-export async function openDeleteDialog(prefix, signal) {
+export async function openDeleteDialog(prefix) {
   const { status, stop } = measure(prefix);
   await confirmAction({
     title: `Delete ${prefix}`,
     message: [h("p", "This cannot be undone. Forks under other prefixes keep the data that they inherit."), status],
     confirmLabel: "Delete streams",
     typeToConfirm: prefix,
-    onConfirm() {
+    onConfirm(_values, signal) {
       stop();
       return scan("DELETE", prefix, signal, (total) => replace(status, `Deleted: ${total}`));
     },

@@ -1,6 +1,7 @@
 /** The page of one subscription: its state, its configuration and the backlog of each stream. */
 
-import { card, pageHeader, properties, stat } from "../../components/page.js";
+import { badge, card, pageHeader, properties, stat } from "../../components/page.js";
+import { liveValue } from "../../components/stale.js";
 import { banner, emptyState } from "../../components/states.js";
 import { table } from "../../components/table.js";
 import { h } from "../../lib/dom.js";
@@ -27,7 +28,7 @@ const columnsFor = (id) => [
   { header: "Stream", cell: ({ path }) => streamLink(path) },
   { header: "Matched by", cell: ({ link_type }) => (link_type === "explicit" ? "Path" : "Pattern") },
   { header: "Acknowledged offset", class: "mono", cell: ({ acked_offset }) => acked_offset },
-  { header: "Backlog", align: "end", cell: ({ backlog_bytes }) => formatBytes(backlog_bytes) },
+  { header: "Backlog", align: "end", cell: ({ backlog_bytes }) => liveValue(formatBytes(backlog_bytes)) },
   { header: "Failing message", cell: ({ checkpoint }) => failureCell(checkpoint) },
   { header: "Dead letters", align: "end", cell: (stream) => deadLettersCell(id, stream) },
 ];
@@ -35,7 +36,7 @@ const columnsFor = (id) => [
 /** Render `#/subscriptions/<id>`. */
 export async function renderDetail({ root, path: id, signal }) {
   const status = h("span", { role: "status" });
-  const problems = h("div", { class: "stack" });
+  const problems = h("div", { class: "stack live-detail" });
   const summary = h("div", { class: "grid" });
   const configuration = h("div");
   const streams = table({ label: "Streams", columns: columnsFor(id), rowKey: ({ path }) => path });
@@ -52,10 +53,15 @@ export async function renderDetail({ root, path: id, signal }) {
     patch(footer, streamsFooter(subscription.streams.length));
   }
 
-  const notice = await keepUpdated(`${SUBSCRIPTIONS_ROUTE}/${encodeURIComponent(id)}`, update, signal);
+  function onStale(error) {
+    if (error.code === "SUBSCRIPTION_NOT_FOUND") patch(status, badge("Deleted", "danger"));
+  }
+
+  const route = `${SUBSCRIPTIONS_ROUTE}/${encodeURIComponent(id)}`;
+  const notice = await keepUpdated(route, update, { root, signal, onStale });
   root.append(
     pageHeader({ title: id, breadcrumbs: [{ label: "Subscriptions", href: href("subscriptions") }], badges: [status] }),
-    notice,
+    notice.element,
     problems,
     summary,
     card({ title: "Configuration" }, configuration),

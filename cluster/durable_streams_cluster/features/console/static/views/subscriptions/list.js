@@ -3,6 +3,7 @@
 import { codeBlock } from "../../components/copy.js";
 import { card, pageHeader } from "../../components/page.js";
 import { searchField } from "../../components/search.js";
+import { liveValue } from "../../components/stale.js";
 import { emptyState } from "../../components/states.js";
 import { table } from "../../components/table.js";
 import { apiUrl } from "../../lib/api.js";
@@ -13,6 +14,7 @@ import { patch } from "../../lib/patch.js";
 import { href, updateQuery } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { addShortcut } from "../../lib/shortcuts.js";
+import { setupNote } from "../streams/snippets.js";
 import {
   formatBacklogBytes,
   formatBacklogStreams,
@@ -31,8 +33,8 @@ const COLUMNS = [
   { header: "Status", cell: statusBadge },
   { header: "Type", cell: ({ type }) => clipped(TYPE_LABELS[type]) },
   { header: "Pattern", class: "mono", cell: ({ pattern }) => clipped(pattern ?? NONE) },
-  { header: "Backlog", align: "end", cell: ({ backlog }) => backlogCell(backlog) },
-  { header: "Lease holder", cell: ({ holder }) => clipped(holder ?? NONE) },
+  { header: "Backlog", align: "end", cell: ({ backlog }) => liveValue(backlogCell(backlog)) },
+  { header: "Lease holder", cell: ({ holder }) => liveValue(clipped(holder ?? NONE)) },
   { header: "Last error", cell: ({ last_error }) => errorCell(last_error) },
 ];
 
@@ -56,6 +58,7 @@ export async function renderList({ root, query, signal }) {
     oninput() {
       updateQuery({ filter: filter.value || null });
       show();
+      notice.maskStatuses();
     },
   });
 
@@ -76,12 +79,12 @@ export async function renderList({ root, query, signal }) {
     show();
   }
 
-  const notice = await keepUpdated(SUBSCRIPTIONS_ROUTE, update, signal);
+  const notice = await keepUpdated(SUBSCRIPTIONS_ROUTE, update, { root, signal });
   addShortcut({ keys: "/", description: "Filter subscriptions", run: () => filter.focus(), signal });
   root.append(
     pageHeader({ title: "Subscriptions" }),
     h("div", { class: "toolbar" }, searchField(filter)),
-    notice,
+    notice.element,
     card({ isFlush: true }, list.element, empty, noMatches, footer),
   );
 }
@@ -112,5 +115,6 @@ function noSubscriptions() {
       message: "A subscription wakes a worker or calls a webhook when its streams have new data.",
     },
     codeBlock(commands, { label: "Create a subscription" }),
+    setupNote("curl"),
   );
 }

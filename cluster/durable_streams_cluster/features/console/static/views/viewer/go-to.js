@@ -27,7 +27,7 @@ export function askForPage(reader, signal) {
   }
 
   const body = field({ label: "Time or offset", hint }, input);
-  return openDialog({ title: "Go to a message", body, submitLabel: "Go", onSubmit });
+  return openDialog({ title: "Go to a message", body, submitLabel: "Go", isReadOnly: true, onSubmit });
 }
 
 function parseStart(text) {
