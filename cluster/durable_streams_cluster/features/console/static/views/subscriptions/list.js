@@ -8,6 +8,7 @@ import { emptyState } from "../../components/states.js";
 import { table } from "../../components/table.js";
 import { apiUrl } from "../../lib/api.js";
 import { h } from "../../lib/dom.js";
+import { createMatcher } from "../../lib/filter.js";
 import { formatRelativeTime } from "../../lib/format.js";
 import { keepUpdated } from "../../lib/live.js";
 import { patch } from "../../lib/patch.js";
@@ -63,9 +64,9 @@ export async function renderList({ root, query, signal }) {
   });
 
   function show() {
-    const text = filter.value.toLowerCase();
+    const isMatch = createMatcher(filter.value);
     const matches = subscriptions.filter(({ id, pattern, holder }) =>
-      [id, pattern, holder].some((value) => value?.toLowerCase().includes(text)),
+      [id, pattern, holder].some((value) => isMatch(value ?? "")),
     );
     list.setRows(matches.slice(0, MAX_ROWS));
     list.element.hidden = matches.length === 0;

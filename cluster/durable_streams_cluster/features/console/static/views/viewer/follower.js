@@ -12,6 +12,7 @@ const MAX_CATCH_UP_BYTES = 8 * 1024 * 1024;
  * @property {?import("./reader.js").Page} lastPage The newest page that the model contains, or null before `load`.
  * @property {(signal: AbortSignal) => Promise<void>} load Replace the content with the current end of the stream.
  * @property {(page: import("./reader.js").Page) => void} append Add the page that follows `lastPage`.
+ * @property {boolean} [needsReload] Whether the model has grown so large that it must be loaded again.
  *
  * @typedef {"live" | "reconnecting" | "closed" | "deleted" | "failed"} Status
  */
@@ -40,7 +41,7 @@ export async function follow({ reader, model, isReload, signal, onStatus, onSkip
   let isLive = false;
 
   async function readNext() {
-    if (!needsLoad && !skipReason && model.lastPage) {
+    if (!needsLoad && !skipReason && !model.needsReload && model.lastPage) {
       const page = await reader.readAfter(model.lastPage.nextOffset, signal, { isLive });
       model.append(page);
       catchUpBytes = page.isUpToDate ? 0 : catchUpBytes + page.bytes.length;

@@ -1,6 +1,7 @@
 /** Rendering of untrusted content as JSON, text or a hex dump. Content only ever becomes text nodes. */
 
 import { h } from "../../lib/dom.js";
+import { findMatches } from "../../lib/filter.js";
 import { tokenize } from "./json.js";
 import { HEX_ROW_BYTES } from "./rows.js";
 
@@ -18,9 +19,13 @@ export function revealControls(text) {
 /** Return `text` as nodes, with a visible symbol for each control character and a mark on each match of `filter`. */
 export function renderText(text, filter = "") {
   const visible = revealControls(text);
-  if (!filter) return [visible];
-  const pattern = new RegExp(`(${filter.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
-  return visible.split(pattern).map((part, index) => (index % 2 ? h("mark", {}, part) : part));
+  const nodes = [];
+  let position = 0;
+  for (const [start, end] of findMatches(visible, filter)) {
+    nodes.push(visible.slice(position, start), h("mark", {}, visible.slice(start, end)));
+    position = end;
+  }
+  return [...nodes, visible.slice(position)];
 }
 
 /** Return JSON text as nodes with syntax highlighting. */

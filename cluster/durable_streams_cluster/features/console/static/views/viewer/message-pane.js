@@ -1,4 +1,4 @@
-/** The JSON, text, hex and response views: a window of the stream that moves as the user scrolls. */
+/** The JSON, text and hex views: a window of the stream that moves as the user scrolls. */
 
 import { button } from "../../components/button.js";
 import { properties } from "../../components/page.js";
@@ -11,7 +11,6 @@ import { AppendIndex } from "./appends.js";
 import { renderHex, renderJson, renderText } from "./formats.js";
 import { inspect } from "./inspector.js";
 import { PageWindow } from "./page-window.js";
-import { ResponseText } from "./response.js";
 import { decode, RowIndex } from "./rows.js";
 import { ROW_HEIGHT_PX, VirtualList } from "./virtual-list.js";
 
@@ -23,21 +22,16 @@ const ROW_PADDING_PX = 48;
 const MIN_COLUMNS = 20;
 /** Enough for a generation of 16 digits and a position below 1 GB. */
 const MAX_OFFSET_CHARS = 26;
-/** A response has many more chunks than one page, so its view loads history up to this size. */
-const RESPONSE_HISTORY_BYTES = 512 * 1024;
 
 /** The list of messages, with the controls that load older and newer pages. */
 export class MessagePane {
   #options;
-  /** @type {{format: "json" | "text" | "hex" | "response", filter: string, columns: number}} */
+  /** @type {{format: "json" | "text" | "hex", filter: string, columns: number}} */
   #layout = { format: "json", filter: "", columns: 120 };
   #index;
   /** @type {VirtualList<import("./rows.js").Row>} */
   #list;
   #appends;
-  /** @type {?ResponseText} The joined text, or null in the other views. */
-  #response = null;
-  #responseBox = h("div", { class: "viewer-response", tabindex: "0", role: "region", "aria-label": "Response" });
   #isPaging = false;
   #placeholder = h("div", { class: "viewer-placeholder" });
   #startLabel = h("span", { class: "muted" });
@@ -70,7 +64,6 @@ export class MessagePane {
       "div",
       { class: "viewer-pane" },
       this.#list.element,
-      this.#responseBox,
       this.#placeholder,
       h("div", { class: "viewer-footer" }, this.#summary, this.#startLabel, this.#olderButton, this.#newerButton),
     );
@@ -96,7 +89,6 @@ export class MessagePane {
     if (Object.entries(changes).every(([name, value]) => this.#layout[name] === value)) return;
     Object.assign(this.#layout, changes);
     this.#rebuild();
-    this.#loadResponseHistory();
   }
 
   /** Update the footer and the empty state. */
@@ -111,8 +103,7 @@ export class MessagePane {
     this.#startLabel.hidden = model.hasOlder;
     this.#olderButton.hidden = !model.hasOlder;
     this.#newerButton.hidden = !model.hasNewer || this.#list.isPinned;
-    this.#list.element.hidden = !rows.length || this.#response !== null;
-    this.#responseBox.hidden = !rows.length || this.#response === null;
+    this.#list.element.hidden = !rows.length;
     this.#placeholder.hidden = rows.length > 0;
     if (!rows.length) replace(this.#placeholder, this.#renderEmptyState());
   }
@@ -133,37 +124,17 @@ export class MessagePane {
     } else {
       this.#rebuild();
     }
-    if (change === "loaded") {
-      this.#responseBox.scrollTop = this.#list.isPinned ? this.#responseBox.scrollHeight : 0;
-      this.#loadResponseHistory();
-    }
     this.#options.onChange();
-  }
-
-  async #loadResponseHistory() {
-    const { model } = this;
-    const countBytes = () => model.pages.reduce((sum, page) => sum + page.bytes.length, 0);
-    while (this.#response && this.#list.isPinned && model.hasOlder && countBytes() < RESPONSE_HISTORY_BYTES) {
-      if (!(await this.#loadPage(-1))) return;
-    }
   }
 
   #rebuild() {
     this.#index = new RowIndex({ isJson: this.#options.isJson, ...this.#layout });
-    this.#response = this.#layout.format === "response" ? new ResponseText(this.#options.isJson) : null;
     this.#show(this.model.pages);
   }
 
   #show(newPages) {
-    const box = this.#responseBox;
-    const wasAtEnd = box.scrollHeight - box.clientHeight - box.scrollTop < ROW_HEIGHT_PX;
-    for (const page of newPages) {
-      this.#index.add(page);
-      this.#response?.add(page);
-    }
-    if (box.firstChild !== this.#response?.element) replace(box, this.#response?.element);
+    for (const page of newPages) this.#index.add(page);
     this.refresh();
-    if (this.#response && this.#list.isPinned && wasAtEnd) box.scrollTop = box.scrollHeight;
     this.#list.setRows(this.#index.rows);
   }
 
@@ -178,23 +149,17 @@ export class MessagePane {
     }
   }
 
-  #page(direction) {
+  /** Load the older or the newer page. */
+  async #page(direction) {
     this.#options.onLeaveEnd();
-    this.#loadPage(direction);
-  }
-
-  /** Load the older or the newer page, and return whether that succeeded. */
-  async #loadPage(direction) {
-    if (this.#isPaging) return false;
+    if (this.#isPaging) return;
     const { signal } = this.#options;
     this.#isPaging = true;
     try {
       await (direction < 0 ? this.model.loadOlder(signal) : this.model.loadNewer(signal));
       this.refresh();
-      return true;
     } catch (error) {
       if (!signal.aborted) toast(`Cannot load more messages: ${error.message}`, "danger");
-      return false;
     } finally {
       this.#isPaging = false;
     }

@@ -10,6 +10,8 @@ import { ApiError, overNetwork, request, streamPath } from "../../lib/api.js";
 /** Messages per page of history. A stream that is not JSON counts appends. */
 const HISTORY_PAGE_MESSAGES = 300;
 const FORWARD_PAGE_MESSAGES = 2000;
+/** The largest `tail` that the server accepts. */
+const MAX_TAIL_MESSAGES = 10_000;
 /** Longer than the server's default long-poll timeout of 30 seconds. It detects a node that vanished silently. */
 const TIMEOUT_MS = 45_000;
 
@@ -44,6 +46,18 @@ export class StreamReader {
     if (tail.isAtStart) return tail;
     const page = await this.readBefore(tail.nextOffset, signal);
     return { ...page, isUpToDate: true, isClosed: tail.isClosed };
+  }
+
+  /** Read the newest `maxBytes` of the stream as consecutive pages. A JSON stream rounds up to a whole append. */
+  async readHistory(maxBytes, signal) {
+    const pages = [await this.#read({ tail: 0 }, signal)];
+    const startPosition = positionOf(pages[0].nextOffset) - maxBytes;
+    while (!pages[0].isAtStart && positionOf(pages[0].startOffset) > startPosition) {
+      const before = pages[0].startOffset;
+      const query = { tail: MAX_TAIL_MESSAGES, tail_bytes: positionOf(before) - startPosition, before };
+      pages.unshift(await this.#read(query, signal));
+    }
+    return pages;
   }
 
   /** Read the page that ends at `offset`. */

@@ -2,7 +2,8 @@
 
 import { h } from "../../lib/dom.js";
 import { revealControls } from "./formats.js";
-import { decode, splitMessages } from "./rows.js";
+import { splitArray } from "./json.js";
+import { decode } from "./rows.js";
 
 /** Chunks after which the IDs of parts may repeat. */
 const START_TYPES = new Set(["start", "start-step", "message_start", "response.created", "RUN_STARTED"]);
@@ -14,25 +15,39 @@ const LABELS_BY_TYPE = [
   [/^(reasoning-delta|REASONING_MESSAGE_(CONTENT|CHUNK)|response\.reasoning\w*\.delta)$/, "Reasoning"],
   [/^(tool-input-delta|TOOL_CALL_(ARGS|CHUNK)|response\.function_call_arguments\.delta)$/, "Tool input"],
 ];
-/** Detection runs on every page of every stream, so it looks only at the start. */
-const SAMPLE_BYTES = 64 * 1024;
-const MAX_PARTS = 1000;
+/** Chunks without text that follow a response's text. After a large tool output, the newest page has only these. */
+const TRAILING_TYPES = [
+  "tool-output-available",
+  "finish-step",
+  "TOOL_CALL_RESULT",
+  "RUN_FINISHED",
+  "message_stop",
+  "response.completed",
+];
+/** Detection runs on every page of every stream, so it parses only the messages that match this. */
+const CHUNK_HINT = new RegExp(`"(delta|inputTextDelta|tool-input-available|${TRAILING_TYPES.join("|")})"`);
+const MAX_PARTS = 50_000;
+/** The browser lays out a whole block again when its text grows, so a long part consists of several blocks. */
+const BLOCK_CHARS = 16 * 1024;
 
 /** Return whether a page has chunks of an AI response. */
 export function hasResponseChunks(page, isJson) {
-  const sample = { key: page.key, bytes: page.bytes.subarray(0, SAMPLE_BYTES) };
-  const text = new TextDecoder().decode(sample.bytes);
-  if (!/"(delta|inputTextDelta|tool-input-available)"/.test(text)) return false;
-  const messages = isJson ? splitMessages(sample).map((record) => decode(record)) : text.split("\n");
-  // Errors do not count, because many other streams have them too.
-  return messages.some((message) => extractDeltas(parseChunk(message)).length > 0);
+  const text = new TextDecoder().decode(page.bytes);
+  if (!CHUNK_HINT.test(text)) return false;
+  return (isJson ? decodeMessages(page) : text.split("\n")).some((message) => {
+    if (!CHUNK_HINT.test(message)) return false;
+    const chunk = parseChunk(message) ?? {};
+    // Errors do not count, because many other streams have them too.
+    return TRAILING_TYPES.includes(chunk.type) || extractDeltas(chunk).length > 0;
+  });
 }
 
 /** The parts of the responses in consecutive pages, in the order of their first chunks. */
 export class ResponseText {
-  element = h("div", { class: "stack" });
+  element = h("div", { class: "viewer-response-parts" });
   #isJson;
-  #textNodes = new Map();
+  #partCount = 0;
+  #paragraphs = new Map();
   #lastIdsByLabel = new Map();
   #decoder = new TextDecoder();
   #incompleteLine = "";
@@ -42,25 +57,34 @@ export class ResponseText {
     this.#isJson = isJson;
   }
 
+  /** Whether the oldest parts were removed to keep the page responsive. */
+  get hasDroppedParts() {
+    return this.#partCount > MAX_PARTS;
+  }
+
   /** Add the text of the next page. */
   add(page) {
-    for (const chunk of this.#split(page).map(parseChunk)) {
-      if (START_TYPES.has(chunk.type)) this.#textNodes.clear();
+    for (const message of this.#isJson ? decodeMessages(page) : this.#splitLines(page)) {
+      const chunk = parseChunk(message);
+      if (!chunk) continue;
+      if (START_TYPES.has(chunk.type)) this.#paragraphs.clear();
       for (const { label, id, text, isComplete } of extractDeltas(chunk)) {
-        const part = this.#findPart(label, id);
-        if (isComplete) part.data = "";
-        part.appendData(revealControls(text));
+        const paragraph = this.#findPart(label, id);
+        if (isComplete) paragraph.replaceChildren();
+        appendText(paragraph, text);
       }
       const error = extractError(chunk);
-      if (error) this.#addPart("Error").appendData(revealControls(error));
+      if (error) appendText(this.#addPart("Error"), error);
     }
   }
 
-  #split(page) {
-    if (this.#isJson) return splitMessages(page).map((record) => decode(record));
+  #splitLines(page) {
+    if (page.bytes.length === 0) return [];
     const lines = this.#decoder.decode(page.bytes, { stream: true }).split("\n");
+    // A whole chunk does not wait for its line feed, which the last line of a stream may lack.
+    const mayEndWithChunk = lines.at(-1)?.trimEnd().endsWith("}");
     lines[0] = this.#incompleteLine + lines[0]; // Joining after the split scans a long line only once.
-    this.#incompleteLine = lines.pop() ?? "";
+    this.#incompleteLine = mayEndWithChunk && parseChunk(lines.at(-1)) ? "" : (lines.pop() ?? "");
     return lines;
   }
 
@@ -68,24 +92,44 @@ export class ResponseText {
     id ??= this.#lastIdsByLabel.get(label); // In AG-UI, only the first chunk of a part needs an ID.
     this.#lastIdsByLabel.set(label, id);
     const key = JSON.stringify([label, id]);
-    if (!this.#textNodes.has(key)) this.#textNodes.set(key, this.#addPart(label));
-    return this.#textNodes.get(key);
+    if (!this.#paragraphs.has(key)) this.#paragraphs.set(key, this.#addPart(label));
+    return this.#paragraphs.get(key);
   }
 
   #addPart(label) {
-    const textNode = new Text();
-    this.element.append(h("div", h("small", { class: "muted" }, label), h("p", textNode)));
-    if (this.element.childElementCount > MAX_PARTS) this.element.firstChild?.remove();
-    return textNode;
+    const paragraph = h("p");
+    this.element.append(h("div", h("small", { class: "muted" }, label), paragraph));
+    this.#partCount++;
+    if (this.hasDroppedParts) this.element.firstChild?.remove();
+    return paragraph;
   }
 }
 
+/** Add text to the last block of a paragraph. A full block ends at the next line feed, where the break is invisible. */
+function appendText(paragraph, text) {
+  const addBlock = () => paragraph.appendChild(h("span")).appendChild(new Text());
+  let node = paragraph.lastChild?.firstChild ?? addBlock();
+  let rest = revealControls(text);
+  while (rest) {
+    const lineFeed = rest.indexOf("\n", BLOCK_CHARS - node.length);
+    if (lineFeed < 0) return node.appendData(rest);
+    node.appendData(rest.slice(0, lineFeed + 1));
+    rest = rest.slice(lineFeed + 1);
+    node = addBlock();
+  }
+}
+
+function decodeMessages({ bytes }) {
+  return Array.from(splitArray(bytes), ([start, end]) => decode({ bytes, start, end }));
+}
+
+/** Return the JSON object in a message or a line, or null if it has none. */
 function parseChunk(message) {
   const json = message.replace(/^data:/, "").trimStart();
   try {
-    return json.startsWith("{") ? JSON.parse(json) : {};
+    return json.startsWith("{") ? JSON.parse(json) : null;
   } catch {
-    return {};
+    return null;
   }
 }
 

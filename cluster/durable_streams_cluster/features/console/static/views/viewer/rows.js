@@ -6,6 +6,7 @@
  * demand.
  */
 
+import { createMatcher } from "../../lib/filter.js";
 import { splitArray } from "./json.js";
 import { positionOf } from "./reader.js";
 
@@ -62,15 +63,16 @@ export class RowIndex {
   /**
    * @param {object} options
    * @param {boolean} options.isJson Whether each page is a JSON array of messages.
-   * @param {"json" | "text" | "hex" | "response"} options.format
+   * @param {"json" | "text" | "hex"} options.format
    * @param {number} options.columns The width at which text wraps.
-   * @param {string} options.filter Text that a record must contain, in any case.
+   * @param {string} options.filter Text that a record must contain.
    */
   constructor({ isJson, format, columns, filter }) {
     this.#isJson = isJson;
     this.#format = format;
     this.#columns = columns;
-    this.#isMatch = createMatcher(filter.toLowerCase());
+    const isMatch = createMatcher(filter);
+    this.#isMatch = (record) => !filter || isMatch(decode(record));
   }
 
   /** Add the rows of the next page. */
@@ -156,23 +158,6 @@ export function splitMessages(page) {
     messagesByPage.set(page, records);
   }
   return messagesByPage.get(page);
-}
-
-/** Return a function that tests whether a record contains the lowercase text `filter`, in any case. */
-function createMatcher(filter) {
-  if (!filter) return () => true;
-  if (/[^\0-\x7f]/.test(filter)) return (record) => decode(record).toLowerCase().includes(filter);
-  // Comparing bytes is several times faster than decoding every record.
-  const [lower, upper] = [filter, filter.toUpperCase()].map((text) => new TextEncoder().encode(text));
-  return ({ bytes, start, end }) => {
-    for (let index = start; index <= end - lower.length; index++) {
-      let count = 0;
-      while (bytes[index + count] === lower[count] || bytes[index + count] === upper[count]) {
-        if (++count === lower.length) return true;
-      }
-    }
-    return false;
-  };
 }
 
 function isContinuationByte(byte) {

@@ -3,6 +3,7 @@
 import { properties } from "../../components/page.js";
 import { emptyState } from "../../components/states.js";
 import { h, replace } from "../../lib/dom.js";
+import { createMatcher } from "../../lib/filter.js";
 import { formatCount } from "../../lib/format.js";
 import { updateQuery } from "../../lib/router.js";
 import { renderJson, renderText } from "./formats.js";
@@ -82,10 +83,11 @@ export class TablePane {
     this.#renderTypes();
 
     const all = types.get(this.#type) ?? new Map();
-    const filter = this.#filter.toLowerCase();
+    const filter = this.#filter;
+    const isMatch = createMatcher(filter);
     const rows = [];
     for (const [name, fields] of all) {
-      if (!filter || isMatch(name, fields, filter)) rows.push({ key: rows.length, name, fields });
+      if (!filter || hasMatch(name, fields, isMatch)) rows.push({ key: rows.length, name, fields });
     }
     const fieldLengths = measureFields(rows);
     this.#setColumns(rows, fieldLengths);
@@ -199,9 +201,9 @@ function renderEmptyState(rowCount, typeCount) {
   return emptyState({ icon: "streams", title: "No rows", message });
 }
 
-function isMatch(name, fields, filter) {
-  for (const json of fields.values()) if (cellText(json).toLowerCase().includes(filter)) return true;
-  return name.toLowerCase().includes(filter);
+function hasMatch(name, fields, isMatch) {
+  for (const json of fields.values()) if (isMatch(cellText(json))) return true;
+  return isMatch(name);
 }
 
 function isSameList(left, right) {

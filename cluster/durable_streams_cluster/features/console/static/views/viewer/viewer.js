@@ -1,8 +1,8 @@
 /**
  * The message viewer of the stream page: a toolbar, the selected view, and the live tail that feeds it.
  *
- * Data flows from `reader.js` through `follower.js` into a model (`page-window.js` or `state-rows.js`), which a pane
- * (`message-pane.js` or `table-pane.js`) shows in a `virtual-list.js`.
+ * Data flows from `reader.js` through `follower.js` into the model of the selected pane: `message-pane.js`,
+ * `table-pane.js` or `response-pane.js`. Each model reads the stream independently of the others.
  */
 
 import { button } from "../../components/button.js";
@@ -18,6 +18,7 @@ import { askForPage } from "./go-to.js";
 import { MessagePane } from "./message-pane.js";
 import { StreamReader } from "./reader.js";
 import { hasResponseChunks } from "./response.js";
+import { ResponsePane } from "./response-pane.js";
 import { hasChangeEvents } from "./state-rows.js";
 import { TablePane } from "./table-pane.js";
 
@@ -63,6 +64,9 @@ class Viewer {
   #view;
   #messages;
   #table;
+  #response;
+  /** The pages that have been searched for the chunks of a response. */
+  #searchedPages = new WeakSet();
   #status = "loading";
   /** @type {?Error} */
   #error = null;
@@ -100,6 +104,7 @@ class Viewer {
       onReachEnd: () => this.#pausedBy === "scroll" && this.#setPausedBy(null),
     });
     this.#table = new TablePane({ reader: this.#reader, type: query.get("type"), signal });
+    this.#response = new ResponsePane({ reader: this.#reader, isJson: this.#isJson, signal });
     this.#filterInput.value = query.get("filter") ?? "";
 
     const controls = [this.#badge, this.#goToButton, this.#latestButton, this.#pauseButton];
@@ -112,6 +117,7 @@ class Viewer {
   }
 
   get #pane() {
+    if (this.#view === "response") return this.#response;
     return this.#view === "table" ? this.#table : this.#messages;
   }
 
@@ -142,8 +148,14 @@ class Viewer {
     const page = this.#messages.model.lastPage;
     const count = this.#views.length;
     if (this.#isJson && !this.#views.includes("table") && hasChangeEvents(page)) this.#views.push("table");
-    if (!this.#views.includes("response") && hasResponseChunks(page, this.#isJson)) this.#views.push("response");
+    if (!this.#views.includes("response") && this.#findResponseChunks()) this.#views.push("response");
     if (this.#views.length > count) this.#renderTabs();
+  }
+
+  #findResponseChunks() {
+    const pages = this.#messages.model.pages.filter((page) => !this.#searchedPages.has(page));
+    for (const page of pages) this.#searchedPages.add(page);
+    return pages.some((page) => hasResponseChunks(page, this.#isJson));
   }
 
   async #goTo() {
@@ -167,6 +179,7 @@ class Viewer {
   #configurePane() {
     // Joined text and the hex dump of a byte stream have no records that a filter could select.
     this.#filterInput.disabled = this.#view === "response" || (this.#view === "hex" && !this.#isJson);
+    if (this.#pane instanceof ResponsePane) return;
     this.#pane.configure({ format: this.#view, filter: this.#filterInput.disabled ? "" : this.#filterInput.value });
   }
 
@@ -180,6 +193,7 @@ class Viewer {
   }
 
   #jumpToLatest() {
+    if (this.#pane === this.#response) this.#response.scrollToEnd();
     if (this.#status !== "deleted") this.#resume({ isReload: this.#pane === this.#messages });
   }
 
@@ -205,7 +219,7 @@ class Viewer {
         signal: AbortSignal.any([this.#signal, this.#following.signal]),
         onStatus: (status, error) => this.#setStatus(status, error),
         onSkip: (reason) => {
-          // A table that was loaded again lacks nothing.
+          // A table that was loaded again lacks nothing, and a response has its own notice.
           if (this.#pane === this.#messages) replace(this.#notice, banner("warning", SKIP_NOTICES[reason]));
         },
       });
@@ -234,9 +248,9 @@ class Viewer {
     const isPaused = this.#pausedBy && !this.#hasEnded;
     replace(this.#badge, badge(...STATUS_BADGES[isPaused ? "paused" : this.#status]));
     replace(this.#pauseButton, icon(isPaused ? "play" : "pause"), isPaused ? "Resume" : "Pause");
-    this.#goToButton.hidden = this.#pane === this.#table || this.#status === "deleted";
+    this.#goToButton.hidden = this.#pane !== this.#messages || this.#status === "deleted";
     this.#pauseButton.hidden = this.#hasEnded;
-    this.#latestButton.hidden = !this.#pausedBy || this.#pane === this.#table || this.#status === "deleted";
+    this.#latestButton.hidden = !this.#pausedBy || this.#pane !== this.#messages || this.#status === "deleted";
     this.#messages.refresh();
     const content = this.#renderContent();
     if (content !== this.#body.firstChild) replace(this.#body, content);
