@@ -57,8 +57,11 @@ export async function loadSession() {
 export async function deleteAccount() {
   if (!confirm("Delete your private chats and tasks permanently? Your questions in the team chat remain.")) return
   isDeletingAccount = true // The session ends first, but this page must stay to report a failure.
-  await post("/delete-account").catch(() => alert("The deletion is incomplete. Log in and try again."))
-  location.replace("/?login")
+  await post("/delete-account").then(
+    () => location.replace("/?login"),
+    () => alert("The deletion is incomplete. Try again, after a new login if necessary."),
+  )
+  isDeletingAccount = false
 }
 
 export const pageUrl = (id) => `/?chat=${encodeURIComponent(id)}`
