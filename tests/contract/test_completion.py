@@ -198,3 +198,26 @@ def test_question_cannot_reuse_id(page: Page) -> None:
     add_question(page)
     with pytest.raises(RuntimeError, match="the chat has another message with this ID"):
         add_question(page, "Other")
+
+
+def test_stop_of_failed_answer_prevents_attempts(page: Page) -> None:
+    store_failure(page)
+    question, failed = page.call("messages", "c")
+    response_id = failed["metadata"]["responseId"]
+    for _ in range(2):
+        assert page.stop("c", response_id).status_code == 204
+    stopped = {**failed, "metadata": {"responseId": response_id, "responseStatus": "stopped"}}
+    assert complete_answer(page) == {"status": "stopped", "message": stopped}
+    assert len(page.calls("generate")) == 1
+    assert page.call("removedMessages", "c") == []
+
+    # A page without createChat still has the failed version.
+    assert page.complete("c", [question, failed, page.question("Next")], script=[])["status"] == "finished"
+
+
+def test_stop_of_earlier_response_spares_failed_answer(page: Page) -> None:
+    store_failure(page)
+    earlier_id = page.request("GET", "/c").json()["responseId"]
+    page.complete("c", page.call("messages", "c"), script=[THROW])
+    assert page.stop("c", earlier_id).status_code == 204
+    assert page.call("messages", "c")[-1]["metadata"]["responseStatus"] == "failed"

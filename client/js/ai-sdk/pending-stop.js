@@ -1,7 +1,7 @@
 // The user's Stop, from the click until the backend has received it.
 //
-// A Stop can arrive after its response has failed, and the backend's `completeAnswer` may then continue the answer. Such
-// a Stop is deferred: it applies to each later response of that answer, until any page requests a response.
+// The backend marks a failed answer as stopped, unless its storage is full. If the answer remains failed, the Stop is
+// deferred: it applies to each later response of that answer, until any page requests a response.
 import { isStreaming, metadataOf } from "./conversation.js";
 
 /** @import { UIMessage } from "ai" */

@@ -3,7 +3,7 @@
 import { AttemptLimiter } from "./ai-sdk/attempt-limiter.js";
 import { ChangeChecker } from "./ai-sdk/changes.js";
 import { compactResponse } from "./ai-sdk/compaction.js";
-import { findAnswerState, MAX_DIRECT_ATTEMPTS } from "./ai-sdk/completion.js";
+import { findAnswerState, MAX_DIRECT_ATTEMPTS, stopFailedAnswer } from "./ai-sdk/completion.js";
 import { isPendingTool } from "./ai-sdk/interruptions.js";
 import { ChatLog } from "./ai-sdk/log.js";
 import { ERROR_CHUNK, replayChunks } from "./ai-sdk/messages.js";
@@ -441,8 +441,24 @@ export function createChatHandler(options) {
     if (!/^[0-9a-f]{32}$/.test(responseId)) {
       throw new RequestError("response_id must be the metadata.responseId of an assistant message");
     }
-    await stopResponse(cluster, childPath(chat, responseId));
+    const isStopped = await stopResponse(cluster, childPath(chat, responseId));
+    if (!isStopped) await preventAttempts(chat, responseId);
     return respond();
+  }
+
+  /**
+   * Store the stop of a response that has failed. A chat that is full or deleted cannot get an attempt either.
+   * @param {Chat} chat
+   * @param {string} responseId
+   */
+  async function preventAttempts(chat, responseId) {
+    try {
+      const log = await ChatLog.read(store, chat);
+      await log.commit(() => stopFailedAnswer(log.transcript, responseId));
+    } catch (error) {
+      if (!(error instanceof ClusterError)) throw error;
+      if (error.status !== 413 && !["quota_exceeded", "offset_gone"].includes(error.code)) ignoreMissing(error);
+    }
   }
 
   /**

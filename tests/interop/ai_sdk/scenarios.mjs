@@ -880,12 +880,16 @@ scenario("a late Stop ends the attempt that is running", VERSIONS, async (tabs) 
   assert.equal(await completing, "stopped");
 });
 
-scenario("a late Stop ends the attempt that starts after it", VERSIONS, async (tabs) => {
+async function waitUntilStopped(page) {
+  const state = () => [statusOf(page.chat.messages), page.chat.status, page.isWatching];
+  await eventually(() => assert.deepEqual(state(), ["stopped", "ready", true]));
+}
+
+scenario("a late Stop prevents the next attempt", VERSIONS, async (tabs) => {
   const page = await missFailure(tabs);
   await page.chat.stop();
-  await eventually(() => assert.ok(page.chat.error && page.isWatching));
+  await waitUntilStopped(page);
   assert.equal(await completeAnswer(tabs.id, page.chat.messages[0].id), "stopped");
-  await eventually(() => assert.deepEqual([statusOf(page.chat.messages), page.chat.status], ["stopped", "ready"]));
 });
 
 async function assertFollowsContinuation(page) {
@@ -893,11 +897,11 @@ async function assertFollowsContinuation(page) {
   assert.equal(page.network.count("stop"), 1);
 }
 
-for (const [name, user] of [["the same page"], ["another tab", "ann"], ["another member", "bob"]]) {
+for (const [name, user] of [["the same page"], ["another tab", "ann"]]) {
   scenario(`a late Stop does not end a Continue by ${name}`, LATEST, async (tabs) => {
     const page = await missFailure(tabs);
     await page.chat.stop();
-    await eventually(() => assert.ok(page.chat.error && page.isWatching));
+    await waitUntilStopped(page);
     const sender = user ? await tabs.synced({ user }).waitUntilWatching() : page;
     sender.chat.sendMessage();
     await assertFollowsContinuation(page);
@@ -921,15 +925,27 @@ async function stopDisplayedFailure(tabs) {
   const page = await tabs.synced().waitUntilWatching();
   assert.equal(page.chat.status, "error");
   await page.chat.stop();
-  await eventually(() => assert.equal(page.network.count("stop"), 1));
-  await eventually(() => assert.ok(page.chat.error && page.isWatching));
+  await waitUntilStopped(page);
   return page;
 }
 
-scenario("a Stop during a displayed failure ends the next attempt", VERSIONS, async (tabs) => {
-  const page = await stopDisplayedFailure(tabs);
-  assert.equal(await completeAnswer(tabs.id, page.chat.messages[0].id), "stopped");
-  await eventually(() => assert.deepEqual([statusOf(page.chat.messages), page.chat.status], ["stopped", "ready"]));
+scenario("a Stop during a displayed failure clears the error in every tab", VERSIONS, async (tabs) => {
+  await missFailure(tabs);
+  const pages = [await tabs.synced().waitUntilWatching(), await tabs.synced().waitUntilWatching()];
+  await pages[0].chat.stop();
+  for (const page of pages) await waitUntilStopped(page);
+});
+
+scenario("a Continue can overtake the reply to a Stop during a displayed failure", LATEST, async (tabs) => {
+  await missFailure(tabs);
+  const page = await tabs.synced().waitUntilWatching();
+  page.network.interceptOnce("stop", async (forward) => {
+    const response = await forward();
+    page.chat.sendMessage();
+    return response;
+  });
+  await page.chat.stop();
+  await assertFollowsContinuation(page);
 });
 
 for (const [name, user] of [["the same page"], ["another tab", "ann"]]) {

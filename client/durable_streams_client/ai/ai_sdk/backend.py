@@ -3,7 +3,7 @@
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from http import HTTPStatus
@@ -18,7 +18,13 @@ from durable_streams_client._internal.tasks import discard_exception, wait_shiel
 from durable_streams_client.ai.ai_sdk.attempt_limiter import AttemptLimiter
 from durable_streams_client.ai.ai_sdk.changes import ChangePoller
 from durable_streams_client.ai.ai_sdk.compaction import Compactor
-from durable_streams_client.ai.ai_sdk.completion import MAX_DIRECT_ATTEMPTS, AnswerStatus, Completion, find_answer_state
+from durable_streams_client.ai.ai_sdk.completion import (
+    MAX_DIRECT_ATTEMPTS,
+    AnswerStatus,
+    Completion,
+    find_answer_state,
+    stop_failed_answer,
+)
 from durable_streams_client.ai.ai_sdk.direct_reads import location_response, start_copy, store_replay
 from durable_streams_client.ai.ai_sdk.interruptions import Message, is_pending_tool
 from durable_streams_client.ai.ai_sdk.log import MAX_COPIED_BYTES, Change, ChatLog
@@ -63,7 +69,14 @@ from durable_streams_client.ai.chats.long_keys import StoredContent
 from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import MeteredResponse, RequestMeter
-from durable_streams_client.errors import ModelError, RetentionGoneError, StreamNotFoundError, UnavailableError
+from durable_streams_client.errors import (
+    ModelError,
+    QuotaExceededError,
+    RetentionGoneError,
+    StreamFullError,
+    StreamNotFoundError,
+    UnavailableError,
+)
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
 
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
@@ -494,8 +507,19 @@ class AiSdkChats(ChatBackend):
         response_id = context.query("response_id")
         if not _RESPONSE_ID.fullmatch(response_id):
             raise RequestError("response_id must be the metadata.responseId of an assistant message")
-        await stop_response(self._writer, chat, response_id)
+        if not await stop_response(self._writer, chat, response_id):
+            await self._prevent_attempts(chat, response_id)
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
+
+    async def _prevent_attempts(self, chat: Chat, response_id: str) -> None:
+        """Store the stop of a response that has failed. A chat that is full or deleted cannot get an attempt either."""
+        with suppress(QuotaExceededError, StreamFullError, StreamNotFoundError, RetentionGoneError):
+            log = await self._read_log(chat)
+
+            async def change(_update_id: str) -> list[Message]:
+                return stop_failed_answer(log.transcript, response_id)
+
+            await log.update(change)
 
     async def _serve_changes(self, context: RouteContext) -> Response:
         """Respond with the ID of the newest response or update once it differs from ``after``."""

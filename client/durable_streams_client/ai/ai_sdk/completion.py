@@ -6,6 +6,7 @@ The decision depends only on the stored chat, and the commit repeats it. Concurr
 from dataclasses import dataclass
 from typing import Any, Literal, cast
 
+from durable_streams_client.ai.ai_sdk.interruptions import Message
 from durable_streams_client.ai.ai_sdk.transcript import Transcript
 
 MAX_DIRECT_ATTEMPTS = 3
@@ -52,3 +53,14 @@ def find_answer_state(transcript: Transcript, question_id: str, user: str, max_a
     if status == "failed":
         return "startable" if transcript.count_attempts(answer) < max_attempts else "exhausted"
     return cast("AnswerState", status)
+
+
+def stop_failed_answer(transcript: Transcript, response_id: str) -> list[Message]:
+    """Return the conversation with its last answer marked as stopped, if that has failed in this response."""
+    answer = transcript.last_answer
+    if answer is None:
+        return transcript.messages
+    metadata = answer["metadata"]
+    if metadata["responseId"] != response_id or metadata["responseStatus"] != "failed":
+        return transcript.messages
+    return [*transcript.messages[:-1], {**answer, "metadata": {**metadata, "responseStatus": "stopped"}}]

@@ -77,21 +77,25 @@ async def create_response(
     return stream
 
 
-async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) -> None:
-    """Close the stream of a response, unless the response has ended."""
+async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) -> bool:
+    """Close the stream of a response. Return False if it may have ended before."""
     response = chat.child(response_id)
     timeout_s = min(OPTIONAL_TIMEOUT_S, chat.timeout_s)
 
-    async def close() -> None:
+    async def close() -> bool:
         with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
             try:
                 await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=timeout_s)
             except (OverloadedError, QuotaExceededError, StreamFullError):
                 # A stop must work even if nothing more can be stored.
                 await response.close()
+            else:
+                return True
+        return False
 
-    await chat.retry_write(close)
+    is_stopped = await chat.retry_write(close)
     writer.notify_stopped(response.path, response_id)
+    return is_stopped
 
 
 async def read_to_end(chat: Chat, message: Message) -> UIMessageBuilder:

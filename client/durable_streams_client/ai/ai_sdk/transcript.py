@@ -4,7 +4,7 @@ Each request of a page and each update by the backend is one record, with these 
 
 - ``formatVersion``: The version of the format. A compaction record has it too.
 - ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
-- ``isUpdate``: Whether the backend made the change.
+- ``isUpdate``: Whether the backend made the change. The stop of a failed answer is also an update.
 - ``user``: The user who owns the last message from now on. An update has one only if it adds a question.
 - ``isAttempt``: True if ``complete_answer`` has started the response. Other records omit it.
 - ``result``: The message that the previous response has written. It is null if there is none or if it is large.
@@ -261,8 +261,10 @@ class Transcript:
         for old in old_messages:
             message_id = old["id"]
             is_removed = message_id not in new_ids
-            # A request only adds to an assistant message, so the older version has nothing to recover.
-            is_replaced = self._logged[message_id] is not old and (is_update or old["role"] == "user")
+            new = self._logged[message_id]
+            # A request only adds to an assistant message, and a stop only sets its status. Neither loses anything.
+            is_rewritten = is_update and not _has_same_response(old, new)
+            is_replaced = new is not old and (is_rewritten or old["role"] == "user")
             if not (is_removed or is_replaced):
                 continue
             versions = self._removed.setdefault(message_id, [])
@@ -272,6 +274,11 @@ class Transcript:
                 self._revoked_ids.add(message_id)
             if is_update:
                 self._revoked_counts[message_id] = len(versions)
+
+
+def _has_same_response(old: Message, new: Message) -> bool:
+    """Return whether an answer has kept its response ID. An application's update always assigns a new one."""
+    return old["role"] == new["role"] == "assistant" and old["metadata"]["responseId"] == new["metadata"]["responseId"]
 
 
 def _is_approved(part: Part) -> bool:

@@ -31,3 +31,13 @@ export function findAnswerState(transcript, questionId, user, maxAttempts) {
   if (status === "failed") return transcript.countAttempts(answer) < maxAttempts ? "startable" : "exhausted";
   return status;
 }
+
+/**
+ * Return the conversation with its last answer marked as stopped, if that has failed in this response.
+ * @param {Transcript} transcript
+ * @param {string} responseId
+ */
+export function stopFailedAnswer({ messages, lastAnswer: answer }, responseId) {
+  if (answer?.metadata.responseId !== responseId || answer.metadata.responseStatus !== "failed") return messages;
+  return [...messages.slice(0, -1), { ...answer, metadata: { ...answer.metadata, responseStatus: "stopped" } }];
+}

@@ -68,7 +68,9 @@ export async function writeResponse(backend, path, resources, generate, { requir
     finishType: END,
     toStored: (chunk) => (chunk.type === END ? endChunks(chunk.terminal) : [chunk]),
     needsCommit: trackToolSteps(),
-    storeFailure: () => endResponse(cluster, path, ERROR_CHUNK),
+    async storeFailure() {
+      await endResponse(cluster, path, ERROR_CHUNK);
+    },
   });
   const source = writer.toSource(async (signal) => {
     // Once the writer has aborted the signal, an abort chunk only confirms that.
@@ -169,14 +171,16 @@ async function measure(chunk) {
  * Stop a response for all readers, unless it has ended. Its writer notices that within about a second.
  * @param {Cluster} cluster
  * @param {string} path
+ * @returns {Promise<boolean>} False if the response may have ended before.
  */
 export async function stopResponse(cluster, path) {
   try {
-    await endResponse(cluster, path, ABORT_CHUNK);
+    return await endResponse(cluster, path, ABORT_CHUNK);
   } catch (error) {
     if (!(error instanceof ClusterError && [413, 429, 507].includes(error.status))) throw error;
     // A stop must work even if nothing more can be stored.
     await endResponse(cluster, path);
+    return false;
   }
 }
 
@@ -185,12 +189,17 @@ export async function stopResponse(cluster, path) {
  * @param {Cluster} cluster
  * @param {string} path
  * @param {Chunk} [terminal]
+ * @returns {Promise<boolean>} False if the cluster has refused the request because the response has ended.
  */
 async function endResponse(cluster, path, terminal) {
   const body = terminal && JSON.stringify(endChunks(terminal));
-  await cluster.request("POST", path, { headers: CLOSE_HEADERS, body }).catch((error) => {
+  try {
+    await cluster.request("POST", path, { headers: CLOSE_HEADERS, body });
+    return true;
+  } catch (error) {
     if (!hasEnded(error)) throw error;
-  });
+    return false;
+  }
 }
 
 /**

@@ -299,8 +299,10 @@ export class Transcript {
     for (const id of ids) this.#revokedIds.delete(id);
     for (const old of oldMessages) {
       const isRemoved = !newIds.has(old.id);
-      // A request only adds to an assistant message, so the older version has nothing to recover.
-      const isReplaced = this.#logged.get(old.id) !== old && (isUpdate || old.role === "user");
+      const current = /** @type {Message} */ (this.#logged.get(old.id));
+      // A request only adds to an assistant message, and a stop only sets its status. Neither loses anything.
+      const isRewritten = isUpdate && !hasSameResponse(old, current);
+      const isReplaced = current !== old && (isRewritten || old.role === "user");
       if (!isRemoved && !isReplaced) continue;
       const versions = this.#removed.get(old.id) ?? new Set();
       versions.add(old);
@@ -309,6 +311,16 @@ export class Transcript {
       if (isUpdate) this.#revokedCounts.set(old.id, versions.size);
     }
   }
+}
+
+/**
+ * Return whether an answer has kept its response ID. An application's update always assigns a new one.
+ * @param {Message} old
+ * @param {Message} current
+ */
+function hasSameResponse(old, current) {
+  const areAnswers = old.role === "assistant" && current.role === "assistant";
+  return areAnswers && old.metadata.responseId === current.metadata.responseId;
 }
 
 /** @param {Part} part */
