@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import unquote
@@ -19,6 +20,7 @@ from openai import AsyncOpenAI
 
 from durable_streams_client import (
     Client,
+    ModelError,
     RetryPolicy,
     Stream,
     StreamNotFoundError,
@@ -86,8 +88,14 @@ async def run_task(work: WorkItem) -> None:
     """Answer a task. A user's tasks run in order. After a failure or a crash, the subscription repeats the call."""
     (task,) = work.json()
     user = task["user"]
-    if not await purge_if_deleted(user):
-        await app.state.chats.complete_answer(task["chatId"], task["questionId"], generate, tenant=user, user=user)
+    if await purge_if_deleted(user):
+        return
+    chats: AiSdkChats = app.state.chats
+    complete = partial(chats.complete_answer, task["chatId"], task["questionId"], generate, tenant=user, user=user)
+    try:
+        await complete()
+    except ModelError:
+        await complete()  # After a crash, the first call may only have waited for the dead response to fail.
 
 
 async def run_worker() -> None:

@@ -177,6 +177,14 @@ async def expect_answer(tab: Tab, questions: list[str]) -> None:
     await expect(tab, f"[{QUESTIONS}, {ANSWERS}.at(-1), {ERRORS}, {IS_IDLE}]", [questions, ANSWER.strip(), [], True])
 
 
+async def expect_continuation(tab: Tab) -> None:
+    """Wait until a second response extends the long answer, and check that it repeats and omits no word."""
+    await expect(tab, f"[{ANSWERS}.length, {ERRORS}]", [2, []])
+    await expect_growth(tab, ANSWER_LENGTH)
+    words = " ".join(await tab.evaluate(ANSWERS)).split()
+    assert words == (ANSWER * 50).split()[: len(words)]
+
+
 async def fetch_json(tab: Tab, url: str) -> Any:
     return await tab.evaluate(f"fetch('{url}').then((response) => response.json())")
 
@@ -326,7 +334,7 @@ async def test_account_deletion_ends_everything(example: Example, example_dir: P
         url = await get_read_url(alice)
         message = {"id": "1", "role": "user", "parts": [{"type": "text", "text": LONG_QUESTION}]}
         async with phone.stream("POST", "/api/chat", json={"id": "phone", "messages": [message]}) as answer:
-            await expect(alice, RUN_STATUSES, ["running", "running"])
+            await expect(alice, f"{RUN_STATUSES}.sort()", ["running", "running", "waiting"])
             await save_screenshot(alice, "account")
             await alice.evaluate("window.confirm = () => true")
             await click(alice, ".delete-account")
@@ -410,20 +418,20 @@ async def test_killed_backend_fails_its_runs_and_continues_them_after_restart(ex
         (shown,) = await tab.evaluate(ANSWERS)
 
         await example.restart_backend()
-        await expect_answer(tab, [LONG_QUESTION])  # The scripted model continues with its short answer.
-        interrupted, _ = await tab.evaluate(ANSWERS)
-        assert interrupted.startswith(shown)
+        await expect_continuation(tab)
+        assert (await tab.evaluate(ANSWERS))[0].startswith(shown)
         await expect(tab, f"{texts('.assistant')}.length", 1)
 
-        await expect(tab, RUN_STATUSES, ["finished", "failed"] * 2)
+        await expect(tab, RUN_STATUSES, ["running", "failed"] * 2)
         await click(tab, '.run[href*="-task-"]')
-        await expect_answer(tab, [task])
+        await expect(tab, QUESTIONS, [task])
+        await expect_continuation(tab)
 
 
 async def test_page_continues_answer_that_has_used_its_attempts(example: Example, tmp_path: Path) -> None:
     async with logged_in(example.url, "alice", tmp_path) as (_, tab):
         await send_message(tab, "Please fail halfway")
-        shown = f"[{RUN_STATUSES}, {texts('.reasoning')}.length, {ERRORS}.length, {texts('.continue')}]"
+        shown = f"[{RUN_STATUSES}, {ANSWERS}.length, {ERRORS}.length, {texts('.continue')}]"
         await expect(tab, shown, [["failed"] * 6, 6, 1, ["Continue"]])
         await save_screenshot(tab, "continue")
         await click(tab, ".continue")
@@ -435,7 +443,7 @@ async def test_agent_runs_tasks_in_order_without_blocking_other_user(example: Ex
     async with logged_in(example.url, "alice", tmp_path) as (_, tab):
         for task in tasks:
             await submit(tab, ".agent form", text=task)
-            await expect(tab, "document.querySelector('.agent input').value", "")
+            await tab.wait_until("document.querySelector('.agent input:read-write')?.value === ''")
         await expect(tab, RUN_STATUSES, ["running", "finished"])
         await send_message(tab, QUESTION)
         await expect_answer(tab, [QUESTION])

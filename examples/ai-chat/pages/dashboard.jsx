@@ -1,28 +1,31 @@
 // The runs of the user's newest chats. They come directly from the cluster, so they update while the backend is down.
+import { connect } from "durable-streams-cluster"
+import { reportConnection, textInput } from "examples-shared"
 import { useEffect, useState } from "react"
-import { get, pageUrl, post } from "./api.js"
+import { pageUrl, post, userHeaders } from "./api.js"
 
 const FINAL_STATUSES = { finish: "finished", abort: "stopped", error: "failed" }
 const PREVIEW_LENGTH = 90
 
+const isTask = (chatId) => chatId.includes("-task-")
+
 async function fetchToken() {
-  try {
-    return (await get("/session")).token
-  } catch (error) {
-    if (error.status === 401) return null // The user is logged out. Any other failure is retried.
-    throw error
-  }
+  const response = await fetch("/api/session", { headers: userHeaders })
+  if (response.status === 401) return null // The user is logged out. The connection retries any other failure.
+  if (!response.ok) throw new Error(`cannot get a token: status ${response.status}`)
+  return (await response.json()).token
 }
 
 async function followRuns({ url, prefix }, onChange, onError, signal) {
-  const origins = url.split(",")
-  const { connect } = await import(`${origins[0]}/durable-streams.js`)
   const { followNewest, followStream } = connect({
-    url: origins.map((origin) => `${origin}/v1/stream/`),
+    url: url.split(",").map((origin) => `${origin}/v1/stream/`),
     token: fetchToken, // This is called again when the token expires or is revoked.
+    onStateChange: (state) => reportConnection("runs", state),
   })
   const runs = new Map()
-  const show = () => onChange([...runs.values()].sort((a, b) => b.createdAt.localeCompare(a.createdAt)))
+  let waitingTasks = []
+  const show = () =>
+    onChange([...waitingTasks, ...runs.values()].sort((a, b) => b.createdAt.localeCompare(a.createdAt)))
 
   signal.addEventListener("abort", () => {
     for (const run of runs.values()) run.reading.abort()
@@ -41,9 +44,13 @@ async function followRuns({ url, prefix }, onChange, onError, signal) {
       run.reading.abort()
       runs.delete(path)
     }
+    waitingTasks = []
     for (const { path, createdAt } of page) {
       // Each run is a stream of the AI SDK's chunks, at CHAT_ID/-/RESPONSE_ID.
       const [chatId, id] = path.slice(prefix.length).split("/-/")
+      if (isTask(chatId) && !page.some((stream) => stream.path.startsWith(`${prefix}${chatId}/-/`))) {
+        waitingTasks.push({ id: chatId, chatId, createdAt, status: "waiting", text: "" })
+      }
       if (!id || runs.has(path)) continue
       const reading = new AbortController()
       runs.set(path, { id, chatId, createdAt, reading, status: "running", text: "" })
@@ -60,7 +67,7 @@ function applyChunk(run, chunk) {
 }
 
 export function Dashboard({ session, chats }) {
-  const [runs, setRuns] = useState([])
+  const [runs, setRuns] = useState() // It is undefined until the cluster has responded.
   const [error, setError] = useState()
   useEffect(() => {
     const controller = new AbortController()
@@ -72,12 +79,12 @@ export function Dashboard({ session, chats }) {
   return (
     <aside className="dashboard">
       <h2>
-        Runs <small>{runs.filter((run) => run.status === "running").length} running</small>
+        Runs <small>{runs ? `${runs.filter((run) => run.status === "running").length} running` : "Loading…"}</small>
       </h2>
       <div className="runs">
         {error && <p role="alert">{error.message}</p>}
-        {runs.length === 0 && <small>Your answers appear here while they are being written.</small>}
-        {[...runs]
+        {runs?.length === 0 && <small>Your answers appear here while they are being written.</small>}
+        {[...(runs ?? [])]
           .sort((a, b) => position(a) - position(b))
           .map((run) => (
             <Run key={run.id} {...run} title={chats[position(run)]?.title} />
@@ -93,7 +100,7 @@ function Run({ chatId, title, status, text }) {
     <a className={`run ${status}`} href={pageUrl(chatId)}>
       <span className="title">{title || "New chat"}</span>
       <small>
-        <b>{status}</b> · {chatId.includes("-task-") ? "agent" : "chat"} · <data>{text.length}</data> characters
+        <b>{status}</b> · {isTask(chatId) ? "agent" : "chat"} · <data>{text.length}</data> characters
       </small>
       <p>{text.length > PREVIEW_LENGTH ? text.slice(-PREVIEW_LENGTH).replace(/^\S* /, "… ") : text}</p>
     </a>
@@ -102,15 +109,27 @@ function Run({ chatId, title, status, text }) {
 
 function TaskForm() {
   const [error, setError] = useState()
-  const queue = (form) => post("/tasks", Object.fromEntries(form)).then(() => setError(undefined), setError)
+  const [isSending, setIsSending] = useState(false)
+
+  async function queue(event) {
+    event.preventDefault()
+    const form = event.target
+    setError(undefined)
+    setIsSending(true)
+    await post("/tasks", { text: form.elements.text.value }).then(() => form.reset(), setError)
+    setIsSending(false)
+  }
+
   return (
     <div className="agent">
       <h2>Background agent</h2>
       <small>It works through your tasks in order, and continues after a crash.</small>
-      {error && <p role="alert">{error.message}</p>}
-      <form className="composer" action={queue}>
-        <input name="text" placeholder="Describe a task" aria-label="Task" autoComplete="off" required />
-        <button type="submit">Queue</button>
+      {error && <p role="alert">Cannot queue the task: {error.message}</p>}
+      <form className="composer" onSubmit={queue}>
+        <input name="text" placeholder="Describe a task" aria-label="Task" readOnly={isSending} {...textInput} />
+        <button type="submit" disabled={isSending}>
+          Queue
+        </button>
       </form>
     </div>
   )

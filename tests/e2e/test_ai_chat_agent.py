@@ -1,0 +1,84 @@
+"""Browser tests of the runs, the task form and the retries of ``examples/ai-chat``, with one node."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e import examples
+from tests.e2e.test_ai_chat import (
+    ANSWER,
+    ANSWERS,
+    ERRORS,
+    RUN_STATUSES,
+    click,
+    expect,
+    fetch_json,
+    get_chat_id,
+    load,
+    logged_in,
+    send_message,
+    submit,
+    texts,
+)
+from tests.support.cluster_process import free_base_port
+from tests.support.server_process import LOOPBACK, free_ports
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+FAILING_QUESTION = "Please fail halfway"
+TASK_TEXT = "document.querySelector('.agent input').value"
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Serve the example with a retry delay that outlasts the tests."""
+    example_dir = examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
+    env = {"CHAT_PAUSE": "0", "CHAT_RETRY_DELAY": "600", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
+    with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+        yield url
+
+
+async def test_stop_ends_failed_answer_that_the_model_has_continued(url: str, tmp_path: Path) -> None:
+    async with logged_in(url, "alice", tmp_path) as (_, tab):
+        await send_message(tab, FAILING_QUESTION)
+        await expect(tab, f"[{RUN_STATUSES}, {ANSWERS}.length, {texts('.stop')}]", [["failed"] * 2, 2, ["Stop"]])
+        assert " ".join(await tab.evaluate(ANSWERS)).split() == ANSWER.split()[:12]
+        await click(tab, ".stop")
+        await expect(tab, f"[{ERRORS}, {texts('.stop')}]", [[], []])
+        await load(tab)
+        history = await fetch_json(tab, f"/api/chat/{await get_chat_id(tab)}")
+        assert history["messages"][-1]["metadata"]["responseStatus"] == "stopped"
+
+
+async def test_tasks_are_queued_once_and_listed_while_they_wait(url: str, tmp_path: Path) -> None:
+    (closed_port,) = free_ports(1)
+    async with logged_in(url, "bob", tmp_path) as (_, tab):
+        # The first node of the session is down.
+        script = f"""const {{ json }} = Response.prototype
+            Response.prototype.json = async function () {{
+              const body = await json.call(this)
+              if (body?.token) body.url = `http://{LOOPBACK}:{closed_port},${{body.url}}`
+              return body
+            }}"""
+        await tab.call("Page.enable")
+        await tab.call("Page.addScriptToEvaluateOnNewDocument", source=script)
+        await load(tab)
+
+        await submit(tab, ".agent form", text="  ")
+        assert await tab.evaluate("!document.querySelector('.agent form').checkValidity()")
+        await submit(tab, ".agent form", text="x" * 10_000)
+        await tab.wait_until(f"{ERRORS}[0]?.includes('at most 10000 characters')")
+        assert await tab.evaluate(f"{TASK_TEXT}.length") == 10_002
+
+        await tab.evaluate(f"{TASK_TEXT} = ''")
+        await submit(tab, ".agent form", text=FAILING_QUESTION)
+        await expect(tab, RUN_STATUSES, ["failed"] * 2)  # As after a crash, the first failure causes no delay.
+        await tab.evaluate(f"{TASK_TEXT} = 'Next'")
+        await tab.evaluate("""(async (button) => {
+            button.click()
+            await null
+            button.click()
+        })(document.querySelector('.agent button'))""")
+        await expect(tab, f"[{RUN_STATUSES}, {TASK_TEXT}, {ERRORS}]", [["waiting", "failed", "failed"], "", []])
+        assert len((await fetch_json(tab, "/api/chat"))["chats"]) == 2
