@@ -12,7 +12,7 @@ pytestmark = pytest.mark.nightly(part="console")
 
 
 @pytest.mark.parametrize("row", [0, 1])
-def test_forks_at_offset_beside_message(console: Console, open_deployment: Deployment, prefix: str, row: int) -> None:
+def test_forks_at_short_offset_of_row(console: Console, open_deployment: Deployment, prefix: str, row: int) -> None:
     stream = Stream(open_deployment.http, f"{prefix}chat")
     stream.append_json([0])
     stream.append_json([1])
