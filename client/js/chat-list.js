@@ -21,7 +21,7 @@ const RESPONSE_TIMEOUT_MS = 30_000;
  */
 
 /**
- * Load the signed-in user's chats, and report them again after each change.
+ * Load the signed-in user's chats, and report them again after each change and after the end of each failure.
  *
  * It pauses while the tab is hidden, because a browser opens only six connections to a host over HTTP/1.1.
  * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While
@@ -37,6 +37,7 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
   let request = new AbortController();
   let hasEnded = false;
   let version = "";
+  let hasFailed = false;
 
   function abortIfHidden() {
     if (document.hidden) request.abort();
@@ -44,7 +45,8 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
 
   /** @param {AbortSignal} signal */
   async function poll(signal) {
-    const url = `${api}?after=${version}`;
+    // After a failure, a long poll would hide the recovery until the next change.
+    const url = `${api}?after=${hasFailed ? "" : version}`;
     const response = await sendWithTimeouts((init) => fetch(url, init), { signal }, timeouts);
     const { status } = response;
     if (status === 204) return;
@@ -57,6 +59,7 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
     const list = await response.json();
     throwIfAborted(signal);
     version = list.version;
+    hasFailed = false;
     onChange(list.chats);
   }
 
@@ -67,7 +70,10 @@ export function syncChatList(onChange, { api = "/api/chat", fetch = globalThis.f
       try {
         if (!document?.hidden) await poll(request.signal);
       } catch (error) {
-        if (!request.signal.aborted) onRetry(/** @type {Error} */ (error));
+        if (!request.signal.aborted) {
+          hasFailed = true;
+          onRetry(/** @type {Error} */ (error));
+        }
         delayMs = RETRY_DELAY_MS;
       }
       await sleep(delayMs);

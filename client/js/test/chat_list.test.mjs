@@ -46,3 +46,20 @@ test("a hidden tab holds no connection, and catches up when it is shown", async 
   assert.ok(requests[2].signal.aborted);
   assert.equal(onRetry.mock.callCount(), 0);
 });
+
+test("the end of a failure is reported although the list has not changed", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const list = { chats: [{ id: "a" }], version: "1" };
+  let requestCount = 0;
+  async function fetch(url) {
+    if (++requestCount === 2) throw new TypeError("network error");
+    return url.endsWith("after=1") ? new Response(null, { status: 204 }) : Response.json(list);
+  }
+  const events = [];
+  t.after(syncChatList(() => events.push("change"), { fetch, onRetry: () => events.push("retry") }));
+  while (requestCount < 5) {
+    await new Promise(setImmediate);
+    t.mock.timers.tick(250);
+  }
+  assert.deepEqual(events, ["change", "retry", "change"]);
+});

@@ -140,6 +140,17 @@ test("a change during a listing ends the poll", async (context) => {
   assert.deepEqual(await readIds(poll), ["a"]);
 });
 
+test("a poll that cannot read reports an outage", async (context) => {
+  const app = new Application(context);
+  const version = await app.readVersion();
+  const release = app.hold();
+  const poll = app.request(version);
+  await app.advance(POLL_TIMEOUT_MS);
+  app.errors.push(new Error("the cluster is unreachable"));
+  release();
+  assert.equal((await poll).status, 503);
+});
+
 /** Let a poll time out, and then add a chat without an event. Return the version of that poll. */
 async function missChange(app) {
   const version = await app.readVersion();

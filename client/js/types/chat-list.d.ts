@@ -29,7 +29,7 @@ export type ChatSummary = {
  * @property {string} [shareId] The ID with which anyone can read the chat, if it is shared.
  */
 /**
- * Load the signed-in user's chats, and report them again after each change.
+ * Load the signed-in user's chats, and report them again after each change and after the end of each failure.
  *
  * It pauses while the tab is hidden, because a browser opens only six connections to a host over HTTP/1.1.
  * @param {(chats: ChatSummary[]) => void} onChange Receives all chats, starting with the one that changed last. While

@@ -24,6 +24,7 @@ from durable_streams_client.errors import (
 log = logging.getLogger(__name__)
 
 NO_STORE = {"Cache-Control": "no-store"}
+UNAVAILABLE_TEXT = "The chat storage is unavailable. Try again."
 
 
 class RequestError(ValueError):
@@ -71,8 +72,7 @@ def to_error_response(error: Exception) -> Response:
             return _text_response("The storage quota is exhausted.", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
         case UnavailableError() | OutcomeUnknownError() | StorageFullError() | LeaseExpiredError():
             log.error("chat storage is unavailable", extra={"fields": {"error": str(error)}})
-            text = "The chat storage is unavailable. Try again."
-            return _text_response(text, HTTPStatus.SERVICE_UNAVAILABLE, retry_after_s=1)
+            return _text_response(UNAVAILABLE_TEXT, HTTPStatus.SERVICE_UNAVAILABLE, retry_after_s=1)
         case OverloadedError():
             text = "The server is overloaded, or a rate limit is exceeded."
             return _text_response(text, HTTPStatus.TOO_MANY_REQUESTS, retry_after_s=error.retry_after_s)

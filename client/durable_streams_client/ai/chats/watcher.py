@@ -8,9 +8,11 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from random import SystemRandom
 
 from durable_streams_client._internal.retry import Backoff
+from durable_streams_client.ai.chats.errors import UNAVAILABLE_TEXT, RequestError
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, OverloadedError, PermissionDeniedError
 from durable_streams_client.streams.prefix import repeat_until_fatal
@@ -21,6 +23,8 @@ log = logging.getLogger(__name__)
 
 WAKE_INTERVAL_S = 0.005
 """The pause between the polls that are woken after a reconnection, which avoids a thundering herd."""
+STALLED_POLL_S = 10.0
+"""A poll that ends after this long without having read the cluster reports an outage, instead of no change."""
 
 
 class Revision:
@@ -31,6 +35,8 @@ class Waiter:
     """One poll's registration for the changes of a chat."""
 
     def __init__(self) -> None:
+        self.has_waited = False
+        """Whether the poll has finished its first read."""
         self._is_woken = asyncio.Event()
         self._error: Exception | None = None
 
@@ -45,6 +51,7 @@ class Waiter:
 
     async def wait(self, timeout_s: float | None = None) -> None:
         """Wait until the chat may have changed since the previous call, or for a timeout. Raises DurableStreamError."""
+        self.has_waited = True
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._is_woken.wait()
@@ -76,17 +83,26 @@ class ChatWatcher:
         """Collect the events of a chat, or of the prefix of a tenant's chats. Register first, and then read.
 
         The path keeps its revision for ``linger_s`` after the block, unless it changes.
+
+        Raises:
+            RequestError: The poll was cancelled while its first read was stalled.
         """
         if self._watching is None or self._watching.done():
             self._watching = asyncio.create_task(self._watch(), name="chat watch")
         waiter = Waiter()
         waiters = self._waiters.setdefault(path, set())
         waiters.add(waiter)
+        loop = asyncio.get_running_loop()
+        started_at_s = loop.time()
         try:
             yield waiter
+        except asyncio.CancelledError:
+            if not waiter.has_waited and loop.time() - started_at_s >= STALLED_POLL_S:
+                raise RequestError(UNAVAILABLE_TEXT, HTTPStatus.SERVICE_UNAVAILABLE) from None
+            raise
         finally:
             if linger_s:
-                asyncio.get_running_loop().call_later(linger_s, self._unregister, path, waiter)
+                loop.call_later(linger_s, self._unregister, path, waiter)
             else:
                 self._unregister(path, waiter)
 

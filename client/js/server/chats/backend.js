@@ -1,7 +1,7 @@
 // The part of a chat handler that does not depend on the frontend: routing, authentication, long polls and shutdown.
 import { sleep } from "../../connection/abort.js";
 import { DEFAULT_LEASE_SECONDS } from "../lease-keeper.js";
-import { NO_STORE, RequestError, toErrorResponse } from "./errors.js";
+import { NO_STORE, RequestError, toErrorResponse, UNAVAILABLE_TEXT } from "./errors.js";
 import { parseFileOrigins } from "./file-urls.js";
 import { requireJsonContentType, respond } from "./json.js";
 import { SharedListings } from "./listings.js";
@@ -21,6 +21,8 @@ import { ChatWatcher } from "./watcher.js";
 const MIN_LEASE_SECONDS = 3;
 /** The longest wait of a long poll. The next poll authenticates the user again. */
 const POLL_TIMEOUT_MS = 15_000;
+/** An idle poll that ends after this long without having read the cluster reports an outage, instead of no change. */
+const STALLED_POLL_MS = 10_000;
 /** How long a list stays watched after a poll, so that the page's next poll can use the kept listing. */
 const LIST_LINGER_MS = 1000;
 /** An idle poll renews its chat's TTL only when it starts. */
@@ -269,15 +271,22 @@ export class ChatBackend {
     const wait = async (signal) => {
       const notification = new Notification();
       const unsubscribe = this.#watcher.subscribe(key, notification);
+      const startedAtMs = performance.now();
+      let hasChecked = false;
       try {
         for (let checkCount = 1; ; checkCount++) {
           const response = await check(signal);
+          hasChecked = true;
           if (response) return response;
           meter.markWaiting();
           // A check that finds news is free, because the page then sends another request.
           if (checkCount > 1) await meter.throttle();
           await notification.wait(signal);
         }
+      } catch (error) {
+        const isStalled = !hasChecked && performance.now() - startedAtMs >= STALLED_POLL_MS;
+        if (!signal.aborted || !isStalled) throw error;
+        return toErrorResponse(new RequestError(UNAVAILABLE_TEXT, 503), () => {});
       } finally {
         const expectsListPoll = !("chat" in context) && !context.request.signal.aborted;
         if (expectsListPoll) this.#keepAlive(sleep(LIST_LINGER_MS).then(unsubscribe));

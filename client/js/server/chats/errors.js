@@ -3,6 +3,7 @@ import { ReadError } from "../../connection/errors.js";
 import { ClusterError } from "../cluster.js";
 
 export const NO_STORE = { "Cache-Control": "no-store" };
+export const UNAVAILABLE_TEXT = "The chat storage is unavailable. Try again.";
 
 /** A request that is invalid or conflicts with the stored chat. The page receives the message. */
 export class RequestError extends Error {
@@ -77,7 +78,7 @@ export function toErrorResponse(error, onError) {
   const headers = { "Retry-After": error.headers.get("retry-after") ?? "1" };
   if (error.status === 429) return textResponse("The server is overloaded, or a rate limit is exceeded.", 429, headers);
   onError(error);
-  return textResponse("The chat storage is unavailable. Try again.", 503, headers);
+  return textResponse(UNAVAILABLE_TEXT, 503, headers);
 }
 
 /**

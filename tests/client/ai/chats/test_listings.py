@@ -120,6 +120,15 @@ async def test_change_during_listing_ends_poll() -> None:
         assert await read_ids(poll) == ["a"]
 
 
+async def test_poll_that_cannot_read_reports_an_outage() -> None:
+    async with open_application() as app:
+        version = await app.read_version()
+        app.gate.clear()
+        response = await (await app.request(version))
+        app.gate.set()
+        assert response.status_code == 503
+
+
 async def test_kept_listing_serves_successive_polls_until_its_maximum_age() -> None:
     async with open_application() as app:
         version = await app.read_version()

@@ -1,6 +1,7 @@
 export declare const NO_STORE: {
     "Cache-Control": string;
 };
+export declare const UNAVAILABLE_TEXT = "The chat storage is unavailable. Try again.";
 /** A request that is invalid or conflicts with the stored chat. The page receives the message. */
 export declare class RequestError extends Error {
     /** The HTTP status of the response. */
