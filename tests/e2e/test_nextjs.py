@@ -6,7 +6,6 @@ import os
 import re
 import runpy
 import secrets
-import shutil
 import signal
 import socket
 from collections.abc import Iterator
@@ -27,7 +26,6 @@ from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Process, fre
 
 pytestmark = pytest.mark.nightly(part="browser")
 
-ADDITIONS = Path(__file__).with_name("nextjs_additions")
 TRAFFIC_RECORDER = Path(__file__).with_name("chat_traffic.mjs").read_text()
 SCRIPT = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))
 ANSWER = SCRIPT["ANSWER"].strip() + " "
@@ -62,24 +60,14 @@ server {{
 """
 
 
-@pytest.fixture(scope="module")
-def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build the example, which also checks its types, and return its directory."""
-    directory = examples.build_example("nextjs", tmp_path_factory.mktemp("examples"), ADDITIONS)
-    model_dir = directory.with_name("ai-chat")
-    model_dir.mkdir()
-    shutil.copy(examples.EXAMPLES / "ai-chat" / "model.py", model_dir)
-    return directory
-
-
 class Instance:
     """A ``next start`` process."""
 
-    def __init__(self, example_dir: Path, env: dict[str, str], log: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(self, nextjs_dir: Path, env: dict[str, str], log: Path, stack: contextlib.ExitStack) -> None:
         (self._port,) = free_ports(1)
         self.address = f"{LOOPBACK}:{self._port}"
         command = [*npm.commands()[0], "node_modules/.bin/next", "start", "-H", LOOPBACK, "-p", str(self._port)]
-        self.process = Process(command, env, example_dir, log)
+        self.process = Process(command, env, nextjs_dir, log)
         stack.callback(self.process.kill)
         self.process.wait_line(".*Ready in")
 
@@ -97,7 +85,7 @@ class Instance:
 class Application:
     """Two instances behind nginx, and a cluster of three nodes that requires tokens."""
 
-    def __init__(self, example_dir: Path, folder: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(self, nextjs_dir: Path, folder: Path, stack: contextlib.ExitStack) -> None:
         key = secrets.token_hex(32)
         auth_file = folder / "auth.toml"
         auth_file.touch(0o600)
@@ -112,8 +100,8 @@ class Application:
             "OPENAI_BASE_URL": f"http://{LOOPBACK}:{self.model_port}",
             "OPENAI_API_KEY": "none",
         }
-        self.first = Instance(example_dir, env, folder / "first.log", stack)
-        self.second = Instance(example_dir, env, folder / "second.log", stack)
+        self.first = Instance(nextjs_dir, env, folder / "first.log", stack)
+        self.second = Instance(nextjs_dir, env, folder / "second.log", stack)
         self.url = f"http://{LOOPBACK}:{port}/"
         directory = folder / "nginx"
         directory.mkdir()
@@ -130,9 +118,9 @@ class Application:
 
 
 @pytest.fixture
-def application(example_dir: Path, tmp_path: Path) -> Iterator[Application]:
+def application(nextjs_dir: Path, tmp_path: Path) -> Iterator[Application]:
     with contextlib.ExitStack() as stack:
-        yield Application(example_dir, tmp_path, stack)
+        yield Application(nextjs_dir, tmp_path, stack)
 
 
 @pytest.fixture
@@ -142,10 +130,10 @@ def word_pause_s() -> float:
 
 
 @pytest.fixture
-def url(example_dir: Path, word_pause_s: float) -> Iterator[str]:
+def url(nextjs_dir: Path, word_pause_s: float) -> Iterator[str]:
     """Serve the example with its own node and the scripted model, and yield its URL."""
     env = {"CHAT_PAUSE": str(word_pause_s), "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
-    with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, example_url):
+    with examples.launch_example(nextjs_dir, env, f"--base-port={free_base_port(1)}") as (_, example_url):
         yield example_url
 
 
@@ -266,8 +254,8 @@ async def test_tool_edit_sidebar_sharing_and_logout(url: str, tmp_path: Path) ->
         guest = await guest_browser.open_tab(await tab.evaluate("document.querySelector('[href^=\"/share/\"]').href"))
         await wait_for_texts(guest, ANSWERS, [ANSWER])
 
-        await tab.evaluate("void (window.prompt = () => 'Set a timer')")
         await click(tab, "Edit")
+        await click(tab, "Send", text="Set a timer")
         for reader in (tab, guest):
             await wait_for_texts(reader, TOOL_RESULTS, ["5 seconds have passed."])
             await wait_for_texts(reader, ANSWERS, [ANSWER])

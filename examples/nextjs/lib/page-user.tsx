@@ -21,11 +21,18 @@ export function PageUser({ user, children }: { user: string; children: ReactNode
 export function useUserFetch(): typeof fetch {
   const user = useContext(UserContext)
   return useCallback(
-    (url, init) => {
+    async (url, init) => {
       const headers = new Headers(init?.headers)
       headers.set("Page-User", encodeURIComponent(user))
-      return fetch(url, { ...init, headers })
+      return replaceProxyPage(await fetch(url, { ...init, headers }))
     },
     [user],
   )
+}
+
+/** Replace a proxy's error page with a sentence. Its 404 is an outage, and must not look like a logout or a revocation. */
+function replaceProxyPage(response: Response) {
+  const { ok, status, statusText, headers } = response
+  if (ok || headers.get("Cache-Control")?.includes("no-store")) return response
+  return new Response(`The request has failed: ${status} ${statusText}`, { status: status === 404 ? 502 : status })
 }

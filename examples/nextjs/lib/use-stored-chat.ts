@@ -1,18 +1,41 @@
 import { Chat, useChat } from "@ai-sdk/react"
 import { type ConnectionState, createChat } from "durable-streams-cluster/ai-sdk"
+import { reportConnection } from "examples-shared"
 import { useEffect, useMemo, useState } from "react"
 import { useUserFetch } from "./page-user"
 
-/** Like `useChat`, for a stored chat. `connection` becomes `denied` after a logout, or when a share link is revoked. */
+type ChatError = Error & { statusCode?: number }
+
+/**
+ * Like `useChat`, for a stored chat. `connection` becomes `denied` after a logout, or when a share link is revoked.
+ * An outage is shown as a banner, and not as an `error`.
+ */
 export function useStoredChat(id: string, { isShared = false } = {}) {
   const fetch = useUserFetch()
-  const chat = useMemo(() => createChat(Chat, isShared ? { shareId: id } : { id, fetch }), [id, isShared, fetch])
+  const chat = useMemo(() => createChat(Chat, isShared ? { shareId: id, fetch } : { id, fetch }), [id, isShared, fetch])
+  const { error, ...helpers } = useChat({ chat })
   const [report, setReport] = useState<{ chat: typeof chat; state: ConnectionState }>()
-  const connection = report?.chat === chat ? report.state : "loading"
+  const state = report?.chat === chat ? report.state : "loading"
+  const connection = state === "loading" && isOutage(error) ? "reconnecting" : state
   const isDenied = connection === "denied"
   useEffect(() => {
     // A revoked link never works again, so the page stops retrying.
     if (!isDenied) return chat.connect((state) => setReport({ chat, state }))
   }, [chat, isDenied])
-  return { ...useChat({ chat }), connection }
+  useEffect(() => {
+    reportConnection(chat, connection)
+    return () => reportConnection(chat, "closed")
+  }, [chat, connection])
+  const hidesError = connection === "reconnecting" || isOutage(error)
+  return { ...helpers, chat, connection, error: hidesError ? undefined : error }
+}
+
+/** Return whether the backend has refused a message for its content or size, so that repeating it cannot help. */
+export function isRefusal(error?: ChatError) {
+  return error?.statusCode === 400 || error?.statusCode === 413
+}
+
+/** Return whether a request has failed in the network or the server. `fetch` reports the former as a `TypeError`. */
+function isOutage(error?: ChatError) {
+  return error instanceof TypeError || (error?.statusCode ?? 0) >= 500
 }

@@ -1,45 +1,76 @@
 "use client"
 import { type ChatSummary, syncChatList } from "durable-streams-cluster/ai-sdk"
+import { reportConnection } from "examples-shared"
 import Link from "next/link"
-import { useParams } from "next/navigation"
-import { useEffect, useState } from "react"
+import { type ComponentProps, useEffect, useState } from "react"
+import { Button } from "@/app/button"
+import { openChat, useChatId } from "@/lib/navigation"
 import { useUserFetch } from "@/lib/page-user"
 
 export function ChatList() {
-  const { id } = useParams()
-  const [chats, setChats] = useState<ChatSummary[]>([])
-  const fetch = useUserFetch()
-  useEffect(() => syncChatList(setChats, { fetch }), [fetch])
+  const id = useChatId()
+  const chats = useChats()
   const current = chats.find((chat) => chat.id === id)
   return (
     <>
+      <ChatLink>New chat</ChatLink>
       <nav>
         {chats.map((chat) => (
-          <Link key={chat.id} href={`/chat/${chat.id}`} aria-current={chat === current} aria-busy={chat.isGenerating}>
+          <ChatLink key={chat.id} chatId={chat.id} aria-current={chat === current} aria-busy={chat.isGenerating}>
             {chat.title}
-          </Link>
+          </ChatLink>
         ))}
       </nav>
-      {current && <Sharing chat={current} />}
+      {current && <Controls chat={current} />}
     </>
   )
 }
 
-/** The list reports the new `shareId`, so this component needs no state. */
-function Sharing({ chat }: { chat: ChatSummary }) {
+function useChats() {
+  const [chats, setChats] = useState<ChatSummary[]>([])
   const fetch = useUserFetch()
-  async function toggle() {
-    const method = chat.shareId ? "DELETE" : "POST"
+  useEffect(() => {
+    function show(list: ChatSummary[]) {
+      setChats(list)
+      reportConnection("list", "connected")
+    }
+    const endSync = syncChatList(show, { fetch, onRetry: () => reportConnection("list", "reconnecting") })
+    return () => {
+      endSync()
+      reportConnection("list", "closed")
+    }
+  }, [fetch])
+  return chats
+}
+
+function ChatLink({ chatId, ...props }: { chatId?: string } & ComponentProps<"a">) {
+  function open(event: { preventDefault: () => void }) {
+    event.preventDefault()
+    openChat(chatId)
+  }
+  return <Link {...props} href={chatId ? `/chat/${chatId}` : "/"} prefetch={false} onNavigate={open} />
+}
+
+/** The list reports each change, so this component needs no state. */
+function Controls({ chat }: { chat: ChatSummary }) {
+  const fetch = useUserFetch()
+
+  async function change(method: string, path = "") {
     const headers = { "Content-Type": "application/json" }
-    const response = await fetch(`/api/chat/${chat.id}/share`, { method, headers }).catch(() => null)
+    const response = await fetch(`/api/chat/${chat.id}${path}`, { method, headers }).catch(() => null)
     if (!response?.ok) alert("The change has failed. Try again.")
   }
+
+  function deleteChat() {
+    if (confirm(`Delete "${chat.title}"? This cannot be undone.`)) change("DELETE")
+  }
+
   return (
-    <>
+    <div className="controls">
       {chat.shareId && <a href={`/share/${chat.shareId}`}>Read-only link</a>}
-      <button type="button" onClick={toggle}>
-        {chat.shareId ? "Stop sharing" : "Share this chat"}
-      </button>
-    </>
+      {chat.shareId && <Button label="Stop sharing" onClick={() => change("DELETE", "/share")} />}
+      {!chat.shareId && <Button label="Share this chat" onClick={() => change("POST", "/share")} />}
+      <Button label="Delete" onClick={deleteChat} />
+    </div>
   )
 }

@@ -1,9 +1,9 @@
-import Link from "next/link"
 import { redirect } from "next/navigation"
+import { ActionForm } from "@/app/action-form"
 import { endSession, getUser } from "@/lib/session"
 import { ChatList } from "./chat-list"
 
-async function logOut() {
+async function logOut(): Promise<never> {
   "use server"
   await endSession()
   redirect("/login")
@@ -15,13 +15,10 @@ export default async function ChatLayout({ children }: LayoutProps<"/chat">) {
   return (
     <>
       <aside>
-        <Link href="/" prefetch={false}>
-          New chat
-        </Link>
         <ChatList />
-        <form action={logOut}>
+        <ActionForm action={logOut}>
           {user} <button type="submit">Log out</button>
-        </form>
+        </ActionForm>
       </aside>
       {children}
     </>

@@ -1,24 +1,55 @@
 "use client"
 import type { UIMessage } from "ai"
-import { redirect, useParams } from "next/navigation"
+import { textInput } from "examples-shared"
+import { redirect } from "next/navigation"
+import { useRef, useState } from "react"
+import { Button } from "@/app/button"
 import { Message } from "@/app/message"
-import { useStoredChat } from "@/lib/use-stored-chat"
+import { useChatId } from "@/lib/navigation"
+import { isRefusal, useStoredChat } from "@/lib/use-stored-chat"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Set a timer for five seconds"]
 
 export default function ChatPage() {
-  const { id } = useParams<{ id: string }>()
-  const { messages, sendMessage, regenerate, stop, status, error, connection } = useStoredChat(id)
-  if (connection === "denied") redirect("/login")
-  const isBusy = status === "submitted" || status === "streaming"
+  const id = useChatId()
+  return <Conversation key={id} id={id} />
+}
 
-  function send(form: FormData) {
-    sendMessage({ text: String(form.get("text")) })
+function Conversation({ id }: { id: string }) {
+  const { chat, messages, sendMessage, regenerate, stop, status, error, connection } = useStoredChat(id)
+  const messageBox = useRef<HTMLInputElement>(null)
+  const [editedId, setEditedId] = useState<string>()
+  const [refusedText, setRefusedText] = useState("")
+  const [hasHadAnswer, setHasHadAnswer] = useState(false)
+  // The backend stores a question together with the start of its answer, so any later question is unsent.
+  const answerIndex = messages.findLastIndex(({ role }) => role === "assistant")
+  const hasUnsent = answerIndex < messages.length - 1
+  const edited = messages.find((message) => message.id === editedId)
+  const isBusy = status === "submitted" || status === "streaming"
+  if (answerIndex >= 0 && !hasHadAnswer) setHasHadAnswer(true)
+  if (connection === "denied") redirect("/login")
+
+  async function send(text: string, messageId?: string) {
+    setEditedId(undefined)
+    setRefusedText("")
+    await sendMessage({ text, messageId })
+    // The next message discards a refused one, and a change in another tab discards an edit.
+    const isLost = isRefusal(chat.error) || !chat.messages.some((message) => textOf(message) === text)
+    if (!chat.error || !isLost) return
+    setRefusedText(text)
+    setEditedId(messageId)
   }
 
-  function edit(message: UIMessage) {
-    const text = prompt("Edit your message", message.parts.find((part) => part.type === "text")?.text)
-    if (text) sendMessage({ text, messageId: message.id })
+  function submit(form: FormData) {
+    send(String(form.get("text")), edited?.id)
+  }
+
+  function edit(message?: UIMessage) {
+    const box = messageBox.current
+    if (!box || (message && box.value && !confirm("Replace the text in the message box?"))) return
+    setEditedId(message?.id)
+    box.value = message ? textOf(message) : ""
+    box.focus()
   }
 
   return (
@@ -26,20 +57,32 @@ export default function ChatPage() {
       <div className="scroller">
         <section>
           {connection === "loading" && <p role="status">Loading…</p>}
-          {messages.map((message) => (
+          {hasHadAnswer && messages.length === 0 && <p role="status">This chat was deleted.</p>}
+          {messages.map((message, index) => (
             <Message key={message.id} message={message}>
+              {index > answerIndex && <small className="unsent">{isBusy ? "Sending…" : "Not sent"}</small>}
               {message.role === "user" && !isBusy && <Button label="Edit" onClick={() => edit(message)} />}
             </Message>
           ))}
           {error && <p role="alert">{error.message}</p>}
-          {error && messages.length > 0 && <Button label="Continue" onClick={() => sendMessage()} />}
-          {messages.length > 0 && !isBusy && <Button label="Regenerate" onClick={() => regenerate()} />}
+          {error && !hasUnsent && messages.length > 0 && <Button label="Continue" onClick={() => sendMessage()} />}
+          {messages.length > 0 && !isBusy && (
+            <Button label={hasUnsent ? "Send again" : "Regenerate"} onClick={() => regenerate()} />
+          )}
         </section>
       </div>
       <footer>
-        {!isBusy && SUGGESTIONS.map((text) => <Button key={text} label={text} onClick={() => sendMessage({ text })} />)}
-        <form action={send}>
-          <input name="text" placeholder="Send a message" aria-label="Message" autoComplete="off" required autoFocus />
+        {edited && <Button label="Cancel the edit" onClick={() => edit()} />}
+        {!isBusy && !edited && SUGGESTIONS.map((text) => <Button key={text} label={text} onClick={() => send(text)} />)}
+        <form action={submit}>
+          <input
+            {...textInput}
+            ref={messageBox} defaultValue={refusedText}
+            name="text"
+            placeholder="Send a message"
+            aria-label="Message"
+            autoFocus
+          />
           {isBusy && <Button label="Stop" onClick={stop} />}
           <button type="submit" className="primary" disabled={isBusy}>
             Send
@@ -50,10 +93,6 @@ export default function ChatPage() {
   )
 }
 
-function Button({ label, onClick }: { label: string; onClick: () => void }) {
-  return (
-    <button type="button" onClick={onClick}>
-      {label}
-    </button>
-  )
+function textOf(message: UIMessage) {
+  return message.parts.find((part) => part.type === "text")?.text ?? ""
 }

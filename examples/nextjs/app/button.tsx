@@ -1,0 +1,7 @@
+export function Button({ label, onClick }: { label: string; onClick: () => void }) {
+  return (
+    <button type="button" onClick={onClick}>
+      {label}
+    </button>
+  )
+}

@@ -1,0 +1,196 @@
+"""Browser tests of ``examples/nextjs`` with outages, refused input, double clicks and deletions."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e import examples
+from tests.e2e.devtools import Browser, Tab, running_browser
+from tests.e2e.model_calls import ALERT, click
+from tests.e2e.test_ai_chat import ANSWERS, QUESTIONS, texts
+from tests.e2e.test_nextjs import ANSWER, IS_IDLE, SHOWS_LOGIN, TITLES, duplicate, log_in, wait_for_texts
+from tests.support import nginx
+from tests.support.cluster_process import free_base_port, kill, wait_for_exit
+from tests.support.server_process import LOOPBACK, Process, free_ports
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+IS_RECONNECTING = "document.querySelector('#connection')?.textContent"
+IS_HYDRATED = "Object.keys(document.querySelector('form') ?? {}).some((key) => key.startsWith('__react'))"
+MESSAGE_BOX = "document.querySelector('[name=text]')"
+SHARE_LINK = "document.querySelector('[href^=\"/share/\"]')"
+UNSENT = texts(".unsent")
+# Like Traefik, this proxy responds with 404 while the backend is down.
+NGINX_CONFIG = """
+server {{
+    listen {address};
+    client_max_body_size 10k;
+    error_page 502 = @missing;
+    location / {{
+        proxy_pass {backend};
+        proxy_http_version 1.1;
+        proxy_set_header Host $http_host;
+    }}
+    location @missing {{
+        return 404 "404 page not found";
+    }}
+}}
+"""
+
+
+class Site:
+    """The example behind a reverse proxy."""
+
+    def __init__(self, process: Process, url: str) -> None:
+        self.process = process
+        self.url = url
+
+    @contextlib.asynccontextmanager
+    async def outage(self) -> AsyncIterator[None]:
+        """Kill the backend, and restart it on exit."""
+        commands = [line for line in self.process.stdout_lines if line.startswith("kill the backend")]
+        pid = int(commands[-1].split()[-1])
+        kill(pid)
+        await asyncio.to_thread(wait_for_exit, [pid])
+        yield
+        self.process.write_stdin("\n")
+        await asyncio.to_thread(self.process.wait_line, "open http")
+
+
+@pytest.fixture
+def site(nextjs_dir: Path, tmp_path: Path) -> Iterator[Site]:
+    env = {"CHAT_PAUSE": "0", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
+    (port,) = free_ports(1)
+    directory = tmp_path / "nginx"
+    directory.mkdir()
+    with examples.launch_example(nextjs_dir, env, f"--base-port={free_base_port(1)}") as (process, backend):
+        config = nginx.complete_config(directory, NGINX_CONFIG.format(address=f"{LOOPBACK}:{port}", backend=backend))
+        with nginx.running_config(directory, config, port):
+            yield Site(process, f"http://{LOOPBACK}:{port}")
+
+
+async def open_first_chat(browser: Browser, site: Site) -> Tab:
+    """Log in, and create the chat "Hello"."""
+    tab = await browser.open_tab(site.url)
+    await log_in(tab, "alice", "wonderland")
+    await tab.wait_until(IS_HYDRATED)
+    await click(tab, "Send", text="Hello")
+    await wait_for_texts(tab, ANSWERS, [ANSWER])
+    await wait_for_texts(tab, TITLES, ["Hello"])
+    return tab
+
+
+async def open_share_link(browser: Browser, tab: Tab) -> Tab:
+    await click(tab, "Share this chat")
+    await tab.wait_until(SHARE_LINK)
+    guest = await browser.open_tab(await tab.evaluate(f"{SHARE_LINK}.href"))
+    await wait_for_texts(guest, ANSWERS, [ANSWER])
+    return guest
+
+
+async def press_mouse(tab: Tab, label: str, count: int) -> None:
+    """Send a button the first or the second click of a double click."""
+    button = f"[...document.querySelectorAll('button:enabled')].find((button) => button.textContent === {label!r})"
+    await tab.wait_until(button)
+    box = await tab.evaluate(f"{button}.getBoundingClientRect().toJSON()")
+    for kind in ("mousePressed", "mouseReleased"):
+        position = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        await tab.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=count, **position)
+
+
+async def test_outage_is_shown_and_marks_a_question_as_unsent(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        guest = await open_share_link(browser, tab)
+        async with site.outage():
+            await click(tab, "Send", text="Second")
+            await wait_for_texts(tab, UNSENT, ["Not sent"])
+            for page in (tab, guest):
+                await page.wait_until(IS_RECONNECTING)
+        for page in (tab, guest):
+            await page.wait_until(f"!{IS_RECONNECTING}")
+            assert await page.evaluate(ALERT) == ""
+        assert await tab.evaluate(UNSENT) == ["Not sent"]
+        await click(tab, "Send again")
+        await wait_for_texts(guest, QUESTIONS, ["Hello", "Second"])
+        await wait_for_texts(tab, UNSENT, [])
+
+
+async def test_chat_opens_during_an_outage(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        async with site.outage():
+            await click(tab, "New chat")
+            await wait_for_texts(tab, QUESTIONS, [])
+            await click(tab, "Hello")
+            await tab.wait_until(f"{IS_RECONNECTING} && document.querySelector('[aria-current=true]')")
+        await wait_for_texts(tab, ANSWERS, [ANSWER])
+        await tab.wait_until(f"!{IS_RECONNECTING}")
+        assert await tab.evaluate(ALERT) == ""
+
+
+async def test_login_keeps_its_input_and_waits_through_an_outage(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await browser.open_tab(site.url)
+        await tab.wait_until(IS_HYDRATED)
+        await click(tab, "Log in", user="alice", password="wrong")
+        await wait_for_texts(tab, texts(".login [role=alert]"), ["The user or the password is wrong."])
+        assert await tab.evaluate("document.querySelector('[name=user]').value") == "alice"
+        async with site.outage():
+            await click(tab, "Log in", password="wonderland")
+            await tab.wait_until(IS_RECONNECTING)
+        await tab.wait_until(f"{IS_IDLE} && !{IS_RECONNECTING}")
+        async with site.outage():
+            await click(tab, "Log out")
+            await tab.wait_until(IS_RECONNECTING)
+        await tab.wait_until(f"{SHOWS_LOGIN} && !{IS_RECONNECTING}")
+
+
+async def test_refused_message_and_edit_return_to_the_message_box(site: Site, tmp_path: Path) -> None:
+    long_text = "x" * 20_000
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        await click(tab, "Send", text="   ")
+        assert await tab.evaluate(QUESTIONS) == ["Hello"]
+
+        await click(tab, "Send", text=long_text)
+        await tab.wait_until(f"{ALERT}.endsWith('Too Large') && {MESSAGE_BOX}.value === {long_text!r}")
+        await click(tab, "Send", text="Shorter")
+        await wait_for_texts(tab, ANSWERS, [ANSWER, ANSWER])
+        assert await tab.evaluate(QUESTIONS) == ["Hello", "Shorter"]
+
+        await click(tab, "Edit")
+        await click(tab, "Send", text=long_text)
+        await tab.wait_until(f"{ALERT}.endsWith('Too Large') && {MESSAGE_BOX}.value === {long_text!r}")
+        await click(tab, "Send", text="Edited")
+        await wait_for_texts(tab, TITLES, ["Edited"])
+        await wait_for_texts(tab, QUESTIONS, ["Edited"])
+
+
+async def test_double_click_does_not_revoke_the_new_link(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        await press_mouse(tab, "Share this chat", 1)
+        await tab.evaluate("window.clicks = 0; document.body.addEventListener('click', () => clicks++)")
+        await press_mouse(tab, "Stop sharing", 2)
+        assert await tab.evaluate("clicks") == 0
+
+
+async def test_deletion_reaches_other_tabs_and_share_links(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        guest = await open_share_link(browser, tab)
+        other_tab = await duplicate(browser, tab)
+        await click(tab, "Send", text="Set a timer")
+        await other_tab.wait_until("document.querySelector('.tool')")
+        await tab.evaluate("void (window.confirm = () => true)")
+        await click(tab, "Delete")
+        for page in (tab, other_tab):
+            await wait_for_texts(page, texts("main section > *"), ["This chat was deleted."])
+            await wait_for_texts(page, TITLES, [])
+        await guest.wait_until(f"document.body.innerText.includes('no longer shared') && !{IS_RECONNECTING}")
+        await click(other_tab, "Send", text="Again")
+        await wait_for_texts(tab, QUESTIONS, ["Again"])
