@@ -18,7 +18,11 @@ function groupByTask(rows) {
 }
 
 function Board() {
-  const { data: rows, isLoading, isError } = useLiveQuery((query) =>
+  const {
+    data: rows,
+    isLoading,
+    isError,
+  } = useLiveQuery((query) =>
     query
       .from({ task: postgres.collections.tasks })
       .leftJoin({ member: team.collections.members }, ({ task, member }) => eq(task.id, member.task))
