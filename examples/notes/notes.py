@@ -8,6 +8,7 @@ import contextlib
 import logging
 import os
 import re
+import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -29,8 +30,8 @@ PAUSE_S = float(os.environ.get("AGENT_PAUSE", "0.2"))
 log = logging.getLogger(__name__)
 
 AGENT_NAME = "Ada"
-UNANSWERED_QUESTION = re.compile(rf"^@{AGENT_NAME}\b.*\?$(?=\n(?!{AGENT_NAME}:|[{AGENT_NAME}]+$))", re.MULTILINE)
-"""A question to the agent that is not followed by an answer, or by the remains of one that a user is deleting."""
+QUESTION = re.compile(rf"^@{AGENT_NAME}\b.*\?$(?=\n(?!{AGENT_NAME}:))", re.MULTILINE)
+"""A question to the agent that is not directly followed by an answer."""
 INITIAL_TEXT = f"""\
 Summer party
 - [x] Ask who comes
@@ -50,22 +51,78 @@ async def generate_answer(question: str, notes: str) -> AsyncIterator[str]:
         yield f" {word}"
 
 
+def byte_offset(notes: Text, index: int) -> int:
+    """Convert an index in ``str(notes)`` to the UTF-8 offset that pycrdt expects."""
+    return len(str(notes)[:index].encode())
+
+
+def read_marks(notes: Text) -> dict[int, dict[str, Any]]:
+    """Return the marks by their index in ``str(notes)``.
+
+    The agent marks the ``@`` of each question that it answers. A mark is a formatting attribute, so it is invisible in
+    the editor, moves with its character while others edit, and is deleted with it.
+    """
+    marks = {}
+    index = 0
+    for chunk, attributes in notes.diff():
+        if attributes:
+            marks[index] = attributes
+        index += len(chunk)
+    return marks
+
+
+def find_new_question(notes: Text) -> re.Match[str] | None:
+    """Return the first question that has no mark, or that was rewritten after it was marked."""
+    marks = read_marks(notes)
+    for question in QUESTION.finditer(str(notes)):
+        if marks.get(question.start(), {}).get("question") != question[0]:
+            return question
+    return None
+
+
+def find_answer_end(notes: Text, mark: dict[str, str], answer: str) -> int | None:
+    """Return the index after a partial answer, or None if a user has changed it or deleted its question."""
+    for start, attributes in read_marks(notes).items():
+        if attributes == mark:
+            section = str(notes)[start:].partition(f"\n@{AGENT_NAME}")[0]
+            if answer in section:
+                return start + section.index(answer) + len(answer)
+    return None
+
+
+def write(notes: Text, awareness: Awareness, index: int, text: str) -> None:
+    """Insert text, and show the agent's cursor after it."""
+    notes.insert(byte_offset(notes, index), text)
+    end = byte_offset(notes, index + len(text))
+    # pycrdt has no sticky index for the end of the text. Yjs denotes it by the text's name.
+    cursor = notes.sticky_index(end).to_json() if end < len(notes) else {"tname": "notes"}
+    awareness.set_local_state_field("cursor", {"anchor": cursor, "head": cursor})
+
+
+async def answer_question(notes: Text, awareness: Awareness, question: re.Match[str]) -> None:
+    """Mark a question, and write the answer below it while others edit."""
+    mark = {"id": uuid.uuid4().hex, "question": question[0]}
+    start = byte_offset(notes, question.start())
+    notes.format(start, start + 1, mark)
+    answer = f"\n{AGENT_NAME}:"
+    write(notes, awareness, question.end(), answer)
+    async for word in generate_answer(question[0], question.string):
+        end = find_answer_end(notes, mark, answer)
+        if end is None:
+            return
+        write(notes, awareness, end, word)
+        answer += word
+
+
 async def run_agent(notes: Text, awareness: Awareness) -> None:
-    """Write an answer below each question, until cancelled."""
+    """Answer each question once, until cancelled."""
     changed = asyncio.Event()
     notes.observe(lambda _: changed.set())
     while True:
         changed.clear()
-        if question := UNANSWERED_QUESTION.search(str(notes)):
-            prefix = f"\n{AGENT_NAME}:"
-            position = len(question.string[: question.end()].encode())  # pycrdt indexes text by UTF-8 bytes.
-            notes.insert(position, prefix)
-            # A sticky index follows the end of the line while others edit. Browsers show the agent's cursor there.
-            cursor = notes.sticky_index(position + len(prefix))
-            awareness.set_local_state_field("cursor", dict.fromkeys(("anchor", "head"), cursor.to_json()))
+        if question := find_new_question(notes):
             try:
-                async for word in generate_answer(question[0], question.string):
-                    notes.insert(cursor.get_index(), word)
+                await answer_question(notes, awareness, question)
             except Exception:  # A failed model call must not stop the agent.
                 log.exception("failed to answer question", extra={"fields": {"question": question[0]}})
         await changed.wait()

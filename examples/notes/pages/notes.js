@@ -1,9 +1,11 @@
 // A CodeMirror editor for a Yjs document, with the cursors of all participants.
 
 import { defaultKeymap } from "@codemirror/commands"
+import { Compartment, EditorState } from "@codemirror/state"
 import { EditorView, keymap } from "@codemirror/view"
 import { connect } from "durable-streams-cluster"
 import { connectYjs } from "durable-streams-cluster/yjs"
+import { loadJson, reportConnection } from "examples-shared"
 import { yCollab, yUndoManagerKeymap } from "y-codemirror.next"
 import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
@@ -14,9 +16,10 @@ const input = document.querySelector("input")
 sessionStorage.name ??= `Guest ${Math.ceil(Math.random() * 99)}`
 input.value = sessionStorage.name
 input.oninput = () => {
-  sessionStorage.name = input.value
-  awareness.setLocalStateField("user", user(input.value))
+  sessionStorage.name = input.value.trim() || sessionStorage.name
+  awareness.setLocalStateField("user", user(sessionStorage.name))
 }
+input.onblur = () => (input.value = sessionStorage.name)
 awareness.setLocalState({ user: user(input.value) })
 
 // A cursor label is redrawn only when its color changes, so derive the color from the name.
@@ -34,18 +37,44 @@ awareness.on("change", () => {
   document.querySelector("#others").replaceChildren(...names)
 })
 
-const { url, service, name } = await (await fetch("/api/config")).json()
-connectYjs({ connection: connect({ url }), service, name, doc, awareness, onStateChange })
+// When Chrome replaces a selection, it can turn the label of a remote cursor into text. CodeMirror repairs that only if
+// it takes less than 50 ms, so the editor replaces the selection itself.
+const replaceSelections = EditorView.domEventHandlers({
+  beforeinput: (event, view) => event.inputType === "insertText" && replaceSelection(view, event.data),
+  compositionstart(event, view) {
+    replaceSelection(view, "")
+  },
+})
 
-function onStateChange(state, error) {
-  document.body.className = state
-  document.querySelector("output").textContent = error?.message ?? state
+function replaceSelection(view, text) {
+  if (view.state.selection.main.empty || view.state.readOnly) return false
+  view.dispatch(view.state.replaceSelection(text), { userEvent: "input.type", scrollIntoView: true })
+  return true
 }
 
+const { url, service, name } = await loadJson("/api/config")
+const session = connectYjs({ connection: connect({ url }), service, name, doc, awareness, onStateChange: showStatus })
+const access = new Compartment()
+let editor
+
+function showStatus() {
+  document.body.className = session.state
+  reportConnection(session, session.state)
+  const progress = session.hasUnsavedChanges ? "Not saved yet" : "Saved"
+  document.querySelector("output").textContent = session.error?.message ?? (editor ? progress : "Loading…")
+  // A failed session saves nothing. The text stays, so that the user can copy it.
+  if (session.error) editor?.dispatch({ effects: access.reconfigure(EditorState.readOnly.of(true)) })
+}
+
+// Before the document is loaded, an editor would show it as empty.
+await session.whenSynced()
 const notes = doc.getText("notes")
 const keys = keymap.of([...yUndoManagerKeymap, ...defaultKeymap])
-new EditorView({
+editor = new EditorView({
   doc: notes.toString(),
-  extensions: [keys, EditorView.lineWrapping, yCollab(notes, awareness)],
+  extensions: [keys, replaceSelections, access.of([]), EditorView.lineWrapping, yCollab(notes, awareness)],
   parent: document.querySelector("main"),
 })
+showStatus()
+// An edit during an outage does not change the session's state.
+doc.on("update", () => queueMicrotask(showStatus))

@@ -1,0 +1,133 @@
+"""Browser tests of ``examples/notes``: edits that collide with the agent or with a remote cursor, and outages."""
+
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from pycrdt import Text
+
+from durable_streams_client.yjs import YjsDocument
+from tests.e2e import examples
+from tests.e2e.devtools import Tab, running_browser
+from tests.e2e.test_notes import CTRL_MODIFIER, EDITOR_TEXT, contains_text, press_key, shows_cursor, type_text
+from tests.support.cluster_process import LocalCluster
+from tests.support.server_process import running
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+TASK = "- [ ] Buy 🎈 and 🍰 for José and then for all the others\n"
+ANSWER = "Ada: 1 left: Buy 🎈 and 🍰 for José and then for all the others."
+STATUS = "document.querySelector('output').textContent"
+IS_RECONNECTING = "document.querySelector('#connection')?.textContent === 'Reconnecting…'"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"), 1)
+    with running(cluster):
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory, cluster: LocalCluster) -> Iterator[str]:
+    example_dir = examples.build_example("notes", tmp_path_factory.mktemp("build"))
+    with examples.serve_example(example_dir, cluster, {}) as url:
+        yield url
+
+
+@contextlib.asynccontextmanager
+async def open_notes(directory: Path, url: str, text: str) -> AsyncIterator[Tab]:
+    """Open the editor, and replace the document's text."""
+    async with running_browser(directory) as browser:
+        tab = await browser.open_tab(url)
+        await tab.wait_until("document.body?.className === 'synced' && document.querySelector('.cm-content')")
+        await tab.evaluate("document.querySelector('.cm-content').focus()")
+        await press_key(tab, "a", 65, CTRL_MODIFIER)
+        await press_key(tab, "Backspace", 8)
+        await tab.call("Input.insertText", text=text)
+        yield tab
+
+
+async def read_text(tab: Tab) -> str:
+    """Return the text once the agent is idle. It answers in order, so append a question and wait for the answer."""
+    await press_key(tab, "End", 35, CTRL_MODIFIER)
+    await tab.call("Input.insertText", text="\n@Ada, done?\n")  # The Enter key would copy an indentation.
+    await tab.wait_until(f"/done\\?\\nAda: .*\\.\\n$/.test({EDITOR_TEXT})")
+    text: str = await tab.evaluate(EDITOR_TEXT)
+    return text.partition("@Ada, done?")[0].rstrip()
+
+
+@pytest.mark.parametrize("key", [("Backspace", 8, 0), ("z", 90, CTRL_MODIFIER)], ids=["backspace", "undo"])
+async def test_answer_stays_in_order_when_next_line_is_removed(
+    tmp_path: Path, url: str, key: tuple[str, int, int]
+) -> None:
+    async with open_notes(tmp_path, url, f"{TASK}@Ada, 🎉?") as tab:
+        await tab.wait_until("document.body.className === 'synced'")
+        await tab.navigate(f"{url}/?reloaded")  # Clear the undo history.
+        await tab.wait_until(f"location.search && {contains_text('🎉?')}")
+        await tab.evaluate("document.querySelector('.cm-content').focus()")
+        await press_key(tab, "End", 35, CTRL_MODIFIER)
+        await type_text(tab, "\n")
+        await tab.wait_until(contains_text("Ada: 1"))
+        await press_key(tab, *key)
+        await tab.wait_until(contains_text("others."))
+        assert await read_text(tab) == f"{TASK}@Ada, 🎉?\n{ANSWER}"
+
+
+async def test_agent_stops_when_question_is_deleted(tmp_path: Path, url: str) -> None:
+    async with open_notes(tmp_path, url, f"{TASK * 5}@Ada, what?\n") as tab:
+        await tab.wait_until(contains_text("Ada: 5"))
+        await press_key(tab, "a", 65, CTRL_MODIFIER)
+        await press_key(tab, "Backspace", 8)
+        assert "others." not in await read_text(tab)  # Words that were in flight can remain.
+
+
+async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
+    async with open_notes(tmp_path, url, "🎉\n@Ada, what?\n") as tab:
+        await tab.wait_until(contains_text("Nothing is left."))
+        await press_key(tab, "Home", 36, CTRL_MODIFIER)
+        await press_key(tab, "ArrowDown", 40)
+        await press_key(tab, "End", 35)
+        await type_text(tab, "\nA remark")
+        assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
+
+
+@pytest.mark.parametrize("is_composed", [False, True], ids=["key", "input-method"])
+async def test_typing_over_remote_cursor_does_not_insert_its_label(tmp_path: Path, url: str, is_composed: bool) -> None:
+    async with open_notes(tmp_path, url, "Title\n@Ada, what?\n") as tab:
+        await tab.wait_until(f"{contains_text('Nothing is left.')} && {shows_cursor('Ada')}")
+        await press_key(tab, "Backspace", 8)  # The agent's cursor is then at the end of the selection.
+        # Simulate a slow computer: CodeMirror repairs the browser's edit only within 50 ms.
+        await tab.evaluate("{ let now = Date.now(); Date.now = () => (now += 60) }")
+        await press_key(tab, "a", 65, CTRL_MODIFIER)
+        if is_composed:
+            await tab.call("Input.imeSetComposition", text="x", selectionStart=1, selectionEnd=1)
+        await type_text(tab, "xy")
+        assert await tab.evaluate(EDITOR_TEXT) == "xy"
+
+
+async def test_outage_is_shown_and_offline_edits_are_saved(tmp_path: Path, url: str, cluster: LocalCluster) -> None:
+    async with open_notes(tmp_path, url, "Online") as tab:
+        await tab.wait_until(f"{STATUS} === 'Saved'")
+        await tab.call("Network.enable")
+        await tab.call("Network.setBlockedURLs", urls=["*/v1/*"])
+        await type_text(tab, " and offline")
+        await tab.wait_until(f"{IS_RECONNECTING} && {STATUS} === 'Not saved yet'")
+        await tab.call("Network.setBlockedURLs", urls=[])
+        await tab.wait_until(f"!({IS_RECONNECTING}) && {STATUS} === 'Saved'")
+    async with YjsDocument(f"{cluster.urls[0]}/v1/yjs/examples", "notes") as document:
+        assert str((await document.read()).get("notes", type=Text)) == "Online and offline"
+
+
+@pytest.mark.parametrize("blocked", ["*/v1/*", "*/api/*"], ids=["node", "backend"])
+async def test_editor_appears_only_with_its_text(tmp_path: Path, url: str, blocked: str) -> None:
+    async with open_notes(tmp_path, url, "Stored") as tab:
+        await tab.wait_until("document.body.className === 'synced'")
+        await tab.call("Network.enable")
+        await tab.call("Network.setBlockedURLs", urls=[blocked])
+        await tab.navigate(f"{url}/?reloaded")
+        await tab.wait_until(f"location.search && {IS_RECONNECTING}")
+        assert not await tab.evaluate("!!document.querySelector('.cm-content')")
+        await tab.call("Network.setBlockedURLs", urls=[])
+        await tab.wait_until(f"{EDITOR_TEXT} === 'Stored' && !({IS_RECONNECTING})")
