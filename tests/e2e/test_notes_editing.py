@@ -20,6 +20,13 @@ TASK = "- [ ] Buy 🎈 and 🍰 for José and then for all the others\n"
 ANSWER = "Ada: 1 left: Buy 🎈 and 🍰 for José and then for all the others."
 STATUS = "document.querySelector('output').textContent"
 IS_RECONNECTING = "document.querySelector('#connection')?.textContent === 'Reconnecting…'"
+PROXY = """{
+    const forward = fetch
+    window.fetch = async (url, options) => missingRoute && String(url).includes(missingRoute)
+        ? new Response('404 page not found', { status: 404 })
+        : forward(url, options)
+}"""
+"""A script that responds like a reverse proxy that has no route for the URLs that contain ``missingRoute``."""
 
 
 @pytest.fixture(scope="module")
@@ -93,16 +100,13 @@ async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
         assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
 
 
-@pytest.mark.parametrize("is_composed", [False, True], ids=["key", "input-method"])
-async def test_typing_over_remote_cursor_does_not_insert_its_label(tmp_path: Path, url: str, is_composed: bool) -> None:
+async def test_typing_over_remote_cursor_does_not_insert_its_label(tmp_path: Path, url: str) -> None:
     async with open_notes(tmp_path, url, "Title\n@Ada, what?\n") as tab:
         await tab.wait_until(f"{contains_text('Nothing is left.')} && {shows_cursor('Ada')}")
         await press_key(tab, "Backspace", 8)  # The agent's cursor is then at the end of the selection.
         # Simulate a slow computer: CodeMirror repairs the browser's edit only within 50 ms.
         await tab.evaluate("{ let now = Date.now(); Date.now = () => (now += 60) }")
         await press_key(tab, "a", 65, CTRL_MODIFIER)
-        if is_composed:
-            await tab.call("Input.imeSetComposition", text="x", selectionStart=1, selectionEnd=1)
         await type_text(tab, "xy")
         assert await tab.evaluate(EDITOR_TEXT) == "xy"
 
@@ -120,14 +124,14 @@ async def test_outage_is_shown_and_offline_edits_are_saved(tmp_path: Path, url: 
         assert str((await document.read()).get("notes", type=Text)) == "Online and offline"
 
 
-@pytest.mark.parametrize("blocked", ["*/v1/*", "*/api/*"], ids=["node", "backend"])
-async def test_editor_appears_only_with_its_text(tmp_path: Path, url: str, blocked: str) -> None:
+@pytest.mark.parametrize("path", ["/v1/", "/api/"], ids=["node", "backend"])
+async def test_editor_appears_only_with_its_text(tmp_path: Path, url: str, path: str) -> None:
     async with open_notes(tmp_path, url, "Stored") as tab:
         await tab.wait_until("document.body.className === 'synced'")
-        await tab.call("Network.enable")
-        await tab.call("Network.setBlockedURLs", urls=[blocked])
+        await tab.call("Page.enable")
+        await tab.call("Page.addScriptToEvaluateOnNewDocument", source=f"window.missingRoute = '{path}'; {PROXY}")
         await tab.navigate(f"{url}/?reloaded")
         await tab.wait_until(f"location.search && {IS_RECONNECTING}")
         assert not await tab.evaluate("!!document.querySelector('.cm-content')")
-        await tab.call("Network.setBlockedURLs", urls=[])
+        await tab.evaluate("window.missingRoute = null")
         await tab.wait_until(f"{EDITOR_TEXT} === 'Stored' && !({IS_RECONNECTING})")

@@ -10,6 +10,8 @@ import { yCollab, yUndoManagerKeymap } from "y-codemirror.next"
 import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
 
+const RESTART_DELAY_MS = 1000
+
 const doc = new Y.Doc()
 const awareness = new Awareness(doc)
 const input = document.querySelector("input")
@@ -39,42 +41,59 @@ awareness.on("change", () => {
 
 // When Chrome replaces a selection, it can turn the label of a remote cursor into text. CodeMirror repairs that only if
 // it takes less than 50 ms, so the editor replaces the selection itself.
-const replaceSelections = EditorView.domEventHandlers({
-  beforeinput: (event, view) => event.inputType === "insertText" && replaceSelection(view, event.data),
-  compositionstart(event, view) {
-    replaceSelection(view, "")
+const typeOverSelection = EditorView.domEventHandlers({
+  beforeinput(event, view) {
+    if (event.inputType !== "insertText" || view.state.selection.main.empty || view.state.readOnly) return false
+    view.dispatch(view.state.replaceSelection(event.data), { userEvent: "input.type", scrollIntoView: true })
+    return true
   },
 })
 
-function replaceSelection(view, text) {
-  if (view.state.selection.main.empty || view.state.readOnly) return false
-  view.dispatch(view.state.replaceSelection(text), { userEvent: "input.type", scrollIntoView: true })
-  return true
-}
-
-const { url, service, name } = await loadJson("/api/config")
-const session = connectYjs({ connection: connect({ url }), service, name, doc, awareness, onStateChange: showStatus })
 const access = new Compartment()
 let editor
 
-function showStatus() {
-  document.body.className = session.state
-  reportConnection(session, session.state)
-  const progress = session.hasUnsavedChanges ? "Not saved yet" : "Saved"
-  document.querySelector("output").textContent = session.error?.message ?? (editor ? progress : "Loading…")
-  // A failed session saves nothing. The text stays, so that the user can copy it.
-  if (session.error) editor?.dispatch({ effects: access.reconfigure(EditorState.readOnly.of(true)) })
+function createEditor() {
+  const notes = doc.getText("notes")
+  const keys = keymap.of([...yUndoManagerKeymap, ...defaultKeymap])
+  return new EditorView({
+    doc: notes.toString(),
+    extensions: [keys, typeOverSelection, access.of([]), EditorView.lineWrapping, yCollab(notes, awareness)],
+    parent: document.querySelector("main"),
+  })
 }
 
-// Before the document is loaded, an editor would show it as empty.
-await session.whenSynced()
-const notes = doc.getText("notes")
-const keys = keymap.of([...yUndoManagerKeymap, ...defaultKeymap])
-editor = new EditorView({
-  doc: notes.toString(),
-  extensions: [keys, replaceSelections, access.of([]), EditorView.lineWrapping, yCollab(notes, awareness)],
-  parent: document.querySelector("main"),
-})
-showStatus()
+const { url, service, name } = await loadJson("/api/config")
+const options = { connection: connect({ url }), service, name, doc, awareness, onStateChange }
+const status = document.querySelector("output")
+let session = connectYjs(options)
 // An edit during an outage does not change the session's state.
-doc.on("update", () => queueMicrotask(showStatus))
+doc.on("update", () => queueMicrotask(showProgress))
+
+function onStateChange(state, error) {
+  // An error without a code of the server is a proxy's error page. A new session sends the unsaved edits.
+  if (error?.code === "http_error") {
+    state = "reconnecting"
+    setTimeout(restartSession, RESTART_DELAY_MS)
+  }
+  document.body.className = state
+  reportConnection("notes", state)
+  // Before the document is loaded, an editor would show it as empty.
+  if (state === "synced" || state === "saving") editor ??= createEditor()
+  if (state === "failed") {
+    // Nothing can be saved any more. The text stays, so that the user can copy it.
+    editor?.dispatch({ effects: access.reconfigure(EditorState.readOnly.of(true)) })
+    status.textContent = error.message
+  } else {
+    showProgress()
+  }
+}
+
+function restartSession() {
+  session.close().catch(console.warn)
+  session = connectYjs(options)
+}
+
+function showProgress() {
+  if (!editor || editor.state.readOnly) return
+  status.textContent = session.hasUnsavedChanges ? "Not saved yet" : "Saved"
+}
