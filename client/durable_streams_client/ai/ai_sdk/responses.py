@@ -81,8 +81,10 @@ async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) ->
     """Close the stream of a response. Return False if it may have ended before."""
     response = chat.child(response_id)
     timeout_s = min(OPTIONAL_TIMEOUT_S, chat.timeout_s)
+    is_stopped = False
 
-    async def close() -> bool:
+    async def close() -> None:
+        nonlocal is_stopped
         with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
             try:
                 await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=timeout_s)
@@ -90,10 +92,9 @@ async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) ->
                 # A stop must work even if nothing more can be stored.
                 await response.close()
             else:
-                return True
-        return False
+                is_stopped = True
 
-    is_stopped = await chat.retry_write(close)
+    await chat.retry_write(close)
     writer.notify_stopped(response.path, response_id)
     return is_stopped
 

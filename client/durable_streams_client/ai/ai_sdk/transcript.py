@@ -278,7 +278,8 @@ class Transcript:
 
 def _has_same_response(old: Message, new: Message) -> bool:
     """Return whether an answer has kept its response ID. An application's update always assigns a new one."""
-    return old["role"] == new["role"] == "assistant" and old["metadata"]["responseId"] == new["metadata"]["responseId"]
+    are_answers = old["role"] == new["role"] == "assistant"
+    return bool(are_answers and old["metadata"]["responseId"] == new["metadata"]["responseId"])
 
 
 def _is_approved(part: Part) -> bool:
