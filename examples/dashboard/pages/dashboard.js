@@ -3,14 +3,14 @@
 import { createStateSchema } from "@durable-streams/state/db"
 import { connect } from "durable-streams-cluster"
 import { connectStreamDB } from "durable-streams-cluster/stream-db"
-import { loadJson, reportConnection } from "examples-shared"
+import { fetchBehindProxy, loadJson, reportConnection } from "examples-shared"
 
 const CHART_SECONDS = 30
 // This schema accepts any row.
 const schema = { "~standard": { version: 1, vendor: "dashboard", validate: (value) => ({ value }) } }
 const samples = []
 let isReconnecting = false
-const connection = connect({ url: await loadJson("/api/stream-roots"), onStateChange })
+const connection = connect({ url: await loadJson("/api/stream-roots"), fetch: fetchBehindProxy, onStateChange })
 
 function onStateChange(state) {
   reportConnection("streams", state)
