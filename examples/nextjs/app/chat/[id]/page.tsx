@@ -77,7 +77,8 @@ function Conversation({ id }: { id: string }) {
         <form action={submit}>
           <input
             {...textInput}
-            ref={messageBox} defaultValue={refusedText}
+            ref={messageBox}
+            defaultValue={refusedText}
             name="text"
             placeholder="Send a message"
             aria-label="Message"
