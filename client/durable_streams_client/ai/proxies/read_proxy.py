@@ -132,6 +132,7 @@ class ReadProxy:
         self._tls_reloader = TlsReloader(tls) if tls is not None else None
         self._client: httpx.AsyncClient | None = None
         self._missing_routes = MissingRouteDetector(loop_time)
+        self._logged_failure: str | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request (ASGI 3)."""
@@ -268,6 +269,20 @@ class ReadProxy:
     async def _fetch(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, meter: BufferMeter
     ) -> httpx.Response:
+        """Call ``_try_nodes``, and log its failure unless it repeats. Every browser retries during an outage."""
+        try:
+            response = await self._try_nodes(method, target, headers, body, meter)
+        except UnavailableError as error:
+            if str(error) != self._logged_failure:
+                log.warning("cannot forward a read: %s", error, exc_info=error.__cause__)
+                self._logged_failure = str(error)
+            raise
+        self._logged_failure = None
+        return response
+
+    async def _try_nodes(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes, meter: BufferMeter
+    ) -> httpx.Response:
         """Try each node in order, starting with the last one that was available.
 
         Returns:
@@ -347,7 +362,6 @@ class _Relay:
         try:
             response = await self._fetch(self._meter)
         except UnavailableError:
-            log.warning("cannot forward a read", exc_info=True)
             return _retry_later(request, "cannot read from the cluster; see the backend's log", 503)
         async with contextlib.aclosing(response):
             status = response.status_code

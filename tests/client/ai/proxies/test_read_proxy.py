@@ -217,6 +217,21 @@ async def test_refreshes_token_and_reports_its_failures_as_transient(caplog: pyt
     assert "rejected the proxy's credentials" in caplog.text
 
 
+async def test_logs_each_outage_once_without_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
+        if request.url.path.endswith("down"):
+            raise httpx.ConnectError("refused")
+        return httpx.Response(200, stream=httpx.ByteStream(b""))
+
+    proxy = ReadProxy("http://node", lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=httpx.MockTransport(respond))
+    async with browser_for(make_app(proxy)) as browser:
+        for path in ("down", "down", "down", "up", "down", "down"):
+            await browser.get(f"/streams/{path}")
+    assert caplog.text.count("the cluster is unreachable") == 2
+    assert "Traceback" not in caplog.text
+
+
 async def test_leaves_a_node_that_is_unavailable() -> None:
     def respond(request: httpx.Request) -> httpx.Response:
         return httpx.Response(200 if request.url.host == "healthy" else 503, stream=httpx.ByteStream(b""))
