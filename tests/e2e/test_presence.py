@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import shlex
 import signal
+import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
@@ -16,8 +18,8 @@ import pytest
 
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
-from tests.support.cluster_process import LocalCluster, wait_for_exit
-from tests.support.server_process import Process, running, wait_until
+from tests.support.cluster_process import LocalCluster, free_base_port, wait_for_exit
+from tests.support.server_process import LOOPBACK, Process, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
 
@@ -232,8 +234,10 @@ async def test_person_stays_on_board_only_while_page_runs(board: Board, tmp_path
             await tab.wait_until(is_assigned(1, "Sam"))
             await other.call("Network.enable")
             await other.call("Network.setBlockedURLs", urls=["*/api/*"])
+            await other.wait_until(IS_RECONNECTING)
             await tab.wait_until(f"!{is_assigned(1, 'Sam')}")
             await other.call("Network.setBlockedURLs", urls=[])
+            await other.wait_until(f"!{IS_RECONNECTING}")
             await tab.wait_until(is_assigned(1, "Sam"))
             with board.backend_killed():
                 await other.navigate("about:blank")
@@ -249,6 +253,21 @@ async def test_person_stays_on_board_only_while_page_runs(board: Board, tmp_path
         await tab.navigate("about:blank")
         await tab.navigate(board.url)
         await tab.wait_until("document.querySelector('.me')?.innerText.includes('Kyle')")
+
+
+def test_one_enter_restarts_node_before_connector(example_dir: Path) -> None:
+    base_port = free_base_port(1)
+    with examples.launch_example(example_dir, {}, f"--base-port={base_port}") as (process, _):
+        pids = [int(pid) for pid in re.findall(r"(?: pid|connector.*kill -9) (\d+)", "\n".join(process.stdout_lines))]
+        assert len(pids) == 2
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        process.wait_line(".*no node is running")
+        wait_for_exit(pids)
+        process.write_stdin("\n")
+        process.wait_line("kill the connector")
+        with socket.socket() as probe:
+            assert probe.connect_ex((LOOPBACK, base_port + 1)) == 0, "the node's gRPC port is closed"
 
 
 async def test_failed_add_keeps_title_and_explains_cause(board: Board, tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 // This window's row on the board. Each heartbeat carries the whole row, so it also restores a row that has expired.
 // The backend deletes the row when the heartbeats stop.
 
+import { reportConnection } from "examples-shared"
 import { org, request } from "./db.js"
 
 const HEARTBEAT_INTERVAL_MS = 3000
@@ -13,12 +14,17 @@ export function join(task) {
   sendHeartbeat()
 }
 
-function sendHeartbeat() {
+async function sendHeartbeat() {
   const task = sessionStorage[TASK_KEY]
   if (task === undefined) return
   const name = sessionStorage.name?.trim() || "Me"
-  // The next heartbeat replaces one that fails.
-  request("PUT", `members/${me}`, { name, task }, AbortSignal.timeout(HEARTBEAT_INTERVAL_MS)).catch(() => {})
+  try {
+    await request("PUT", `members/${me}`, { name, task }, AbortSignal.timeout(HEARTBEAT_INTERVAL_MS))
+    reportConnection("heartbeat", "connected")
+  } catch {
+    // The next heartbeat replaces this one. An idle read would take much longer to detect a lost network.
+    reportConnection("heartbeat", "reconnecting")
+  }
 }
 
 // A background tab may run its own timers only once a minute. A worker's timers are not throttled.
