@@ -150,11 +150,11 @@ def start_cluster(
 
 
 def start_gateway(stack: contextlib.ExitStack, port: int) -> None:
-    """Start a gateway, and export its URL in place of the nodes' URLs."""
+    """Start a gateway, and export its URL for the agent of the notes."""
     flags = [f"--target={os.environ['DURABLE_STREAMS_TARGET']}", f"--http={HOST}:{port}", f"--ops={HOST}:0"]
     env = {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}
     wait_until_ready(stack.enter_context(run_module(CLI, "gateway", *flags, stdout=subprocess.PIPE, env=env)))
-    os.environ["DURABLE_STREAMS_URL"] = f"http://{HOST}:{port}"
+    os.environ["AGENT_URL"] = f"http://{HOST}:{port}"
 
 
 def start_postgres(stack: contextlib.ExitStack, schema: Path) -> str:

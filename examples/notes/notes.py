@@ -21,7 +21,9 @@ from pycrdt import Awareness, Doc, Text
 from durable_streams_client.yjs import YjsProvider
 
 HERE = Path(__file__).parent
-URL = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437")
+URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
+AGENT_URL = os.environ.get("AGENT_URL", URLS[0])
+"""The agent takes only one URL, so it needs a gateway to fail over."""
 SERVICE = "examples"
 NAME = "notes"
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "0.2"))
@@ -32,6 +34,7 @@ log = logging.getLogger(__name__)
 AGENT_NAME = "Ada"
 QUESTION = re.compile(rf"^@{AGENT_NAME}\b.*\?$(?=\n(?!{AGENT_NAME}:))", re.MULTILINE)
 """A question to the agent that is not directly followed by an answer."""
+ANSWERED_QUESTION = re.compile(rf"^@{AGENT_NAME}\b.*\?$(?=\n{AGENT_NAME}:)", re.MULTILINE)
 INITIAL_TEXT = f"""\
 Summer party
 - [x] Ask who comes
@@ -71,6 +74,14 @@ def read_marks(notes: Text) -> dict[int, dict[str, Any]]:
     return marks
 
 
+def mark_question(notes: Text, question: re.Match[str]) -> dict[str, str]:
+    """Mark a question as answered, and return the mark."""
+    mark = {"id": uuid.uuid4().hex, "question": question[0]}
+    start = byte_offset(notes, question.start())
+    notes.format(start, start + 1, mark)
+    return mark
+
+
 def find_new_question(notes: Text) -> re.Match[str] | None:
     """Return the first question that has no mark, or that was rewritten after it was marked."""
     marks = read_marks(notes)
@@ -101,9 +112,7 @@ def write(notes: Text, awareness: Awareness, index: int, text: str) -> None:
 
 async def answer_question(notes: Text, awareness: Awareness, question: re.Match[str]) -> None:
     """Mark a question, and write the answer below it while others edit."""
-    mark = {"id": uuid.uuid4().hex, "question": question[0]}
-    start = byte_offset(notes, question.start())
-    notes.format(start, start + 1, mark)
+    mark = mark_question(notes, question)
     answer = f"\n{AGENT_NAME}:"
     write(notes, awareness, question.end(), answer)
     async for word in generate_answer(question[0], question.string):
@@ -116,6 +125,10 @@ async def answer_question(notes: Text, awareness: Awareness, question: re.Match[
 
 async def run_agent(notes: Text, awareness: Awareness) -> None:
     """Answer each question once, until cancelled."""
+    marks = read_marks(notes)
+    for answered in ANSWERED_QUESTION.finditer(str(notes)):  # A stored text can have answers without marks.
+        if answered.start() not in marks:
+            mark_question(notes, answered)
     changed = asyncio.Event()
     notes.observe(lambda _: changed.set())
     while True:
@@ -134,7 +147,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     notes = doc.get("notes", type=Text)
     awareness = Awareness(doc)
     awareness.set_local_state({"user": {"name": AGENT_NAME, "color": "#666", "colorLight": "#6663"}})
-    async with YjsProvider(doc, f"{URL}/v1/yjs/{SERVICE}", NAME, awareness=awareness) as provider:
+    async with YjsProvider(doc, f"{AGENT_URL}/v1/yjs/{SERVICE}", NAME, awareness=awareness) as provider:
         await provider.wait_synced()
         if not str(notes):
             notes += INITIAL_TEXT
@@ -147,9 +160,9 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.get("/api/config")
-async def get_config() -> dict[str, str]:
+async def get_config() -> dict[str, str | list[str]]:
     """Return the document's location. Authenticate and authorize the visitor here."""
-    return {"url": f"{URL}/v1/stream/", "service": SERVICE, "name": NAME}
+    return {"url": [f"{url}/v1/stream/" for url in URLS], "service": SERVICE, "name": NAME}
 
 
 @app.get("/")

@@ -1,17 +1,22 @@
 """Browser tests of ``examples/notes``: edits that collide with the agent or with a remote cursor, and outages."""
 
+import asyncio
 import contextlib
+import re
+import runpy
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
-from pycrdt import Text
+from pycrdt import Awareness, Doc, Text
 
 from durable_streams_client.yjs import YjsDocument
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
+from tests.e2e.test_dashboard_example import kill_nodes
 from tests.e2e.test_notes import CTRL_MODIFIER, EDITOR_TEXT, contains_text, press_key, shows_cursor, type_text
-from tests.support.cluster_process import LocalCluster
+from tests.support.cluster_process import LocalCluster, free_base_port
 from tests.support.server_process import running
 
 pytestmark = pytest.mark.nightly(part="browser")
@@ -37,8 +42,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory, cluster: LocalCluster) -> Iterator[str]:
-    example_dir = examples.build_example("notes", tmp_path_factory.mktemp("build"))
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return examples.build_example("notes", tmp_path_factory.mktemp("build"))
+
+
+@pytest.fixture(scope="module")
+def url(example_dir: Path, cluster: LocalCluster) -> Iterator[str]:
     with examples.serve_example(example_dir, cluster, {}) as url:
         yield url
 
@@ -60,9 +69,10 @@ async def read_text(tab: Tab) -> str:
     """Return the text once the agent is idle. It answers in order, so append a question and wait for the answer."""
     await press_key(tab, "End", 35, CTRL_MODIFIER)
     await tab.call("Input.insertText", text="\n@Ada, done?\n")  # The Enter key would copy an indentation.
-    await tab.wait_until(f"/done\\?\\nAda: .*\\.\\n$/.test({EDITOR_TEXT})")
+    await tab.wait_until(f"/done\\?\\nAda: .*\\.\\n/.test({EDITOR_TEXT})")
     text: str = await tab.evaluate(EDITOR_TEXT)
-    return text.partition("@Ada, done?")[0].rstrip()
+    # Words that were in flight can arrive after the appended question.
+    return re.sub(r"@Ada, done\?\n.*\n", "", text).rstrip()
 
 
 @pytest.mark.parametrize("key", [("Backspace", 8, 0), ("z", 90, CTRL_MODIFIER)], ids=["backspace", "undo"])
@@ -100,6 +110,22 @@ async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
         assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
 
 
+async def test_stored_question_without_mark_is_not_answered_again() -> None:
+    run_agent = runpy.run_path(str(examples.EXAMPLES / "notes" / "notes.py"))["run_agent"]
+    doc: Doc[Any] = Doc()
+    notes = doc.get("notes", type=Text)
+    notes += "@Ada, old?\nAda: Stored.\n"
+    agent = asyncio.create_task(run_agent(notes, Awareness(doc)))
+    await asyncio.sleep(0)  # The agent runs until it waits for a change.
+    notes.insert(len("@Ada, old?"), "\n")
+    notes += "@Ada, new?\n"
+    changed = asyncio.Event()
+    notes.observe(lambda _: changed.set())
+    await changed.wait()
+    agent.cancel()
+    assert str(notes).startswith("@Ada, old?\n\nAda: Stored.\n@Ada, new?\nAda:")
+
+
 async def test_typing_over_remote_cursor_does_not_insert_its_label(tmp_path: Path, url: str) -> None:
     async with open_notes(tmp_path, url, "Title\n@Ada, what?\n") as tab:
         await tab.wait_until(f"{contains_text('Nothing is left.')} && {shows_cursor('Ada')}")
@@ -122,6 +148,17 @@ async def test_outage_is_shown_and_offline_edits_are_saved(tmp_path: Path, url: 
         await tab.wait_until(f"!({IS_RECONNECTING}) && {STATUS} === 'Saved'")
     async with YjsDocument(f"{cluster.urls[0]}/v1/yjs/examples", "notes") as document:
         assert str((await document.read()).get("notes", type=Text)) == "Online and offline"
+
+
+async def test_idle_page_shows_outage_of_three_nodes(tmp_path: Path, example_dir: Path) -> None:
+    with examples.launch_example(example_dir, {}, "--nodes=3", f"--base-port={free_base_port(3)}") as (process, url):
+        async with open_notes(tmp_path, url, "@Ada, what?\n") as tab:
+            await tab.wait_until(f"{contains_text('Nothing is left.')} && {STATUS} === 'Saved'")
+            kill_nodes(process)
+            await tab.wait_until(IS_RECONNECTING)
+            await asyncio.to_thread(process.wait_line, ".*no node is running")
+            process.write_stdin("\n")
+            await tab.wait_until(f"!({IS_RECONNECTING})")
 
 
 @pytest.mark.parametrize("path", ["/v1/", "/api/"], ids=["node", "backend"])

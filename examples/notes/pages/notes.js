@@ -5,12 +5,10 @@ import { Compartment, EditorState } from "@codemirror/state"
 import { EditorView, keymap } from "@codemirror/view"
 import { connect } from "durable-streams-cluster"
 import { connectYjs } from "durable-streams-cluster/yjs"
-import { loadJson, reportConnection } from "examples-shared"
+import { fetchBehindProxy, loadJson, reportConnection } from "examples-shared"
 import { yCollab, yUndoManagerKeymap } from "y-codemirror.next"
 import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
-
-const RESTART_DELAY_MS = 1000
 
 const doc = new Y.Doc()
 const awareness = new Awareness(doc)
@@ -63,18 +61,13 @@ function createEditor() {
 }
 
 const { url, service, name } = await loadJson("/api/config")
-const options = { connection: connect({ url }), service, name, doc, awareness, onStateChange }
+const connection = connect({ url, fetch: fetchBehindProxy })
 const status = document.querySelector("output")
-let session = connectYjs(options)
+const session = connectYjs({ connection, service, name, doc, awareness, onStateChange })
 // An edit during an outage does not change the session's state.
 doc.on("update", () => queueMicrotask(showProgress))
 
 function onStateChange(state, error) {
-  // An error without a code of the server is a proxy's error page. A new session sends the unsaved edits.
-  if (error?.code === "http_error") {
-    state = "reconnecting"
-    setTimeout(restartSession, RESTART_DELAY_MS)
-  }
   document.body.className = state
   reportConnection("notes", state)
   // Before the document is loaded, an editor would show it as empty.
@@ -86,11 +79,6 @@ function onStateChange(state, error) {
   } else {
     showProgress()
   }
-}
-
-function restartSession() {
-  session.close().catch(console.warn)
-  session = connectYjs(options)
 }
 
 function showProgress() {
