@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -40,11 +41,43 @@ def test_cluster_is_unknown_while_the_serving_node_is_down(console: Console, ope
         expect(page.get_by_text("Not updated since")).to_be_visible()
         expect(page.locator(".badge")).to_have_text(["Unknown"] * 7)
         expect(page.get_by_text("3 of 3")).to_have_count(0)
+        page.get_by_role("slider", name="Live readers").hover()  # This draws the chart again.
+        page.mouse.move(0, 0)
+        expect(page.locator(".chart-time-axis").filter(has_text=re.compile("now|ago"))).to_have_count(0)
+        expect(page.locator(".chart-legend dd").filter(has_text=re.compile(r"\d"))).to_have_count(0)
         console.check_accessibility()
     expect(health).to_have_text("Healthy")
+    expect(page.get_by_text("now", exact=True)).to_have_count(4)
     expect(page.get_by_text("Unknown")).to_have_count(0)
     expect(page.get_by_text("Serves this page")).to_be_visible()
     expect(page.get_by_text("Not updated since")).to_be_hidden()
+
+
+@pytest.mark.parametrize(
+    ("address", "text"),
+    [("#/cluster", "Healthy"), ("#/subscriptions", "No subscriptions yet"), (stream_link("job"), "Tail offset")],
+    ids=["cluster", "subscriptions", "stream"],
+)
+def test_page_opened_during_an_outage_recovers(
+    console: Console, empty_deployment: Deployment, address: str, text: str
+) -> None:
+    create_stream(empty_deployment, "job")
+    page = console.open(empty_deployment)
+    with empty_deployment.killed("n1"):
+        page.evaluate("address => location.hash = address", address)
+        expect(page.get_by_text("No connection")).to_be_visible()
+    expect(page.get_by_text(text)).to_be_visible()
+    expect(page.get_by_text("No connection")).to_have_count(0)
+    expect(page.get_by_role("heading", level=1)).to_have_count(1)
+
+
+def test_console_loaded_during_an_outage_recovers(console: Console, open_deployment: Deployment) -> None:
+    page = console.open(open_deployment, "#/cluster")
+    page.route("**/v1/whoami", lambda route: route.fulfill(status=502))
+    page.reload()
+    expect(page.get_by_text("Temporarily unavailable")).to_be_visible()
+    page.unroute("**/v1/whoami")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Cluster")
 
 
 @pytest.mark.parametrize("address", [list_link("job"), stream_link("job")], ids=["list", "stream"])

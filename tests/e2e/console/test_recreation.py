@@ -6,6 +6,7 @@ import pytest
 
 from tests.e2e.console.harness import Console, Deployment, expect
 from tests.e2e.console.streams import create_stream, stream_link, stream_url
+from tests.e2e.console.test_stream_page import open_dialog, submit
 from tests.e2e.console.test_viewer import Viewer, change
 
 pytestmark = pytest.mark.nightly(part="console")
@@ -49,6 +50,28 @@ def test_shows_new_stream_to_token_without_list(
     expect(viewer.root).not_to_contain_text("stale")
     expect(viewer.status).to_have_text("Live")
     expect(viewer.page.get_by_text("Open", exact=True)).to_be_visible()
+
+
+def test_keeps_draft_but_closes_confirmation(console: Console, open_deployment: Deployment, prefix: str) -> None:
+    path = f"{prefix}job"
+    create_stream(open_deployment, path, '"first"')
+    viewer = Viewer(console.open(open_deployment, stream_link(path)))
+
+    def recreate(body: str) -> None:
+        open_deployment.http.delete(stream_url(path)).raise_for_status()
+        create_stream(open_deployment, path, body)
+
+    dialog = open_dialog(viewer.page, "Append")
+    dialog.get_by_label("JSON message").fill('"draft"')
+    recreate('"second"')
+    expect(viewer.page.get_by_text("The open dialog applies to the new one")).to_be_visible()
+    submit(dialog, "Append")
+    expect(viewer.rows).to_have_text(['"second"', '"draft"'])
+
+    dialog = open_dialog(viewer.page, "Delete")
+    recreate('"third"')
+    expect(viewer.rows).to_have_text(['"third"'])
+    expect(dialog).to_have_count(0)
 
 
 def test_page_of_missing_stream_shows_it_once_created(

@@ -2,8 +2,9 @@
 
 import { closeDialogs } from "./components/dialog.js";
 import { errorState, loadingState } from "./components/states.js";
-import { apiEvents, token } from "./lib/api.js";
+import { apiEvents, backOff, token } from "./lib/api.js";
 import { h, replace } from "./lib/dom.js";
+import { patch } from "./lib/patch.js";
 import { loadSession, session } from "./lib/session.js";
 import { applyTheme } from "./lib/theme.js";
 import { allowedSections } from "./routes.js";
@@ -23,13 +24,20 @@ function show(create) {
 }
 
 async function start() {
-  show(() => h("main", { class: "splash" }, loadingState()));
-  try {
-    await loadSession();
-  } catch (error) {
-    if (error.status === 401) showSignIn(error);
-    else show(() => h("main", { class: "splash" }, errorState(error, { onRetry: start })));
-    return;
+  const splash = h("main", { class: "splash" }, loadingState());
+  show(() => splash);
+  const { signal } = screen;
+  for (let failures = 0; ; failures++) {
+    try {
+      await loadSession(signal);
+      break;
+    } catch (error) {
+      if (signal.aborted) return;
+      if (error.status === 401) return showSignIn(error);
+      patch(splash, errorState(error, { onRetry: start }));
+      if (!error.isTransient) return;
+      await backOff(error, failures, signal);
+    }
   }
   if (session.isAnonymous && allowedSections().length === 0) showSignIn();
   else showConsole();

@@ -3,7 +3,8 @@
  *
  * A view is a module that exports `render({root, path, query, signal})`. It appends its content to `root`, and stops
  * all its work when `signal` aborts. `path` is the decoded part of the address after the section. The shell shows a
- * spinner while `root` is empty, and an error state if `render` rejects.
+ * spinner while `root` is empty, and an error state if `render` rejects. After a transient error, it calls `render`
+ * again, so a view must fetch its first data before it changes anything.
  *
  * Views are imported eagerly. A browser never repeats a failed `import()`, so a view that was first opened while the
  * server was down would stay broken until a reload.

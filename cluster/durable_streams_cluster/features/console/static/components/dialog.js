@@ -113,6 +113,11 @@ export async function confirmAction({ title, message, confirmLabel, typeToConfir
   return (await openDialog({ title, body, submitLabel: confirmLabel, isDanger: true, onSubmit: onConfirm })) !== null;
 }
 
+/** Return whether any dialog is open. */
+export function isDialogOpen() {
+  return document.querySelector("dialog[open]") !== null;
+}
+
 /** Close all dialogs, as if the user had cancelled them. */
 export function closeDialogs() {
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();

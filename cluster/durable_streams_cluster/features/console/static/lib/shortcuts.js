@@ -1,5 +1,6 @@
 /** The registry of keyboard shortcuts. They are inactive while the user types or a dialog is open. */
 
+import { isDialogOpen } from "../components/dialog.js";
 import { storedValue } from "./storage.js";
 
 const SEQUENCE_TIMEOUT_MS = 1500;
@@ -38,7 +39,7 @@ export function enableShortcuts(isEnabled) {
 
 function onKeydown(event) {
   if (event.defaultPrevented || event.ctrlKey || event.metaKey || event.altKey || !areShortcutsEnabled()) return;
-  if (event.target.closest(TEXT_ENTRY) || document.querySelector("dialog[open]")) return;
+  if (event.target.closest(TEXT_ENTRY) || isDialogOpen()) return;
   if (event.key === " " && event.target.closest("button, input, summary")) return;
   const key = event.key === " " ? "Space" : event.key;
   const find = (keys) => listShortcuts().findLast((shortcut) => shortcut.keys === keys);

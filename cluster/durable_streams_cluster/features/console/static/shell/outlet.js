@@ -3,8 +3,9 @@
 import { closeDialogs } from "../components/dialog.js";
 import { pageHeader } from "../components/page.js";
 import { errorState, loadingState } from "../components/states.js";
-import { ApiError } from "../lib/api.js";
+import { ApiError, backOff } from "../lib/api.js";
 import { h, replace } from "../lib/dom.js";
+import { patch } from "../lib/patch.js";
 import { currentRoute, href, onNavigate, refresh } from "../lib/router.js";
 import { allowedSections, SECTIONS } from "../routes.js";
 
@@ -34,19 +35,30 @@ export function createOutlet(signal) {
   return outlet;
 }
 
-async function render(root, { section: id, path, query }, signal) {
-  const section = SECTIONS.find((candidate) => candidate.id === id);
-  try {
-    signal.throwIfAborted();
-    if (id && !section) throw new ApiError({ status: 404, message: "The console has no page at this address." });
-    if (!section?.isAllowed()) {
-      const message = `This page needs a token with ${section?.requirement ?? "at least one scope"}.`;
-      throw new ApiError({ status: 403, message });
+/** Render a view, and repeat that until an outage has ended. */
+async function render(root, route, signal) {
+  const section = SECTIONS.find((candidate) => candidate.id === route.section);
+  for (let failures = 0; !signal.aborted; failures++) {
+    const errorNodes = [...root.children];
+    try {
+      await renderSection(section, route, root, signal);
+      for (const node of errorNodes) node.remove();
+      return;
+    } catch (error) {
+      if (signal.aborted) return;
+      if (!(error instanceof ApiError)) reportError(error);
+      patch(root, pageHeader({ title: section?.label ?? "Console" }), errorState(error, { onRetry: refresh }));
+      if (!error.isTransient) return;
+      await backOff(error, failures, signal);
     }
-    await section.view(path).render({ root, path, query, signal });
-  } catch (error) {
-    if (signal.aborted) return;
-    if (!(error instanceof ApiError)) reportError(error);
-    replace(root, pageHeader({ title: section?.label ?? "Console" }), errorState(error, { onRetry: refresh }));
   }
+}
+
+async function renderSection(section, { section: id, path, query }, root, signal) {
+  if (id && !section) throw new ApiError({ status: 404, message: "The console has no page at this address." });
+  if (!section?.isAllowed()) {
+    const message = `This page needs a token with ${section?.requirement ?? "at least one scope"}.`;
+    throw new ApiError({ status: 403, message });
+  }
+  await section.view(path).render({ root, path, query, signal });
 }

@@ -17,14 +17,16 @@ const MINUTE_MS = 60_000;
  */
 
 /**
- * Create a chart.
+ * Create a chart. After `markStale`, it claims nothing about the present until it gets new points.
  * @param {ChartOptions} options
- * @returns {{element: HTMLElement, setPoints: (points: import("./traffic.js").TrafficPoint[]) => void}}
+ * @returns {{element: HTMLElement, setPoints: (points: import("./traffic.js").TrafficPoint[]) => void,
+ *   markStale: () => void}}
  */
 export function lineChart({ title, series, format, minTop, unitBase = 1000 }) {
   let points = [];
   /** The point under the cursor, or undefined to follow the newest one. */
   let cursor;
+  let isStale = false;
 
   const legend = h("dl", { class: "chart-legend" });
   const valueAxis = h("div", { class: "chart-value-axis", "aria-hidden": true });
@@ -73,12 +75,17 @@ export function lineChart({ title, series, format, minTop, unitBase = 1000 }) {
     const values = points.flatMap((point) => series.map(({ key }) => point[key] ?? 0));
     const top = roundUp(Math.max(minTop, ...values), unitBase);
     const y = (value) => SIZE * (1 - value / top);
-    const readings = series.map(({ key, label }) => [label, shown[key] == null ? "–" : format(shown[key])]);
+    const isKnown = (key) => shown[key] != null && (cursor || !isStale);
+    const readings = series.map(({ key, label }) => [label, isKnown(key) ? format(shown[key]) : "–"]);
+    const endMs = points.at(-1).timeMs;
+    const [start, end] = isStale
+      ? [endMs - minutes * MINUTE_MS, endMs].map(formatClock)
+      : [`${minutes} min ago`, "now"];
     const caption = cursor ? describePoint(cursor) : "";
 
     patch(legend, ...readings.map(legendEntry));
     patch(valueAxis, ...[format(top), format(top / 2), "0"].map((text) => h("span", {}, text)));
-    patch(timeAxis, ...[`${minutes} min ago`, caption, "now"].map((text) => h("span", {}, text)));
+    patch(timeAxis, ...[start, caption, end].map((text) => h("span", {}, text)));
     drawing.replaceChildren(
       svg("path", { class: "chart-grid", d: [0, SIZE / 2, SIZE].map((level) => `M0,${level}H${SIZE}`).join("") }),
       ...series.map(({ key }, index) => drawSeries(segments(points, key, x, y), index)),
@@ -94,7 +101,12 @@ export function lineChart({ title, series, format, minTop, unitBase = 1000 }) {
     element: h("section", { class: "chart" }, h("h3", {}, title), legend, valueAxis, plot, timeAxis),
     setPoints(newPoints) {
       points = newPoints;
+      isStale = false;
       moveCursor(points.includes(cursor) ? cursor : undefined);
+    },
+    markStale() {
+      isStale = true;
+      draw();
     },
   };
 }
@@ -149,6 +161,10 @@ function legendEntry([label, value], index) {
   return h("div", { class: `chart-series-${index}` }, h("dt", {}, label), h("dd", {}, value));
 }
 
+function formatClock(timeMs) {
+  return new Date(timeMs).toLocaleTimeString();
+}
+
 function describePoint({ timeMs, newLeaders }) {
-  return [new Date(timeMs).toLocaleTimeString(), ...newLeaders.map((node) => `${node} became leader`)].join(" · ");
+  return [formatClock(timeMs), ...newLeaders.map((node) => `${node} became leader`)].join(" · ");
 }

@@ -55,7 +55,7 @@ export async function render({ root, signal }) {
     charts.setPoints(trafficHistory.points);
   }
 
-  const notice = await keepUpdated("v1/admin/status", update, { root, signal });
+  const notice = await keepUpdated("v1/admin/status", update, { root, signal, onStale: () => charts.markStale() });
   // The members of many shards would push the charts far down the page.
   const sections = isSharded
     ? [overview.element, buckets.element, charts.element, members]

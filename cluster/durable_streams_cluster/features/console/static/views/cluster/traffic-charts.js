@@ -38,7 +38,7 @@ const CHARTS = [
 /**
  * Create the card with all charts.
  * @param {{hasGateway: boolean}} options Whether a gateway serves the console. Nodes do not see a gateway's readers.
- * @returns {{element: HTMLElement, setPoints: (points: import("./traffic.js").TrafficPoint[]) => void}}
+ * @returns {ReturnType<typeof lineChart>}
  */
 export function trafficCharts({ hasGateway }) {
   const readers = {
@@ -57,6 +57,9 @@ export function trafficCharts({ hasGateway }) {
     element: card({ title: "Traffic", actions: [key], isFlush: true }, grid),
     setPoints(points) {
       for (const chart of charts) chart.setPoints(points);
+    },
+    markStale() {
+      for (const chart of charts) chart.markStale();
     },
   };
 }

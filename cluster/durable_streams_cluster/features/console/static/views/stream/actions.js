@@ -23,15 +23,18 @@ const mayDelete = (stream) => session.can("delete", stream.path);
 
 /**
  * The actions, in the order of their buttons. Those that cannot be undone have no shortcut.
+ *
+ * A dialog with `hasDraft` stays open if the stream is recreated. The others close, because a confirmation must not
+ * apply to a stream that the user has not seen.
  * @type {{label: string, icon: string, variant?: import("../../components/button.js").Variant, keys?: string,
- *   isAllowed: (stream: Stream) => boolean, run: (stream: Stream) => Promise<void>}[]}
+ *   hasDraft?: boolean, isAllowed: (stream: Stream) => boolean, run: (stream: Stream) => Promise<void>}[]}
  */
 export const ACTIONS = [
   { label: "Copy as code", icon: "terminal", keys: "c", isAllowed: () => true, run: showSnippets },
-  { label: "Fork", icon: "fork", keys: "f", isAllowed: mayFork, run: fork },
+  { label: "Fork", icon: "fork", keys: "f", hasDraft: true, isAllowed: mayFork, run: fork },
   { label: "Close stream", icon: "lock", isAllowed: mayAppend, run: close },
   { label: "Delete", icon: "trash", isAllowed: mayDelete, run: remove },
-  { label: "Append", icon: "send", variant: "primary", keys: "a", isAllowed: mayAppend, run: append },
+  { label: "Append", icon: "send", variant: "primary", keys: "a", hasDraft: true, isAllowed: mayAppend, run: append },
 ];
 
 async function append(stream) {

@@ -1,6 +1,7 @@
 /** The stream page: a header with actions, the message viewer and the details panel. */
 
 import { button } from "../../components/button.js";
+import { isDialogOpen } from "../../components/dialog.js";
 import { badge, card, pageHeader } from "../../components/page.js";
 import { pathLabel } from "../../components/path.js";
 import { StaleNotice } from "../../components/stale.js";
@@ -37,6 +38,7 @@ export async function render({ root, path, signal }) {
   const details = detailsPanel(await fetchAncestors(stream, signal));
   const badges = h("span", { class: "stream-region" });
   const notice = new StaleNotice(badges);
+  let hasDraft = false;
   const header = region(() =>
     pageHeader({
       title: pathLabel(path),
@@ -54,7 +56,9 @@ export async function render({ root, path, signal }) {
 
   async function run(action) {
     if (!isAvailable(action)) return;
+    hasDraft = action.hasDraft ?? false;
     await action.run(stream);
+    hasDraft = false;
     await reload().catch(onError);
   }
 
@@ -68,6 +72,7 @@ export async function render({ root, path, signal }) {
     const latest = await describeStream(path, requestSignal);
     // A new stream at the same path has its own messages, content type and lineage.
     if (latest && (stream === null || isRecreated(stream, latest))) {
+      if (hasDraft) return notice.show(new Error("The stream was recreated. The open dialog applies to the new one."));
       if (latest.contentType !== contentType) updateQuery({ view: null });
       return refresh();
     }
@@ -98,7 +103,8 @@ function isRecreated(before, after) {
 
 function refreshOnceCreated(path, signal) {
   async function check(requestSignal) {
-    if (await describeStream(path, requestSignal)) refresh();
+    // A refresh would close the dialog that creates the stream.
+    if ((await describeStream(path, requestSignal)) && !isDialogOpen()) refresh();
   }
   // The next check repeats a failed one.
   poll(check, { intervalMs: REFRESH_INTERVAL_MS, signal, onError: () => {} });
