@@ -221,3 +221,12 @@ def test_stop_of_earlier_response_spares_failed_answer(page: Page) -> None:
     page.complete("c", page.call("messages", "c"), script=[THROW])
     assert page.stop("c", earlier_id).status_code == 204
     assert page.call("messages", "c")[-1]["metadata"]["responseStatus"] == "failed"
+
+
+def test_stop_of_failed_answer_wakes_idle_pages(page: Page) -> None:
+    store_failure(page)
+    failed_id = page.request("GET", "/c").json()["responseId"]
+    with ThreadPoolExecutor() as pool:
+        polling = pool.submit(page.request, "GET", f"/c/changes?after={failed_id}")
+        page.stop("c")
+        assert polling.result().json()["responseId"] != failed_id

@@ -90,17 +90,42 @@ def small_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield server
 
 
+def exhaust_quota(node: Server, tenant: str) -> None:
+    with httpx.Client(headers={"Authorization": f"Bearer {tokens.mint(KEY, all='tenants/')}"}) as http:
+        for exponent in reversed(range(13)):  # These sizes fill the quota to the last byte.
+            http.put(node.stream(f"tenants/{tenant}/{exponent}"), content=bytes(1 << exponent))
+
+
 def test_exhausted_quota_rejects_messages_but_not_stop(page: Page, small_node: Server) -> None:
     page = replace(page, cluster={"url": small_node.url, "grpc": f"{LOOPBACK}:{small_node.ports['grpc']}"})
     page.start("c", [page.question("Hi")], script=page.answer("Hello", gate=new_id()))
     wait_until(lambda: "Hello" in str(page.call("messages", "c")), "the answer was not stored")
-    with httpx.Client(headers={"Authorization": f"Bearer {tokens.mint(KEY, all='tenants/')}"}) as http:
-        for exponent in reversed(range(13)):  # These sizes fill the quota to the last byte.
-            http.put(small_node.stream(f"tenants/{page.tenant}/{exponent}"), content=bytes(1 << exponent))
+    exhaust_quota(small_node, page.tenant)
     assert_error(page.send("other", [page.question("Hi")]), 413, "The storage quota is exhausted.")
     assert page.stop("c").status_code == 204
     assert page.wait_for("onFinish")[0]["status"] == "stopped"
     page.call("close")
+
+
+def test_stop_of_failed_answer_succeeds_with_exhausted_quota(backend: Backend, small_node: Server) -> None:
+    page = Page(backend, "ai-sdk", cluster={"url": small_node.url, "grpc": f"{LOOPBACK}:{small_node.ports['grpc']}"})
+    page.complete("c", [page.question("Hi")], script=[*page.answer("Hello"), {"throw": "overloaded"}])
+    exhaust_quota(small_node, page.tenant)
+    assert page.stop("c").status_code == 204
+    page.call("close")
+
+
+def test_stop_of_failed_answer_succeeds_if_its_record_is_too_large(backend: Backend) -> None:
+    with running_server("--in-memory", max_append_bytes="64KiB") as node:
+        page = Page(backend, "ai-sdk", cluster={"url": node.url, "grpc": f"{LOOPBACK}:{node.ports['grpc']}"})
+        gate = new_id()
+        first, second = (page.tool_chunks("x" * 40_000) for _ in range(2))
+        page.start("c", [page.question("Hi")], script=[*first, {"wait": gate}, *second, {"throw": "overloaded"}])
+        wait_until(lambda: "output-available" in str(page.call("messages", "c")), "the result was not stored")
+        backend.open_gate(gate)
+        page.wait_for("onFinish")
+        assert page.stop("c").status_code == 204
+        page.call("close")
 
 
 def test_close_ends_polls_refuses_messages_and_waits_for_answers(page: Page) -> None:

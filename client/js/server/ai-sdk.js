@@ -454,7 +454,10 @@ export function createChatHandler(options) {
   async function preventAttempts(chat, responseId) {
     try {
       const log = await ChatLog.read(store, chat);
+      if (log.transcript.lastAnswer?.metadata.responseStatus !== "failed") return;
       await log.commit(() => stopFailedAnswer(log.transcript, responseId));
+      // This wakes the idle pages. The stop is stored, so the request must not fail.
+      await log.tidy().catch(backend.onError);
     } catch (error) {
       if (!(error instanceof ClusterError)) throw error;
       if (error.status !== 413 && !["quota_exceeded", "offset_gone"].includes(error.code)) ignoreMissing(error);

@@ -75,6 +75,7 @@ from durable_streams_client.errors import (
     RetentionGoneError,
     StreamFullError,
     StreamNotFoundError,
+    TooLargeError,
     UnavailableError,
 )
 from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
@@ -513,7 +514,7 @@ class AiSdkChats(ChatBackend):
 
     async def _prevent_attempts(self, chat: Chat, response_id: str) -> None:
         """Store the stop of a response that has failed. A chat that is full or deleted cannot get an attempt either."""
-        with suppress(QuotaExceededError, StreamFullError, StreamNotFoundError, RetentionGoneError):
+        with suppress(QuotaExceededError, StreamFullError, TooLargeError, StreamNotFoundError, RetentionGoneError):
             log = await self._read_log(chat)
 
             async def change(_update_id: str) -> list[Message]:
