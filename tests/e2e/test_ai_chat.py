@@ -285,7 +285,8 @@ async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_p
             async with asyncio.timeout(TIMEOUT_S):  # The read would otherwise last for a minute.
                 with contextlib.suppress(httpx.RemoteProtocolError, httpx.ReadError):
                     await live_read.aread()
-        assert (await thief.get(url)).status_code == 401
+        # The process of each shard learns of the revocation separately.
+        await asyncio.to_thread(wait_until, lambda: is_unauthenticated(url), "the token was not revoked")
         for path in ("session", "chat", "chat/1", "chat/1/stream", "chat/1/changes?after="):
             assert (await thief.get(f"{example.url}/api/{path}")).status_code == 401
         for path in ("chat", "chat/1/stop", "tasks"):
