@@ -1,16 +1,13 @@
-// The whole backend: sending, resuming, stopping, the history, the list of chats and sharing.
+// The chat's backend: sending, resuming, stopping, the history, the list of chats and sharing.
 import { convertToModelMessages, stepCountIs, streamText } from "ai"
-import { Cluster } from "durable-streams-cluster/server"
 import { createChatHandler } from "durable-streams-cluster/server/ai-sdk"
 import { after } from "next/server"
+import { cluster } from "@/lib/cluster"
 import { model, tools } from "@/lib/model"
 import { getUser } from "@/lib/session"
 
 const handler = createChatHandler({
-  cluster: new Cluster({
-    url: process.env.DURABLE_STREAMS_URL?.split(",") ?? "http://127.0.0.1:4437",
-    signingKey: process.env.DURABLE_STREAMS_SIGNING_KEY,
-  }),
+  cluster,
   async authenticate(request) {
     const user = await getUser()
     const pageUser = request.headers.get("Page-User")
