@@ -4,7 +4,6 @@ import asyncio
 import hashlib
 import os
 import secrets
-import time
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,6 +19,7 @@ from openai import AsyncOpenAI
 
 from durable_streams_client import (
     Client,
+    DurableStreamError,
     ModelError,
     RetryPolicy,
     Stream,
@@ -146,6 +146,7 @@ async def authenticate(
 
 User = Annotated[str, Depends(authenticate)]
 Field = Annotated[str, Body(embed=True, min_length=1, max_length=10_000)]
+TaskId = Annotated[str, Body(alias="id", pattern=r"^[0-9]{13}-task-[0-9A-Za-z]{1,32}$")]  # IDs sort by time.
 app = FastAPI(lifespan=lifespan)
 
 
@@ -208,12 +209,17 @@ async def team_chat(request: Request, user: User) -> Response:
 
 
 @app.post("/api/tasks")
-async def queue_task(text: Field, user: User) -> None:
-    chat_id = f"{time.time_ns() // 10**6}-task-{secrets.token_hex(8)}"  # IDs sort by time.
-    question_id = await app.state.chats.add_question(chat_id, text, tenant=user, user=user)
+async def queue_task(chat_id: TaskId, text: Field, user: User) -> None:
+    """Store a task's question, and queue it. A repeated request causes no second answer."""
+    chats: AiSdkChats = app.state.chats
+    question_id = await chats.add_question(chat_id, text, tenant=user, user=user, message_id="task")
     tasks = app.state.client.stream(f"{tenant_prefix(user)}tasks", content_type="application/json")
-    await tasks.create()
-    await tasks.append({"chatId": chat_id, "questionId": question_id, "user": user})
+    try:
+        await tasks.create()
+        await tasks.append({"chatId": chat_id, "questionId": question_id, "user": user})
+    except DurableStreamError:
+        await chats.delete_chat(chat_id, tenant=user)  # Otherwise, the task would be listed as waiting forever.
+        raise
 
 
 app.mount("/", StaticFiles(directory=Path(__file__).parent / "built", html=True))

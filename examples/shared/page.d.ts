@@ -3,3 +3,4 @@ export function reportConnection(source: unknown, state: string): void
 export function loadJson<Body>(url: string, options?: Omit<RequestInit, "signal">): Promise<Body>
 export function ignoreDoubleClicks(): void
 export const fetchBehindProxy: typeof fetch
+export function isRefusal(error?: Error): boolean

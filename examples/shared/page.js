@@ -68,6 +68,11 @@ export async function fetchBehindProxy(input, options) {
   return response
 }
 
+/** Return whether a chat's backend has refused a message for its content or size, so that repeating it cannot help. */
+export function isRefusal(error) {
+  return error?.statusCode === 400 || error?.statusCode === 413
+}
+
 /** Discard the second click of a double click on a button. The first one may have put another button in its place. */
 export function ignoreDoubleClicks() {
   addEventListener("click", discardRepeatedClick, { capture: true })

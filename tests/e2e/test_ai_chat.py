@@ -329,8 +329,9 @@ async def test_account_deletion_ends_everything(example: Example, example_dir: P
         Client((await fetch_json(alice, "/api/session"))["url"], token=token) as operator,
     ):
         await phone.post("/api/login", json={"user": "alice", "password": PASSWORDS["alice"]})
-        for _ in range(2):  # One task runs, and one is queued.
-            assert (await phone.post("/api/tasks", json={"text": LONG_QUESTION})).status_code == 200
+        for number in range(2):  # One task runs, and one is queued.
+            task = {"id": f"{number:013}-task-phone", "text": LONG_QUESTION}
+            assert (await phone.post("/api/tasks", json=task)).status_code == 200
         await send_message(bob, LONG_QUESTION)
         url = await get_read_url(alice)
         message = {"id": "1", "role": "user", "parts": [{"type": "text", "text": LONG_QUESTION}]}

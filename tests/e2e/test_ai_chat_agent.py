@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from durable_streams_client import Client, tokens
 from tests.e2e import examples
 from tests.e2e.test_ai_chat import (
     ANSWER,
     ANSWERS,
     ERRORS,
+    QUESTION,
     RUN_STATUSES,
     click,
     expect,
@@ -31,9 +33,13 @@ TASK_TEXT = "document.querySelector('.agent input').value"
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
+
+
+@pytest.fixture
+def url(example_dir: Path) -> Iterator[str]:
     """Serve the example with a retry delay that outlasts the tests."""
-    example_dir = examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
     env = {"CHAT_PAUSE": "0", "CHAT_RETRY_DELAY": "600", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
     with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
         yield url
@@ -82,3 +88,35 @@ async def test_tasks_are_queued_once_and_listed_while_they_wait(url: str, tmp_pa
         })(document.querySelector('.agent button'))""")
         await expect(tab, f"[{RUN_STATUSES}, {TASK_TEXT}, {ERRORS}]", [["waiting", "failed", "failed"], "", []])
         assert len((await fetch_json(tab, "/api/chat"))["chats"]) == 2
+
+
+async def test_retry_after_lost_response_queues_task_once(url: str, tmp_path: Path) -> None:
+    async with logged_in(url, "alice", tmp_path) as (_, tab):
+        await tab.evaluate("""{
+            const original = fetch
+            window.fetch = async (url, init) => {
+              const response = await original(url, init)
+              if (url !== '/api/tasks') return response
+              window.fetch = original
+              throw new TypeError('Failed to fetch')
+            }
+        }""")
+        await submit(tab, ".agent form", text=QUESTION)
+        await expect(tab, f"[{RUN_STATUSES}, {ERRORS}.length]", [["finished"], 1])
+        await click(tab, ".agent button")
+        await expect(tab, TASK_TEXT, "")
+        assert len((await fetch_json(tab, "/api/chat"))["chats"]) == 1
+        await submit(tab, ".agent form", text=QUESTION)
+        await expect(tab, RUN_STATUSES, ["finished"] * 2)
+
+
+async def test_task_that_the_queue_refuses_is_not_listed(url: str, example_dir: Path, tmp_path: Path) -> None:
+    (auth_file,) = example_dir.parent.glob("*/data/examples/ai-chat/auth.toml")
+    token = tokens.mint(tokens.signing_key(auth_file), all="*")
+    async with logged_in(url, "alice", tmp_path) as (_, tab):
+        async with Client((await fetch_json(tab, "/api/session"))["url"], token=token) as operator:
+            await operator.stream("tenants/alice/tasks", content_type="text/plain").create()
+        await submit(tab, ".agent form", text=QUESTION)
+        await expect(tab, f"[{TASK_TEXT}, {ERRORS}.length]", [QUESTION, 1])
+        assert (await fetch_json(tab, "/api/chat"))["chats"] == []
+        await expect(tab, RUN_STATUSES, [])

@@ -112,6 +112,29 @@ async def test_outage_shows_banner_and_marks_unsent_question(url: str, tmp_path:
         await expect_answer(tab, [QUESTION])
 
 
+async def test_runs_recover_from_proxy_404_during_reload(url: str, tmp_path: Path) -> None:
+    async with as_alice(url, tmp_path) as (_, tab):
+        await begin_outage(
+            tab, f"(String(request[0]).startsWith('/api') ? original(...request) : {OUTAGES['proxy-404']})"
+        )
+        await load(tab)
+        await expect(tab, f"[{BANNER}, {ERRORS}]", [["Reconnecting…"], []])
+        await end_outage(tab)
+        await expect(tab, f"[{texts('.dashboard h2 small')}, {ERRORS}]", [["0 running"], []])
+
+
+async def test_refused_question_returns_to_the_message_box(url: str, tmp_path: Path) -> None:
+    refusal = "Promise.resolve(new Response('<title>413 Too Large</title>', { status: 413 }))"
+    async with as_alice(url, tmp_path) as (_, tab):
+        await load(tab)
+        await begin_outage(tab, f"(request[0] === '/api/chat' && request[1].body ? {refusal} : original(...request))")
+        await send_message(tab, QUESTION)
+        await expect(tab, f"[document.querySelector('footer input').value, {ERRORS}]", [QUESTION, ["413 Too Large"]])
+        await end_outage(tab)
+        await click(tab, "footer .primary")
+        await expect_answer(tab, [QUESTION])
+
+
 async def test_failed_login_keeps_fields_and_explains(url: str, tmp_path: Path) -> None:
     async with as_alice(url, tmp_path) as (browser, _):
         tab = await browser.open_tab(f"{url}/?login")

@@ -17,8 +17,10 @@ function fail(error) {
 /** Return whether an HTTP status means an outage. Only a proxy responds with 404 to the routes of this page. */
 const isOutage = (status) => status === 404 || status >= 500
 
-/** Return the reason in the body of a refusal. FastAPI sends JSON, and the chat routes send plain text. */
+/** Return the reason in the body of a refusal. FastAPI sends JSON, the chat routes plain text, and a proxy HTML. */
 function parseRefusal(body) {
+  if (body.startsWith("<"))
+    return new DOMParser().parseFromString(body, "text/html").title || "The request was refused."
   if (!body.startsWith('{"detail"')) return body
   const { detail } = JSON.parse(body)
   return Array.isArray(detail) ? detail[0].msg : detail

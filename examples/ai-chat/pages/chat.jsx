@@ -1,7 +1,7 @@
 // One chat. It talks only to the backend.
 import { useChat } from "@ai-sdk/react"
 import { generateId } from "ai"
-import { reportConnection, textInput } from "examples-shared"
+import { isRefusal, reportConnection, textInput } from "examples-shared"
 import { useEffect, useState } from "react"
 import { describeChatError, remove } from "./api.js"
 
@@ -28,17 +28,20 @@ export function Conversation({ chat, user, isTeam }) {
   const lastAuthor = messages.findLast(({ role }) => role === "user")?.metadata?.author
   const canSend = !isBusy || (isTeam && lastAuthor !== user)
 
-  function ask(text) {
+  async function ask(text) {
     const id = generateId()
     setUnsentIds([...unsentIds, id])
-    sendMessage({ id, parts: [{ type: "text", text }], metadata: isTeam ? { author: user } : undefined })
+    await sendMessage({ id, parts: [{ type: "text", text }], metadata: isTeam ? { author: user } : undefined })
   }
 
-  function submit(event) {
+  async function submit(event) {
     event.preventDefault()
     if (!canSend) return
-    ask(event.target.elements.text.value)
-    event.target.reset()
+    const box = event.target.elements.text
+    const text = box.value
+    box.value = ""
+    await ask(text)
+    if (isRefusal(chat.error)) box.value ||= text // The next question discards a refused one.
   }
 
   return (

@@ -1,7 +1,8 @@
 // The runs of the user's newest chats. They come directly from the cluster, so they update while the backend is down.
+import { generateId } from "ai"
 import { connect } from "durable-streams-cluster"
-import { reportConnection, textInput } from "examples-shared"
-import { useEffect, useState } from "react"
+import { fetchBehindProxy, reportConnection, textInput } from "examples-shared"
+import { useEffect, useRef, useState } from "react"
 import { pageUrl, post, userHeaders } from "./api.js"
 
 const FINAL_STATUSES = { finish: "finished", abort: "stopped", error: "failed" }
@@ -19,6 +20,7 @@ async function fetchToken() {
 async function followRuns({ url, prefix }, onChange, onError, signal) {
   const { followNewest, followStream } = connect({
     url: url.split(",").map((origin) => `${origin}/v1/stream/`),
+    fetch: fetchBehindProxy,
     token: fetchToken, // This is called again when the token expires or is revoked.
     onStateChange: (state) => reportConnection("runs", state),
   })
@@ -110,13 +112,23 @@ function Run({ chatId, title, status, text }) {
 function TaskForm() {
   const [error, setError] = useState()
   const [isSending, setIsSending] = useState(false)
+  const unconfirmed = useRef()
 
   async function queue(event) {
     event.preventDefault()
     const form = event.target
+    const text = form.elements.text.value
+    // A failed request may have stored the task, or a part of it. A retry with the same ID completes it.
+    if (unconfirmed.current?.text !== text) unconfirmed.current = { id: `${Date.now()}-task-${generateId()}`, text }
     setError(undefined)
     setIsSending(true)
-    await post("/tasks", { text: form.elements.text.value }).then(() => form.reset(), setError)
+    try {
+      await post("/tasks", unconfirmed.current)
+      unconfirmed.current = undefined
+      form.reset()
+    } catch (failure) {
+      setError(failure)
+    }
     setIsSending(false)
   }
 

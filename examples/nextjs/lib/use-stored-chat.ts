@@ -30,11 +30,6 @@ export function useStoredChat(id: string, { isShared = false } = {}) {
   return { ...helpers, chat, connection, error: hidesError ? undefined : error }
 }
 
-/** Return whether the backend has refused a message for its content or size, so that repeating it cannot help. */
-export function isRefusal(error?: ChatError) {
-  return error?.statusCode === 400 || error?.statusCode === 413
-}
-
 /** Return whether a request has failed in the network or the server. `fetch` reports the former as a `TypeError`. */
 function isOutage(error?: ChatError) {
   return error instanceof TypeError || (error?.statusCode ?? 0) >= 500

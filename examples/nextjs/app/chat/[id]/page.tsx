@@ -1,12 +1,12 @@
 "use client"
 import type { UIMessage } from "ai"
-import { textInput } from "examples-shared"
+import { isRefusal, textInput } from "examples-shared"
 import { redirect } from "next/navigation"
 import { useRef, useState } from "react"
 import { Button } from "@/app/button"
 import { Message } from "@/app/message"
 import { useChatId } from "@/lib/navigation"
-import { isRefusal, useStoredChat } from "@/lib/use-stored-chat"
+import { useStoredChat } from "@/lib/use-stored-chat"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Set a timer for five seconds"]
 
