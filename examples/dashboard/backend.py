@@ -80,4 +80,5 @@ async def list_stream_roots() -> list[str]:
 @app.get("/")
 async def index_page() -> FileResponse:
     """Serve the dashboard."""
-    return FileResponse(HERE / "pages" / "index.html")
+    # Another example may use this address next.
+    return FileResponse(HERE / "pages" / "index.html", headers={"cache-control": "no-cache"})

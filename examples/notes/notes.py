@@ -168,7 +168,8 @@ async def get_config() -> dict[str, str | list[str]]:
 @app.get("/")
 async def index_page() -> FileResponse:
     """Serve the editor."""
-    return FileResponse(HERE / "pages" / "index.html")
+    # Another example may use this address next.
+    return FileResponse(HERE / "pages" / "index.html", headers={"cache-control": "no-cache"})
 
 
 app.mount("/built", StaticFiles(directory=HERE / "built", check_dir=False))

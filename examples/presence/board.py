@@ -216,7 +216,8 @@ app.mount("/streams", read_proxy)
 @app.get("/")
 async def index_page() -> FileResponse:
     """Serve the board."""
-    return FileResponse(HERE / "pages" / "index.html")
+    # Another example may use this address next.
+    return FileResponse(HERE / "pages" / "index.html", headers={"cache-control": "no-cache"})
 
 
 app.mount("/built", StaticFiles(directory=HERE / "built", check_dir=False))

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from pycrdt import Awareness, Doc, Text
 
@@ -172,3 +173,7 @@ async def test_editor_appears_only_with_its_text(tmp_path: Path, url: str, path:
         assert not await tab.evaluate("!!document.querySelector('.cm-content')")
         await tab.evaluate("window.missingRoute = null")
         await tab.wait_until(f"{EDITOR_TEXT} === 'Stored' && !({IS_RECONNECTING})")
+
+
+def test_page_is_revalidated_because_examples_share_an_address(url: str) -> None:
+    assert httpx.get(url).headers.get("cache-control") == "no-cache"
