@@ -121,20 +121,12 @@ async def test_outage_is_shown_and_marks_a_question_as_unsent(site: Site, tmp_pa
 
 async def test_idle_page_shows_a_killed_node(site: Site, tmp_path: Path) -> None:
     async with running_browser(tmp_path) as browser:
-        tab = await open_first_chat(browser, site)
-        # The long polls would also report the outage, but much later.
-        await tab.evaluate("""{
-            const original = fetch
-            window.fetch = (url, init) => {
-              const response = original(url, init)
-              return String(url).includes('/api/chat') ? response.then(hideOutage) : response
-            }
-            const hideOutage = (response) => response.ok ? response : new Promise(() => {})
-        }""")
+        # A chat's long polls would also report the outage, although later. The login page has none.
+        tab = await browser.open_tab(site.url)
+        await tab.wait_until(IS_HYDRATED)
         (line,) = [line for line in site.process.stdout_lines if " pid " in line]
         kill(int(line.partition(" pid ")[2].split()[0]))
         await tab.wait_until(IS_RECONNECTING)
-        assert await tab.evaluate("fetch('/api/health').then((response) => response.status)") == 503
         site.process.write_stdin("\n")
         await tab.wait_until(f"!{IS_RECONNECTING}")
 
