@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 from fastapi import Body, Cookie, Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.responses import JSONResponse, PlainTextResponse
+from fastapi.responses import FileResponse
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
@@ -38,6 +39,7 @@ from durable_streams_client.ai import (
     ui_message_chunks,
 )
 
+BUILT = Path(__file__).parent / "built"
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your identity provider.
 TEAM = "org-team"  # The tenant of the team chat. Each user is a tenant too, so no user may have this name.
 COOKIE = "ai-chat-session"  # All ports of a host share their cookies, so the name is specific.
@@ -222,4 +224,10 @@ async def queue_task(chat_id: TaskId, text: Field, user: User) -> None:
         raise
 
 
-app.mount("/", StaticFiles(directory=Path(__file__).parent / "built", html=True))
+@app.get("/")
+async def index_page() -> FileResponse:
+    # Another example may use this address next.
+    return FileResponse(BUILT / "index.html", headers={"cache-control": "no-cache"})
+
+
+app.mount("/", StaticFiles(directory=BUILT))
