@@ -13,8 +13,7 @@ from typing import Annotated, Any
 from urllib.parse import unquote
 
 from fastapi import Body, Cookie, Depends, FastAPI, Header, HTTPException, Request, Response
-from fastapi.responses import JSONResponse, PlainTextResponse
-from fastapi.responses import FileResponse
+from fastapi.responses import FileResponse, JSONResponse, PlainTextResponse
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
