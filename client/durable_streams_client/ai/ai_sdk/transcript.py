@@ -263,8 +263,7 @@ class Transcript:
             is_removed = message_id not in new_ids
             new = self._logged[message_id]
             # A request only adds to an assistant message, and a stop only sets its status. Neither loses anything.
-            is_rewritten = is_update and not _has_same_response(old, new)
-            is_replaced = new is not old and (is_rewritten or old["role"] == "user")
+            is_replaced = new is not old and (old["role"] == "user" or (is_update and not _has_same_response(old, new)))
             if not (is_removed or is_replaced):
                 continue
             versions = self._removed.setdefault(message_id, [])

@@ -301,8 +301,7 @@ export class Transcript {
       const isRemoved = !newIds.has(old.id);
       const current = /** @type {Message} */ (this.#logged.get(old.id));
       // A request only adds to an assistant message, and a stop only sets its status. Neither loses anything.
-      const isRewritten = isUpdate && !hasSameResponse(old, current);
-      const isReplaced = current !== old && (isRewritten || old.role === "user");
+      const isReplaced = current !== old && (old.role === "user" || (isUpdate && !hasSameResponse(old, current)));
       if (!isRemoved && !isReplaced) continue;
       const versions = this.#removed.get(old.id) ?? new Set();
       versions.add(old);
