@@ -382,13 +382,14 @@ async def test_user_cannot_read_stop_or_change_chat_of_other_user(example: Examp
 
         for tab, status in ((alice, 200), (bob, 403)):
             session = await fetch_json(tab, "/api/session")
-            root = f"{session['url']}/v1/stream/"
+            origin = session["url"].split(",")[0]
+            root = f"{origin}/v1/stream/"
             token = session["token"]
             for path in (chat_id, f"{chat_id}/-/{response_id}"):
                 url = f"{root}tenants/alice/chats/{path}"
                 assert await fetch_status(tab, f"{url}?access_token={token}") == status
                 assert await fetch_status(tab, url) == 401
-            follow = f"""import('{session["url"]}/durable-streams.js')
+            follow = f"""import('{origin}/durable-streams.js')
                 .then((module) => module.connect({{ url: '{root}', token: () => '{token}' }}))
                 .then((connection) => connection.follow('tenants/alice/chats/').next())
                 .then(() => 200, (error) => error.status)"""
