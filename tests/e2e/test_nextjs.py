@@ -350,7 +350,8 @@ async def test_answers_stay_exact_on_two_instances(application: Application, tmp
 
         # The next prompt has a result for that call. The first instance writes the answer, and the second stops it.
         calls.append(await ask(tab, model))
-        assert [message["role"] for message in calls[-1].messages[-3:]] == ["assistant", "tool", "user"]
+        assert [message["role"] for message in calls[-1].messages[-4:]] == ["assistant", "tool", "assistant", "user"]
+        assert calls[-1].messages[-2]["content"] == "(No reply.)"
         await tab.evaluate("document.cookie = 'instance=second; path=/'")
         await click(tab, "Stop")
         await calls[-1].wait_until_cancelled()
