@@ -108,7 +108,8 @@ def test_exhausted_quota_rejects_messages_but_not_stop(page: Page, small_node: S
 
 
 def test_stop_of_failed_answer_succeeds_with_exhausted_quota(backend: Backend, small_node: Server) -> None:
-    page = Page(backend, "ai-sdk", cluster={"url": small_node.url, "grpc": f"{LOOPBACK}:{small_node.ports['grpc']}"})
+    cluster = {"url": small_node.url, "grpc": f"{LOOPBACK}:{small_node.ports['grpc']}"}
+    page = Page(backend, "ai-sdk", cluster={**cluster, "name": new_id()})  # Another test closes the shared handler.
     page.complete("c", [page.question("Hi")], script=[*page.answer("Hello"), {"throw": "overloaded"}])
     exhaust_quota(small_node, page.tenant)
     assert page.stop("c").status_code == 204
