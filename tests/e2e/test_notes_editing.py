@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import re
 import runpy
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -60,20 +61,27 @@ async def open_notes(directory: Path, url: str, text: str) -> AsyncIterator[Tab]
         tab = await browser.open_tab(url)
         await tab.wait_until("document.body?.className === 'synced' && document.querySelector('.cm-content')")
         await tab.evaluate("document.querySelector('.cm-content').focus()")
+        await wait_for_agent(tab)  # Otherwise, the words of an earlier answer could arrive in the new text.
         await press_key(tab, "a", 65, CTRL_MODIFIER)
         await press_key(tab, "Backspace", 8)
         await tab.call("Input.insertText", text=text)
         yield tab
 
 
-async def read_text(tab: Tab) -> str:
-    """Return the text once the agent is idle. It answers in order, so append a question and wait for the answer."""
+async def wait_for_agent(tab: Tab) -> None:
+    """Wait until the agent is idle. It answers in order, so append a question and wait for the answer."""
+    key = uuid.uuid4().hex
     await press_key(tab, "End", 35, CTRL_MODIFIER)
-    await tab.call("Input.insertText", text="\n@Ada, done?\n")  # The Enter key would copy an indentation.
-    await tab.wait_until(f"/done\\?\\nAda: .*\\.\\n/.test({EDITOR_TEXT})")
+    await tab.call("Input.insertText", text=f"\n@Ada, done {key}?\n")  # The Enter key would copy an indentation.
+    await tab.wait_until(f"/{key}\\?\\nAda: .*\\.\\n/.test({EDITOR_TEXT})")
+
+
+async def read_text(tab: Tab) -> str:
+    """Return the text once the agent is idle."""
+    await wait_for_agent(tab)
     text: str = await tab.evaluate(EDITOR_TEXT)
     # Words that were in flight can arrive after the appended question.
-    return re.sub(r"@Ada, done\?\n.*\n", "", text).rstrip()
+    return re.sub(r"@Ada, done \w+\?\n.*\n", "", text).rstrip()
 
 
 @pytest.mark.parametrize("key", [("Backspace", 8, 0), ("z", 90, CTRL_MODIFIER)], ids=["backspace", "undo"])
