@@ -105,8 +105,8 @@ def write(notes: Text, awareness: Awareness, index: int, text: str) -> None:
     """Insert text, and show the agent's cursor after it."""
     notes.insert(byte_offset(notes, index), text)
     end = byte_offset(notes, index + len(text))
-    # pycrdt has no sticky index for the end of the text. Yjs denotes it by the text's name.
-    cursor = notes.sticky_index(end).to_json() if end < len(notes) else {"tname": "notes"}
+    # pycrdt has no sticky index for the end of the text. Yjs denotes it by the text's name and a null item.
+    cursor = notes.sticky_index(end).to_json() if end < len(notes) else {"tname": "notes", "item": None}
     awareness.set_local_state_field("cursor", {"anchor": cursor, "head": cursor})
 
 
