@@ -17,7 +17,7 @@ from durable_streams_client import Client
 from durable_streams_client.cli import main as command
 from durable_streams_proto.v1.streams_pb2 import TopologyRequest
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
-from tests.support.cluster_process import kill, wait_for_exit
+from tests.support.cluster_process import free_base_port, kill, wait_for_exit
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import (
     LOOPBACK,
@@ -97,7 +97,9 @@ def node() -> Iterator[Server]:
 
 
 def make_gateway(node: Server, folder: Path, *arguments: str) -> GatewayServer:
-    return GatewayServer(folder, [f"{LOOPBACK}:{node.ports['grpc']}"], arguments)
+    server = GatewayServer(folder, [f"{LOOPBACK}:{node.ports['grpc']}"], arguments)
+    server.ports["ops"] = free_base_port(1)  # Workers also listen on the following ports.
+    return server
 
 
 class ReadyLine:
