@@ -64,7 +64,7 @@ COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
 POSTGRES = pg_ctlcluster=postgresql
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
-PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server nats-server=nats-server
+PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server h2load=nghttp2-client nats-server=nats-server
 # Free space that the tests need, in GiB. Each node takes at least 17 MB, some tests write gigabytes,
 # and failed tests keep their data.
 FREE_GIB = 8

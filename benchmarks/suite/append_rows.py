@@ -1,13 +1,16 @@
 """The rows of closed-loop appends without readers: large, small, forwarded and batched appends."""
 
+import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 from benchmarks.loadgen import large_appends, workloads
 from benchmarks.loadgen.producer import run_producer
 from benchmarks.loadgen.wrk import LoadError, wrk
 from benchmarks.suite.cases import Bound, Measurement, Row, Target
 from benchmarks.suite.testbed import Testbed
-from benchmarks.systems.etcd import Etcd, to_base64
+from benchmarks.systems.base import SystemUnderTest
+from benchmarks.systems.etcd import Etcd, encode_grpc_put, to_base64
 
 LARGE_MEGABYTES = 3_000
 DISK_MEGABYTES = 1_000
@@ -37,22 +40,31 @@ def large(testbed: Testbed) -> Iterator[Row]:
 
 
 def small(testbed: Testbed) -> Iterator[Row]:
-    """Yield the rate of 100-byte appends to one stream."""
+    """Yield the rate of 100-byte appends to one stream, and on three nodes also to one stream per connection."""
     seconds = testbed.settings.seconds
 
     def measure(name: str) -> Measurement:
         if name == "etcd":
             return _put_keys(testbed.etcd, seconds)
-        system = testbed.server(name)
-        system.create("small0", "text/plain")
-        return workloads.run_appends(system, "small", 1, CONNECTIONS, seconds)
+        if name == "etcd-grpc":
+            return _put_keys_by_grpc(testbed.etcd, testbed.directory, seconds)
+        if name == "many-streams":
+            return _append_small(testbed.server("cluster"), CONNECTIONS, seconds)
+        return _append_small(testbed.server(name), 1, seconds)
 
     title = f"100-byte appends, {CONNECTIONS} connections"
     targets = [
         Target(Bound(1.0, "memory"), Bound(1.5, "memory"), title=f"{title}, one node"),
         Target(Bound(2, "etcd"), Bound(3, "etcd"), system="cluster", title=f"{title}, three nodes"),
     ]
-    yield Row("small", title, "appends/s", testbed.trials(("ours", "memory", "cluster", "etcd"), measure), targets)
+    trials = testbed.trials(("ours", "memory", "cluster", "many-streams", "etcd", "etcd-grpc"), measure)
+    yield Row("small", title, "appends/s", trials, targets)
+
+
+def _append_small(system: SystemUnderTest, streams: int, seconds: float) -> Measurement:
+    for index in range(streams):
+        system.create(f"small{index}", "text/plain")
+    return workloads.run_appends(system, "small", streams, CONNECTIONS, seconds)
 
 
 def _put_keys(etcd: Etcd, seconds: float) -> Measurement:
@@ -62,6 +74,21 @@ def _put_keys(etcd: Etcd, seconds: float) -> Measurement:
     if result["failed"] or etcd.revision() - before < result["succeeded"]:
         raise LoadError("etcd failed some puts, or stored fewer than it acknowledged")
     return result
+
+
+def _put_keys_by_grpc(etcd: Etcd, directory: Path, seconds: float) -> Measurement:
+    """Send puts on one HTTP/2 connection, and count them by the revision, because h2load ignores gRPC statuses."""
+    body = directory / "put.bin"
+    body.write_bytes(encode_grpc_put(b"bench", b"x" * workloads.RECORD_BYTES))
+    command = ["h2load", "--clients=1", f"--max-concurrent-streams={CONNECTIONS}", f"--data={body}"]
+    command += [f"--duration={round(1000 * seconds)}ms", f"{etcd.url}/etcdserverpb.KV/Put"]
+    command += ["--header=content-type: application/grpc", "--header=te: trailers"]
+    before = etcd.revision()
+    process = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 60, check=False)
+    puts = etcd.revision() - before
+    if process.returncode or not puts:
+        raise LoadError(f"h2load failed, or etcd stored no put\n{process.stdout}{process.stderr}")
+    return {"rate": puts / seconds}
 
 
 def forwarding(testbed: Testbed) -> Iterator[Row]:

@@ -21,7 +21,7 @@ from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ReferenceServer, Server, running
 
-PEERS = ("memory", "files", "redis", "etcd", "jetstream")
+PEERS = ("memory", "files", "redis", "etcd", "etcd-grpc", "jetstream")
 """The other systems. Every other system name is a configuration of this server."""
 JIT_WARM_UP_CHATS = 100
 """Extra load for a new reference server, so that Node.js has compiled its hot paths before the measurement."""

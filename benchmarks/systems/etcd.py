@@ -1,9 +1,10 @@
-"""A local three-node etcd cluster (Debian's etcd-server, which fsyncs by default), used through its JSON gateway."""
+"""A local three-node etcd cluster (Debian's etcd-server, which fsyncs by default), and the encoding of its requests."""
 
 import base64
 import contextlib
 import json
 import shutil
+import struct
 import subprocess
 import time
 import urllib.request
@@ -68,6 +69,12 @@ class Etcd:
 
 def to_base64(text: bytes) -> str:
     return base64.b64encode(text).decode()
+
+
+def encode_grpc_put(key: bytes, value: bytes) -> bytes:
+    """Return a ``PutRequest`` in gRPC's framing. The key and the value must each be shorter than 128 bytes."""
+    message = b"\x0a%c%b\x12%c%b" % (len(key), key, len(value), value)
+    return struct.pack(">?I", False, len(message)) + message
 
 
 @contextlib.contextmanager
