@@ -47,6 +47,16 @@ class Client:
     connection per node and batches concurrent writes. A forked child opens its own connections, but cannot use gRPC if
     its parent has done so.
 
+    Writes still work after all tasks are cancelled, as they are when ``main`` returns or a signal handler calls
+    ``sys.exit``. A producer resends its batches in flight, but fails with ``OutcomeUnknownError`` if its first batch
+    was in flight, or if it was still acquiring its writer lease. A plain append is never resent. Heartbeats, the
+    discovery of nodes and ``StreamDB`` do not restart, so finish soon, and close the client last.
+
+    The SDK restarts a cancelled write at most ten times. The write then fails with ``OutcomeUnknownError`` if it may
+    have been sent, and otherwise with ``UnavailableError``. A loop that cancels tasks until none is left therefore
+    ends. To keep a producer's records, call ``flush`` before that loop. During an outage, a write in a ``finally``
+    block delays the exit until its timeout.
+
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
     """
