@@ -1,4 +1,4 @@
-# CONTRIBUTING.md describes the release process and the repository settings that this workflow needs.
+# docs/contributing/release.md describes the release process and the repository settings that this workflow needs.
 name: Release
 
 on:
@@ -50,7 +50,7 @@ jobs:
           name: release
       - name: Log in to the registry
         run: |
-          : "${REGISTRY:?set the repository variable REGISTRY, as described in CONTRIBUTING.md}"
+          : "${REGISTRY:?set the repository variable REGISTRY, as described in docs/contributing/release.md}"
           docker login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           helm registry login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
         env:

@@ -53,7 +53,10 @@ def build_without_new_level(folder: Path) -> Build:
 
 
 def build_with_new_level(folder: Path) -> Build:
-    """Return a build that follows "Change a format" in CONTRIBUTING.md. It also adds a field to the stored state."""
+    """Return a build that follows docs/contributing/recipes.md#change-a-format.
+
+    It also adds a field to the stored state.
+    """
     build = build_without_new_level(folder)
     build.add_field("streams/metadata.py", "StreamMeta", "was_forced: bool = False")
     update = "stream_seq=command.stream_seq)"

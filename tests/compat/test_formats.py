@@ -24,7 +24,7 @@ from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.slow
 
-ADVICE = 'follow "Change a format" in CONTRIBUTING.md'
+ADVICE = "follow docs/contributing/recipes.md#change-a-format"
 UNKNOWN_NUMBER = 9_999
 SCALARS: dict[type, object] = {
     inspect.IntType: 1,

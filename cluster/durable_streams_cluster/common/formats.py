@@ -5,7 +5,7 @@
    it differs from its default, so a value that uses nothing new keeps its old encoding.
 3. A shard stores an addition only after it has reached that level (``replica.feature_level``).
 
-To change a format, follow "Change a format" in CONTRIBUTING.md.
+To change a format, follow docs/contributing/recipes.md#change-a-format.
 """
 
 import dataclasses

@@ -11,7 +11,7 @@ and older builds refuse to open it: they would silently diverge by rewriting sta
 A node proposes a command only if it has applied an entry of the level that the command needs (``common.formats``).
 Every later leader writes at least that level. This one check covers writes from clients, gateways and other shards.
 
-To add a level, follow "Change a format" in CONTRIBUTING.md.
+To add a level, follow docs/contributing/recipes.md#change-a-format.
 """
 
 from collections.abc import Iterable

@@ -3,7 +3,7 @@
 A command carries the request but not the time. The leader assigns the time once (``Stamp``), so that every replica
 reaches the same result. Tags and field order are the stored format (``storage.codecs``).
 
-To add a command or a field, follow "Add a write command" and "Change a format" in CONTRIBUTING.md.
+To add a command or a field, follow "Add a write command" and "Change a format" in docs/contributing/recipes.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -71,7 +71,10 @@ def test_stops_before_storing_result_that_needs_higher_level(monkeypatch: pytest
 
 
 def test_state_hash_of_first_level_is_unchanged() -> None:
-    """Nodes of different versions compare this hash. To change a result, see "Change a format" in CONTRIBUTING.md."""
+    """Nodes of different versions compare this hash.
+
+    To change a result, see docs/contributing/recipes.md#change-a-format.
+    """
     kv = MemoryKv()
     store = StreamStore(kv)
     applier = Applier(store, ProposalQueue[str](RUN_ID), FeatureLevels(FEATURE_LEVEL))

@@ -300,7 +300,7 @@ def test_round_trip(name: str) -> None:
 
 @pytest.mark.parametrize("name", STORED)
 def test_encoding_matches_golden_bytes(name: str) -> None:
-    """These bytes exist on disks. To change them, follow "Change a format" in CONTRIBUTING.md."""
+    """These bytes exist on disks. To change them, follow docs/contributing/recipes.md#change-a-format."""
     _, stored, _ = STORED[name]
     assert stored.hex() == GOLDEN.get(name), name
 
