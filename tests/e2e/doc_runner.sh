@@ -208,6 +208,22 @@ online() {
     eval "nsenter --net=/proc/self/fd/$HOST_NETWORK_FD env $HOST_ENVIRONMENT \"\$@\""
 }
 
+# copy_repository: commit the checkout's current files to a new repository in ./repository.
+# The checkout's own repository may lack recent edits, and Git cannot fetch from it if it is shallow.
+copy_repository() {
+    local git=(git -C "$PAGE_DIR/path/to/clone" --git-dir "$PAGE_DIR/repository/.git" --work-tree .)
+    git init --quiet "$PAGE_DIR/repository" &&
+        "${git[@]}" add --all &&
+        "${git[@]}" -c user.name=test -c user.email=test@example.com commit --quiet --no-gpg-sign --message copy &&
+        git -C "$PAGE_DIR/repository" reset --quiet --hard
+}
+
+# make_wheel: run `make wheel` in ./repository with the tests' own development tools, and move the result to ./dist.
+make_wheel() {
+    online make -C "$PAGE_DIR/repository" --assume-old dev wheel BIN="${TEST_PYTHON%/*}" &&
+        mv "$PAGE_DIR/repository/dist" "$PAGE_DIR"
+}
+
 require_virtual_environment() {
     [ -n "${VIRTUAL_ENV:-}" ] || { echo 'the page must activate .venv first'; return 1; }
 }
