@@ -4,7 +4,7 @@
 # Mint a one-hour token with full access, and send it as "Authorization: Bearer ...":
 #   docker compose -p durable-streams exec gateway durable-streams token mint --auth-file /etc/streams/auth.toml --all '*' --ttl 1h
 #
-# docs/operations/security.md describes the auth file. Traffic between nodes stays unauthenticated on the private
+# docs/operations/auth-file.md describes the auth file. Traffic between nodes stays unauthenticated on the private
 # Compose network. Across machines, use peer certificates: see `durable-streams secure`.
 x-auth: &auth
   environment: {DURABLE_STREAMS_AUTH_FILE: /etc/streams/auth.toml}

@@ -5,7 +5,7 @@ continues without an error. That alone guarantees nothing: a call can be blocked
 upstream request cannot reconnect. The monitor therefore checks every operation that is still running after
 ``GRACE_PERIOD_S``, and ends those that the policy no longer allows. The expiry of a token is not revocation.
 When a subject's tokens are revoked, the monitor checks only that subject's operations, and does so at once.
-See docs/operations/security.md#what-outlasts-a-credential.
+See docs/operations/auth-file.md#what-outlasts-a-credential.
 """
 
 import asyncio

@@ -61,7 +61,7 @@ finish by restarting the nodes, gateways and clients, one at a time.
 exit codes: 0 success, 2 usage error, the directory already exists, or its files do not allow this step
 """
 _AUTH_TEMPLATE = """\
-# Authentication and authorization for this cluster: see docs/operations/security.md.
+# Authentication and authorization for this cluster: see docs/operations/auth-file.md.
 # Keep this file secret, and identical on every node. Changes take effect within five seconds.
 
 [signing]
