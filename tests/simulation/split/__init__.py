@@ -1,4 +1,4 @@
-"""The generated test of the offline split; see docs/testing/generated-splits.md."""
+"""The generated test of the offline split; see docs/testing/sharded-simulation.md#generated-splits."""
 
 import pytest
 
