@@ -1,4 +1,7 @@
-"""The procedure in docs/operations/backup.md#restore-a-volume-snapshot, which must not issue a lost offset again."""
+"""The restore of a volume snapshot, which must not issue a lost offset again.
+
+See docs/operations/disaster-recovery.md#restore-a-volume-snapshot.
+"""
 
 import contextlib
 import os

@@ -146,7 +146,7 @@ def plan_recovery(directories: Sequence[DataDirInfo], requested: str | None = No
             f"({_format_names(voters)}), so no recovery is needed. "
             "Next step: start these nodes. A corrupt node then restores itself from them. "
             "To replace a lost node, start an empty one under its name with --join. "
-            "If a directory is an older copy, see docs/operations/backup.md#restore-a-volume-snapshot first",
+            "If a directory is an older copy, see docs/operations/disaster-recovery.md#restore-a-volume-snapshot first",
         )
     if best.summary.last.index == 0:
         return RecoveryPlan(None, "the intact directories are empty, so there is nothing to recover")
