@@ -1,4 +1,4 @@
-// The version of the format in which chats are stored. docs/reference/ai-sdk.md has the rules.
+// The version of the format in which chats are stored. docs/reference/chats.md has the rules.
 import { RequestError } from "./errors.js";
 
 /** @typedef {{formatVersion?: number, [field: string]: unknown}} StoredRecord */
