@@ -1,4 +1,4 @@
-"""The creation of a new shard's store from the checkpoint of its parent (docs/design/sharding.md#splitting-shards).
+"""The creation of a new shard's store from the checkpoint of its parent (docs/design/cross-shard.md#splitting-shards).
 
 Clients cannot tell two successors of a deployment apart. The repository therefore has a *split record* for each new
 shard, which is an empty file named ``splits/DEPLOYMENT_BACKUP_COUNT_SHARD_ATTEMPT``. The next backup of the unsealed

@@ -1,4 +1,4 @@
-"""The calls and steps of a fork whose source is on another shard (docs/design/sharding.md#forks-across-shards).
+"""The calls and steps of a fork whose source is on another shard (docs/design/cross-shard.md#forks-across-shards).
 
 ``fork_intents`` and ``unpin_outbox`` run on the fork's shard, and ``pins`` on the source's.
 """

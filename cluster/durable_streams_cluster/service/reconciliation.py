@@ -1,4 +1,4 @@
-"""Reconciliation of a shard with all others after its unsafe recovery (docs/design/sharding.md#unsafe-recovery).
+"""Reconciliation of a shard with all others after its unsafe recovery (docs/design/cross-shard.md#unsafe-recovery).
 
 The recovered shard may have lost pins, forks, and the removal of either. Its leader therefore repairs the pins in both
 directions with each other shard, and then raises its generation floor. Every step is idempotent, so a new leader starts

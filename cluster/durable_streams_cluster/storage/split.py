@@ -1,4 +1,4 @@
-"""The derivation of a new shard's state from that of its parent (docs/design/sharding.md#splitting-shards).
+"""The derivation of a new shard's state from that of its parent (docs/design/cross-shard.md#splitting-shards).
 
 Stream IDs, offsets and timestamps stay as they are, so most keys are copied unchanged. The exceptions are the group's
 totals, and the forks that end up on another shard than one of their ancestors.

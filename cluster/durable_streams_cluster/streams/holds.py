@@ -1,7 +1,7 @@
 """Backup holds, which freeze a shard's pins while every shard takes its checkpoint.
 
 A hold does not lapse by itself. It lasts until a ``Release`` is applied, which the leader proposes once it is too old.
-See docs/design/sharding.md#backup-holds.
+See docs/design/cross-shard.md#backup-holds.
 """
 
 from msgspec.structs import replace

@@ -1,7 +1,7 @@
 """Intents, which reserve a path for a fork whose source is on another shard.
 
 An intent has the fork's ID and stores the request. It ends by becoming the fork, or by being aborted. See
-docs/design/sharding.md#forks-across-shards.
+docs/design/cross-shard.md#forks-across-shards.
 """
 
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Pins, with which a source keeps its data for forks on other shards (docs/design/sharding.md#forks-across-shards).
+"""Pins, with which a source keeps its data for forks on other shards (docs/design/cross-shard.md#forks-across-shards).
 
 A pin counts in ``StreamMeta.forks`` as a local fork does. It is stored under the fork's ID, which makes every command
 here idempotent. The commands may arrive late, repeatedly and in any order.

@@ -1,4 +1,4 @@
-"""The state of a group after a restore or an unsafe recovery (docs/design/sharding.md#backup-and-restore).
+"""The state of a group after a restore or an unsafe recovery (docs/design/cross-shard.md#backup-and-restore).
 
 A backup is consistent across shards, so a restored shard can serve at once. A recovered shard has lost commands that
 other shards have acted on. It accepts no writes until ``service.reconciliation`` has repaired the pins and raised its

@@ -1,4 +1,4 @@
-"""The write mode of a shard (docs/design/sharding.md#read-only-and-sealed-shards).
+"""The write mode of a shard (docs/design/cross-shard.md#read-only-and-sealed-shards).
 
 The state machine enforces the mode, so no write that is still in flight can follow the command that seals a shard.
 """

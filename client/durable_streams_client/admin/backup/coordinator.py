@@ -1,6 +1,6 @@
 """Coordination of the checkpoints of all shards, so that together they form one consistent backup.
 
-See docs/design/sharding.md#backup-holds for the protocol and the reason why it is consistent.
+See docs/design/cross-shard.md#backup-holds for the protocol and the reason why it is consistent.
 """
 
 import asyncio
