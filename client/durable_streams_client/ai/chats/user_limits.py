@@ -1,6 +1,6 @@
 """The limits on what one user's requests take from the backend's process, and from its allowance at the cluster.
 
-A process works on one request of each user at a time. ``docs/reference/limits.md`` has the rules.
+A process works on one request of each user at a time. ``docs/reference/chats.md`` has the rules.
 """
 
 import asyncio

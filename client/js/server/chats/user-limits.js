@@ -1,5 +1,5 @@
 // The limits on what one user's requests take from the backend's process, and from its allowance at the cluster.
-// A process works on one request of each user at a time. docs/reference/limits.md has the rules.
+// A process works on one request of each user at a time. docs/reference/chats.md has the rules.
 import { sleep } from "../../connection/abort.js";
 import { encodeUtf8 } from "../encoding.js";
 import { trackDownload } from "./download.js";
