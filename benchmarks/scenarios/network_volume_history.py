@@ -19,7 +19,8 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.blocks import Block, encode_block
 from durable_streams_cluster.streams.commands import Create, Pack, Stamp
-from durable_streams_cluster.streams.view import PutBlock, PutRecord, Record, TimedRecord
+from durable_streams_cluster.streams.records import Record, TimedRecord
+from durable_streams_cluster.streams.writes import PutBlock, PutRecord
 
 CHAT_APPENDS = 400
 """Tokens per chat, which make about 24 kB."""

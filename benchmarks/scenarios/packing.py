@@ -34,7 +34,8 @@ from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Append, Create, Stamp
-from durable_streams_cluster.streams.view import PutRecord, Record
+from durable_streams_cluster.streams.records import Record
+from durable_streams_cluster.streams.writes import PutRecord
 from tests.support.server_process import LOOPBACK, ROOT, Server, cpu_s, running
 
 RESPONSES = 4

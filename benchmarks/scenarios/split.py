@@ -36,7 +36,7 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Append, Create, Pack, Stamp
 from durable_streams_cluster.streams.packing import build_pack
-from durable_streams_cluster.streams.view import PutBlock, PutRecord
+from durable_streams_cluster.streams.writes import PutBlock, PutRecord
 from tests.support.cluster_process import PORT_STRIDE, free_base_port
 from tests.support.generators import run_to_completion
 from tests.support.server_process import LISTENERS, LOOPBACK, Server, clean_environment, running

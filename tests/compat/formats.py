@@ -18,7 +18,7 @@ from durable_streams_cluster.common import formats
 from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL, RECORD_TYPES, EncodedStruct
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.streams.outcomes import Outcome
-from durable_streams_cluster.streams.view import Write
+from durable_streams_cluster.streams.writes import Write
 
 LEVELS = Path(__file__).parent / "levels"
 PACKAGE = durable_streams_cluster.__name__

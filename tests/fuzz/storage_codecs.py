@@ -17,6 +17,7 @@ from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposa
 from durable_streams_cluster.storage.rocksdb import reclaim
 from durable_streams_cluster.streams import blocks
 from durable_streams_cluster.streams import commands as c
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.metadata import (
     ClosingBatch,
     CompactedPrefix,
@@ -29,7 +30,7 @@ from durable_streams_cluster.streams.metadata import (
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.view import GroupState, Record, TimedRecord
+from durable_streams_cluster.streams.records import Record, TimedRecord
 from durable_streams_proto import slots
 from tests.fuzz.assertions import assert_error_message
 from tests.fuzz.data_provider import DataProvider

@@ -28,7 +28,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.features.yjs": "merge paths responses update_codec",
     f"{CLUSTER}.grpc_api": "codec errors",
     f"{CLUSTER}.http_api": "caching conditions event_offsets event_source headers paths requests responses sse",
-    f"{CLUSTER}.routing": "balancing directory tail_cache",
+    f"{CLUSTER}.routing": "balancing_rules directory tail_cache",
     f"{CLUSTER}.storage": "codecs fork_points keys kv memory prefetch raft_log snapshot stream_reader stream_store",
     f"{CLUSTER}.transport": "codec handshake send_queue",
     COMMON: "parsing",

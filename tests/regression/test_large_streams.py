@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 from tests.cluster.storage.crashes import reopen
 from tests.regression.disk_node import run_disk_node
 from tests.regression.http_helpers import (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.http_api.app import HttpApp

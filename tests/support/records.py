@@ -5,7 +5,7 @@ from itertools import accumulate
 from random import Random
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 
 
 def separate_records(*bodies: bytes, start: int = 0) -> list[Record]:

@@ -11,7 +11,7 @@ Modules:
     incarnation: Binding of destructive writes to the incarnation of their stream.
     watch: Change notifications for live readers.
     live_cursor: The position of a live read, which every protocol uses.
-    page_hold: The hold of a task on the page that it has read.
+    page_reservation: The memory that a task reserves for the page that it has read.
 
 May depend on ``streams`` and lower layers.
 """

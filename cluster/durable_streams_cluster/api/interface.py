@@ -26,8 +26,8 @@ from durable_streams_cluster.streams.outcomes import (
     StreamClosed,
     TypeMismatch,
 )
+from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.streams.repeated_create import StreamConfig
-from durable_streams_cluster.streams.view import Record
 
 
 class OffsetSentinel(Enum):

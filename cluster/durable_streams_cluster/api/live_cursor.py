@@ -23,7 +23,7 @@ from math import inf
 from typing import Self
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadSource, ReadStart
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 
@@ -175,7 +175,7 @@ class LiveCursor:
         """Wait until the cursor needs another read or is cancelled, and pass new pages to ``push`` meanwhile.
 
         Without ``push``, a new page ends the wait, and the next ``read`` returns it from memory. The wait
-        ends the task's hold on its last page (``page_hold.release_page``).
+        ends the task's reservation for its last page (``page_reservation.release_page``).
 
         Returns:
             False if ``timeout_s`` seconds have passed first. A read that follows such a wait is linearizable.

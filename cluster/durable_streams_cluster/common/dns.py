@@ -1,12 +1,12 @@
 """Host name resolution in which an unresponsive name server delays only the lookups of its own names."""
 
-import ipaddress
 import socket
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from durable_streams_cluster.common.threads import BlockingRunner
+from durable_streams_common.parsing import as_ip
 
 LOOKUP_TIMEOUT_S = 30.0
 """The deadline of a lookup. The system's resolver waits 5 seconds for each unresponsive server, and then tries more."""
@@ -25,14 +25,6 @@ async def resolve(host: str, port: int, family: int = socket.AF_UNSPEC, flags: i
         UnicodeError: The host name is invalid.
     """
     look_up = partial(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM, flags=flags)
-    if _is_ip_address(host):
+    if as_ip(host):
         return look_up()
     return await _lookups.run_for(host, look_up)
-
-
-def _is_ip_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True

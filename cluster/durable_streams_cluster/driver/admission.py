@@ -42,6 +42,7 @@ from durable_streams_cluster.streams.commands import (
     estimate_size,
     may_use_headroom,
 )
+from durable_streams_cluster.streams.group_state import WRITABLE
 from durable_streams_cluster.streams.outcomes import (
     Appended,
     DeferredByHold,
@@ -53,7 +54,6 @@ from durable_streams_cluster.streams.outcomes import (
     WouldStoreData,
 )
 from durable_streams_cluster.streams.recovery import is_allowed_while_recovering
-from durable_streams_cluster.streams.view import WRITABLE
 from durable_streams_cluster.streams.write_mode import check_writable
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]

@@ -15,7 +15,7 @@ from functools import partial
 
 from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
 from durable_streams_cluster.api.live_cursor import LiveCursor
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S

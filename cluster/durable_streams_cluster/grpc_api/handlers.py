@@ -16,7 +16,7 @@ from durable_streams_cluster.api.interface import (
     confirm_existing,
     resolve_fork_content_type,
 )
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.prefix_watch import KnownStreamsLimit, PrefixWatch
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal

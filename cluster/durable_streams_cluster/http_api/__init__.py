@@ -14,7 +14,7 @@ Modules:
     large_event: SSE events that are encoded piece by piece, as the client reads them.
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     codings, compressor, bodies: Content negotiation, compression of responses, and the memory of request bodies.
-    holding: The delay of write requests at a limit.
+    write_retries: The retries of write requests at a limit.
     admin: Cluster status and leadership transfer.
     prefixes: Measurement and deletion of the streams under a prefix.
     whoami: The description of the caller and its permissions.

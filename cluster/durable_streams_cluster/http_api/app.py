@@ -50,7 +50,6 @@ from durable_streams_cluster.http_api.extensions import (
 )
 from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
 from durable_streams_cluster.http_api.headers import COMMON, Headers
-from durable_streams_cluster.http_api.holding import RequestHolder
 from durable_streams_cluster.http_api.live import LiveReads
 from durable_streams_cluster.http_api.metering import RequestMeter, mark_live_read
 from durable_streams_cluster.http_api.multiplex import request as multiplex_request
@@ -58,6 +57,7 @@ from durable_streams_cluster.http_api.multiplex.response import MultiplexedReads
 from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.http_api.write_retries import WriteRetrier
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams import user_metadata
 from durable_streams_cluster.streams.commands import Delete, Fork, WriteCommand, estimate_size
@@ -144,7 +144,7 @@ class HttpApp:
         self._unauthenticated_bodies = BodyBudget(
             Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, limits, registry
         )
-        self.holder = RequestHolder(limits, registry)
+        self.retrier = WriteRetrier(limits, registry)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
         self._page_guard = page_guard
@@ -322,7 +322,7 @@ class HttpApp:
         current_principal.set(principal.owner())
         if charge:
             charge_request = partial(self.auth.charge, principal, requests=charge, is_heartbeat=is_heartbeat)
-            await self.holder.reserve(charge_request, request.headers)
+            await self.retrier.reserve(charge_request, request.headers)
         route = route.select(request, target, principal)
         authorize = partial(route.authorize, request, target)
         if route.conditions is not None:
@@ -445,7 +445,7 @@ class HttpApp:
             return await future
 
         unreserved_bytes = min(estimate_size(command), INLINE_DECODE_BYTES)  # ``_decode`` reserves a larger body.
-        return await self.holder.retry(submit, request.headers, body_bytes=unreserved_bytes)
+        return await self.retrier.retry(submit, request.headers, body_bytes=unreserved_bytes)
 
     async def _append(self, request: Request, path: str, principal: Principal) -> Response:
         headers = request.headers
@@ -540,7 +540,7 @@ class HttpApp:
         if len(body) <= INLINE_DECODE_BYTES:
             return decode(*args)
         # Bodies can queue up for a thread. One that arrived in one piece or was compressed has no space yet.
-        await self.holder.reserve(partial(reservation.grow_to, len(body)), request.headers, body_bytes=len(body))
+        await self.retrier.reserve(partial(reservation.grow_to, len(body)), request.headers, body_bytes=len(body))
         return await self._decode_queue.run_in_thread(len(body), partial(decode, *args))
 
     def _reserve_body(self, principal: Principal) -> BodyReservation:
@@ -558,15 +558,15 @@ class HttpApp:
         headers = request.headers
         is_gzipped = h.is_body_gzipped(headers, is_forwarded=is_forwarded)
         if requests.has_body(headers):
-            await self.holder.reserve(partial(self.auth.check_append_bytes, principal), headers)
+            await self.retrier.reserve(partial(self.auth.check_append_bytes, principal), headers)
         body = await self._receive_body(request, reservation)
         self.auth.check_not_expired(principal)  # The client decides how long the upload takes.
         if is_gzipped and body:
-            await self.holder.reserve(partial(reservation.grow_to, len(body)), headers, body_bytes=len(body))
+            await self.retrier.reserve(partial(reservation.grow_to, len(body)), headers, body_bytes=len(body))
             content = await self._decompressor.decompress(body, principal)
             reservation.release()  # Otherwise bodies could keep their space while they wait for more for their content.
             return content
-        await self.holder.reserve(partial(self.auth.charge, principal, append_bytes=len(body)), headers)
+        await self.retrier.reserve(partial(self.auth.charge, principal, append_bytes=len(body)), headers)
         return body
 
     async def _receive_body(self, request: Request, reservation: BodyReservation) -> bytes:
@@ -588,7 +588,7 @@ class HttpApp:
                     size += len(chunk)
                     validation.check_body_size(size, self._limits)
                     grow = partial(reservation.grow_to, size, final_bytes=final_bytes)
-                    await self.holder.reserve(grow, request.headers)
+                    await self.retrier.reserve(grow, request.headers)
                     chunks.append(chunk)
                     if message["type"] != "http.request" or not message.get("more_body", False):
                         break
@@ -623,7 +623,7 @@ class HttpApp:
             if decoded.prefixes:
                 self._reject_foreign_page(request, is_stream_route=False)
             if (size := decoded.estimate_bytes()) > multiplex_request.SMALL_REQUEST_BYTES:
-                await self.holder.reserve(partial(reservation.grow_to, size), request.headers, body_bytes=size)
+                await self.retrier.reserve(partial(reservation.grow_to, size), request.headers, body_bytes=size)
             await self._multiplexed.serve(decoded, request, principal, reservation)
 
     async def _head(self, _request: Request, path: str, _principal: Principal) -> Response:

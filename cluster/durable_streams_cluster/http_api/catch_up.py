@@ -10,7 +10,7 @@ import asyncio
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import BytePosition, Page, ReadRejected, ReadSource
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable

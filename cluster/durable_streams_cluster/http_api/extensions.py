@@ -16,10 +16,10 @@ from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.conditions import NO_CONDITIONS, Conditions
 from durable_streams_cluster.http_api.headers import Headers
-from durable_streams_cluster.http_api.holding import RequestHolder
 from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response, problem
+from durable_streams_cluster.http_api.write_retries import WriteRetrier
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 
 T = TypeVar("T")
@@ -142,7 +142,7 @@ class ExtensionHost(Protocol):
     budget: ResponseBudget
     auth: HttpAuthenticator
     compressor: ResponseCompressor
-    holder: RequestHolder
+    retrier: WriteRetrier
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
         """Read the whole request body, decompress it, and charge it to the principal's append rate limit.

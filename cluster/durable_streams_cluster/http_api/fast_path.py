@@ -32,9 +32,9 @@ from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streame
 from durable_streams_cluster.http_api.conditions import APPEND_CONDITIONS, CONDITION_HEADERS, NO_CONDITIONS
 from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import ResponseAborted
-from durable_streams_cluster.http_api.holding import should_hold
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.http_api.write_retries import should_retry
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
@@ -203,7 +203,7 @@ class FastPath:
             self._metrics.count_http_append(status, size)
             request.respond_serialized(status, header_lines)
             return
-        if isinstance(result, Exception) and should_hold(result, request.headers) and not request.disconnected:
+        if isinstance(result, Exception) and should_retry(result, request.headers) and not request.disconnected:
             drop_tracebacks(result)
             self._start_task(request.run_asgi(self._asgi_app))
             return

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page, ReadSource
 from durable_streams_cluster.api.live_cursor import LiveCursor
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.asgi import Message

@@ -26,7 +26,7 @@ from durable_streams_cluster.streams.commands import (
     is_expensive_to_apply,
 )
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
-from durable_streams_cluster.streams.view import DropStream, PutMeta, PutPath, PutUserMetadata, Write
+from durable_streams_cluster.streams.writes import DropStream, PutMeta, PutPath, PutUserMetadata, Write
 
 MAX_KEYS_PER_STEP = 10_000
 """Approximate limit on the keys written or deleted in one step (about 50 ms)."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from durable_streams_cluster.streams.metadata import StreamRef
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 
 AppendedRecords = Mapping[StreamRef, list[Record]]
 """The records that one write batch added to each stream, in order."""

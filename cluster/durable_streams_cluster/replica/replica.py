@@ -61,7 +61,7 @@ from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Command
-from durable_streams_cluster.streams.view import WRITABLE
+from durable_streams_cluster.streams.group_state import WRITABLE
 
 MIN_WRITES_TO_SEND_FIRST = 32
 """The number of unresolved local writes from which a leader spends an extra step to send before it applies."""

@@ -23,7 +23,7 @@ from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
-from durable_streams_cluster.streams.view import Write
+from durable_streams_cluster.streams.writes import Write
 
 WINDOW_ENTRIES = 64
 """Number of entries per hash."""

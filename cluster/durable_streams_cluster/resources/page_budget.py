@@ -1,6 +1,6 @@
 """The memory budget of the pages that requests hold.
 
-A large page is charged to the task that holds it (``api.page_hold``).
+A large page is charged to the task that holds it (``api.page_reservation``).
 
 Once a response is handed to a connection, it counts against ``backpressure.ResponseBudget`` instead.
 """
@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from durable_streams_cluster.api.interface import Page, ReadRejected
-from durable_streams_cluster.api.page_hold import PageHolder, reset_holder
+from durable_streams_cluster.api.page_reservation import PageReservation, reset_reservation
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import MAX_SHARE, current_principal
 from durable_streams_cluster.common.named_limits import Limit, Usage, fullest
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, WorkQueue, size_class
 from durable_streams_cluster.resources.page_memory import MAX_EXPANSION, SMALL_PAGE_BYTES, max_encoded_bytes
-from durable_streams_cluster.streams.view import estimate_memory
+from durable_streams_cluster.streams.records import estimate_memory
 
 MAX_LOADS = 2
 """Maximum number of pages per size class that are loaded concurrently."""
@@ -62,19 +62,19 @@ class PageBudget:
         Raises:
             Overloaded: The memory did not become free within ``timeout_s``.
         """
-        holder = reset_holder()
+        reservation = reset_reservation()
         try:
-            charge = await self._acquire(holder, key, size, MAX_EXPANSION * size)
+            charge = await self._acquire(reservation, key, size, MAX_EXPANSION * size)
             if charge.page is None:
                 self._set_page(charge, cached())
             if charge.page is None:
                 await self._builds.run(charge, partial(self._build, charge, size, build))
         except BaseException:
-            holder.release()
+            reservation.release()
             raise
         page = charge.page
         if page is None or page.size <= SMALL_PAGE_BYTES:
-            holder.release()
+            reservation.release()
         return page
 
     async def fetch(self, read: Callable[[], Awaitable[Page | ReadRejected]]) -> Page | ReadRejected:
@@ -86,30 +86,30 @@ class PageBudget:
         result = await read()
         if not isinstance(result, Page) or (size := result.size) <= SMALL_PAGE_BYTES:
             return result
-        holder = reset_holder()
+        reservation = reset_reservation()
         memory_bytes = _estimate_page_memory(result)
         if id(result) not in self._charges and not self._classes[size_class(size)].can_start(memory_bytes):
             del result
             try:
-                await self._acquire(holder, object(), size, memory_bytes)
+                await self._acquire(reservation, object(), size, memory_bytes)
                 result = await read()
             except BaseException:
-                holder.release()
+                reservation.release()
                 raise
         if isinstance(result, Page) and (size := result.size) > SMALL_PAGE_BYTES:
             # Concurrent readers receive the same object. Its ID is unique while the charge refers to it.
-            charge = self._hold(_Request(holder, id(result), current_principal.get(), size, memory_bytes))
+            charge = self._reserve(_Request(reservation, id(result), current_principal.get(), size, memory_bytes))
             self._set_page(charge, result)
         else:
-            holder.release()
+            reservation.release()
         return result
 
-    async def _acquire(self, holder: "PageHolder", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
-        """Make ``holder`` hold the charge of ``key``. A new charge waits until the principal has capacity for it."""
-        request = _Request(holder, key, current_principal.get(), size, memory_bytes)
+    async def _acquire(self, reservation: "PageReservation", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
+        """Attach ``reservation`` to the charge of ``key``. A new charge waits until the principal has capacity."""
+        request = _Request(reservation, key, current_principal.get(), size, memory_bytes)
         pages = self._classes[size_class(size)]
         if key in self._charges or pages.can_start(memory_bytes):
-            return self._hold(request)
+            return self._reserve(request)
         granted: asyncio.Future[_Charge] = asyncio.get_running_loop().create_future()
         backlog = pages.backlogs.setdefault(request.principal, {})
         backlog[granted] = request
@@ -133,29 +133,29 @@ class PageBudget:
                 if not granted.cancelled():
                     if request.key not in self._charges and not pages.has_capacity(principal, request.memory_bytes):
                         break
-                    granted.set_result(self._hold(request))
+                    granted.set_result(self._reserve(request))
                 del backlog[granted]
             if len(backlog) < waiting_count:
                 del pages.backlogs[principal]
                 if backlog:
                     pages.backlogs[principal] = backlog
 
-    def _hold(self, request: "_Request") -> "_Charge":
-        """Replace the hold of the request's task with one on the request's key, even if there is no capacity."""
+    def _reserve(self, request: "_Request") -> "_Charge":
+        """Move the reservation of the request's task to the request's key, even if there is no capacity."""
         charge = self._charges.get(request.key)
         if charge is None:
             pages = self._classes[size_class(request.size)]
             charge = _Charge(request.key, request.principal, pages, request.memory_bytes)
             self._charges[request.key] = charge
             pages.add(request.principal, request.memory_bytes)
-        charge.holder_count += 1
-        request.holder.release()
-        request.holder.on_release = partial(self._release, charge)
+        charge.reservation_count += 1
+        request.reservation.release()
+        request.reservation.on_release = partial(self._release, charge)
         return charge
 
     def _release(self, charge: "_Charge") -> None:
-        charge.holder_count -= 1
-        if not charge.holder_count:
+        charge.reservation_count -= 1
+        if not charge.reservation_count:
             del self._charges[charge.key]
             charge.page = None  # A traceback may still refer to the charge.
             self._resize(charge, 0)
@@ -166,7 +166,7 @@ class PageBudget:
 
     def _set_page(self, charge: "_Charge", page: Page | None) -> None:
         """Replace the memory that was reserved for a page with what the page can take."""
-        if page is not None and charge.page is None and charge.holder_count:
+        if page is not None and charge.page is None and charge.reservation_count:
             charge.page = page
             self._resize(charge, _estimate_page_memory(page))
 
@@ -217,7 +217,7 @@ class _Charge:
     principal: str | None
     pages: _SizeClass
     memory_bytes: int
-    holder_count: int = 0
+    reservation_count: int = 0
     page: Page | None = None
 
 
@@ -225,7 +225,7 @@ class _Charge:
 class _Request:
     """A task's request to hold a page."""
 
-    holder: "PageHolder"
+    reservation: "PageReservation"
     key: Hashable
     principal: str | None
     size: int

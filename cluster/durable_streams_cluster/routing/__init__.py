@@ -20,7 +20,7 @@ Modules:
     channel, peer_link: The connection that a link runs on, and its implementation on the peer port.
     directory: The record of shards, members and slots, and the rules for changing it.
     directory_service, directory_client, directory_cache: Its storage on shard 0, and each node's view and copy of it.
-    balancing, balancer: The rules that spread leaders over machines, and their execution.
+    balancing_rules, balancing_loop: The rules that spread leaders over machines, and their execution.
     broadcast_relay: The relay of broadcast messages to the other shards and to gateways.
     listing: The merge of the shards' listings.
     assignment: The assignment of slots to a new shard, and the check of a node's settings against its data.

@@ -6,7 +6,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.routing.directory import build_mismatch_error
 from durable_streams_cluster.streams.commands import AssignSlots
-from durable_streams_cluster.streams.view import GroupState
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_proto.slots import SlotMap
 
 RETRY_INTERVAL_S = 0.2

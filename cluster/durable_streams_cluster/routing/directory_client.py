@@ -24,7 +24,7 @@ from durable_streams_cluster.routing.directory import (
 )
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.directory_service import REGISTER, WATCH
-from durable_streams_cluster.streams.view import GroupState
+from durable_streams_cluster.streams.group_state import GroupState
 
 log = logging.getLogger(__name__)
 

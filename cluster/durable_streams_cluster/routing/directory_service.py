@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import compress
 
 from durable_streams_cluster.api.interface import Page, Tail
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.formats import decode_json, encode_json

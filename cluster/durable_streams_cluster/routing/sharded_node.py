@@ -18,7 +18,7 @@ from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.membership.relocation import Relocation
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, is_assigned
-from durable_streams_cluster.routing.balancer import LeaderBalancer
+from durable_streams_cluster.routing.balancing_loop import LeaderBalancer
 from durable_streams_cluster.routing.calls import NoStreams, RoutedShardCalls
 from durable_streams_cluster.routing.channel import Channel, Dialer
 from durable_streams_cluster.routing.directory import ShardMember

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.resources.page_memory import max_encoded_bytes
 from durable_streams_cluster.streams.offsets import START, Offset
-from durable_streams_cluster.streams.view import limit_records
+from durable_streams_cluster.streams.records import limit_records
 
 MAX_PAGES = 64
 """Maximum number of cached pages. A reader that lags further gets one large page from the shard."""

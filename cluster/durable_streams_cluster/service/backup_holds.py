@@ -1,4 +1,7 @@
-"""The calls with which a backup holds and releases a shard, and the expiry of abandoned holds (``streams.holds``)."""
+"""The calls with which a backup holds and releases a shard, and the expiry of abandoned holds.
+
+``streams.backup_holds`` has the rules that the state machine applies.
+"""
 
 import logging
 

@@ -17,6 +17,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S, PIN, ForkStep, ForkSteps, PinOutcome, sweep
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.streams.commands import AbortFork, CompleteFork, Create, Pin
+from durable_streams_cluster.streams.group_state import ForkIntent
 from durable_streams_cluster.streams.outcomes import (
     Created,
     ForkAborted,
@@ -26,7 +27,7 @@ from durable_streams_cluster.streams.outcomes import (
     Pinned,
     StreamFull,
 )
-from durable_streams_cluster.streams.view import ForkIntent, StreamView
+from durable_streams_cluster.streams.view import StreamView
 
 log = logging.getLogger(__name__)
 

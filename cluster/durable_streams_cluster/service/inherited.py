@@ -38,8 +38,8 @@ from durable_streams_cluster.streams import forks, read
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.records import Record, estimate_memory, truncate_record
 from durable_streams_cluster.streams.seek import CountResult
-from durable_streams_cluster.streams.view import Record, estimate_memory, truncate_record
 
 QUERY_TIMEOUT_S = 5.0
 """Time limit of a query, including its time in the queue."""

@@ -101,8 +101,8 @@ from durable_streams_cluster.streams.commands import (
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, format_stream_id, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
+from durable_streams_cluster.streams.records import ChunkedRecord, Record, StoredRecord, limit_records
 from durable_streams_cluster.streams.seek import MessageCounter
-from durable_streams_cluster.streams.view import ChunkedRecord, Record, StoredRecord, limit_records
 from durable_streams_cluster.telemetry.supervisor import Task
 
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"

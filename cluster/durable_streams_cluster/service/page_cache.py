@@ -7,7 +7,7 @@ import msgspec
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.resources.page_memory import max_encoded_bytes
 from durable_streams_cluster.streams.metadata import StreamRef
-from durable_streams_cluster.streams.view import estimate_memory
+from durable_streams_cluster.streams.records import estimate_memory
 
 
 class PageBounds(msgspec.Struct, frozen=True, gc=False):

@@ -28,8 +28,8 @@ from durable_streams_cluster.service.forks import ForkResolver
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.streams import ownership
 from durable_streams_cluster.streams.commands import ConfirmPin, Pin, Unpin
+from durable_streams_cluster.streams.group_state import ForkPin
 from durable_streams_cluster.streams.outcomes import UnpinQueued
-from durable_streams_cluster.streams.view import ForkPin
 
 AUDIT_DELAY_MS = 60_000
 """The age at which a pin is audited. Safety does not depend on it; it saves the audit of short-lived forks."""

@@ -17,8 +17,8 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S
 from durable_streams_cluster.storage.prefetch import plan_listing, plan_stream
 from durable_streams_cluster.streams.commands import FinishRecovery, ReauditPin, RestorePin
+from durable_streams_cluster.streams.group_state import ForkPin
 from durable_streams_cluster.streams.recovery import floor_after_recovery, pin_of
-from durable_streams_cluster.streams.view import ForkPin
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from durable_streams_cluster.storage.prefetch import plan_data, plan_listing, pl
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.streams.task_index import TaskIndex
-from durable_streams_cluster.streams.view import Record
 
 T = TypeVar("T")
 

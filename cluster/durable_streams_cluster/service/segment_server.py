@@ -21,7 +21,7 @@ from durable_streams_cluster.service.scan import run_slices
 from durable_streams_cluster.storage.prefetch import SEARCH_PREFETCH_BYTES, Plan, plan_meta_and_range
 from durable_streams_cluster.streams import forks, ownership, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import ChunkedRecord, Record, limit_records
+from durable_streams_cluster.streams.records import ChunkedRecord, Record, limit_records
 
 SLICE_RECORDS = 250
 """Number of records that a query reads before it yields to the event loop; about two milliseconds of work."""

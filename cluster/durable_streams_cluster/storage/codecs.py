@@ -20,13 +20,14 @@ from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import RECORD_CHUNK_BYTES
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership, entry_crc
 from durable_streams_cluster.streams.commands import Command, Create, Unpin
+from durable_streams_cluster.streams.group_state import ForkIntent, ForkPin, GroupState
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.outcomes import Appended, ForkStarted, Outcome
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.records import Record, TimedRecord
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import ForkIntent, ForkPin, GroupState, Record, TimedRecord
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])

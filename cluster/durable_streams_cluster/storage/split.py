@@ -15,10 +15,10 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.storage.snapshot import Pair
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import forks, read
+from durable_streams_cluster.streams.group_state import ForkPin, GroupState
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.recovery import origin_of
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
-from durable_streams_cluster.streams.view import ForkPin, GroupState
 from durable_streams_proto.slots import DIRECTORY_SLOT, SlotMap
 
 _LISTING_BATCH = 1000

@@ -15,21 +15,15 @@ from durable_streams_cluster.storage.fork_points import ForkPointCache
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.blocks import Block, decode_block
 from durable_streams_cluster.streams.commands import Append, Command, Create, Unpin
+from durable_streams_cluster.streams.group_state import ForkIntent, ForkPin, GroupState
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.records import ChunkedRecord, StoredRecord, TimedRecord
 from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import (
-    ChunkedRecord,
-    ForkIntent,
-    ForkPin,
-    GroupState,
-    RecordTime,
-    StoredRecord,
-    TimedRecord,
-)
+from durable_streams_cluster.streams.view import RecordTime
 from durable_streams_proto import slots
 
 MAX_CACHE_ENTRIES = 20_000

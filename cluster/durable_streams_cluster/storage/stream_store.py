@@ -23,13 +23,15 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.blocks import Block, block_range, decode_block, encode_block
 from durable_streams_cluster.streams.commands import Create
+from durable_streams_cluster.streams.group_state import ForkIntent, ForkPin, GroupState
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.objects import BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.records import Record, StoredRecord, TimedRecord
 from durable_streams_cluster.streams.task_index import TaskIndex, indexes_of, indexes_of_metadata, may_join_index
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import (
+from durable_streams_cluster.streams.writes import (
     BucketWrite,
     DequeueUnpin,
     DropForkPoint,
@@ -41,10 +43,7 @@ from durable_streams_cluster.streams.view import (
     DropProducers,
     DropRecords,
     DropStream,
-    ForkIntent,
-    ForkPin,
     ForkWrite,
-    GroupState,
     MoveExpiry,
     MoveToBucket,
     PutBlock,
@@ -62,9 +61,6 @@ from durable_streams_cluster.streams.view import (
     PutRecord,
     PutUserMetadata,
     QueueUnpin,
-    Record,
-    StoredRecord,
-    TimedRecord,
     Write,
 )
 

@@ -8,7 +8,9 @@
 * store the writes atomically with the applied index.
 
 Modules:
-    ``commands``, ``outcomes``, ``view``: inputs, results and the storage interface. Start here.
+    ``commands``, ``outcomes``: inputs and results. Start here.
+    ``view``, ``writes``: the read interfaces and the write operations of the store.
+    ``records``, ``group_state``: the stored appends, and the state of the whole group.
     ``state_machine``, ``append``, ``repeated_create``: command application.
     ``metadata``, ``user_metadata``, ``offsets``, ``generations``: per-stream state and offsets.
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
@@ -16,7 +18,7 @@ Modules:
     ``packing``, ``blocks``: the replacement of old records with compressed blocks, and their format.
     ``offloading``, ``objects``: the move of old data to the bucket, and the description of what is there.
     ``ownership``, ``write_mode``: the slots that this group serves as a shard, and whether it accepts writes.
-    ``intents``, ``pins``, ``holds``: forks whose source is on another shard, and their pause during a backup.
+    ``intents``, ``pins``, ``backup_holds``: forks across shards, and their pause during a backup.
     ``recovery``: the state after a restore or an unsafe recovery, and the repair of pins.
     ``read``, ``seek``, ``json_mode``: also used by reads, which do not go through the log.
 

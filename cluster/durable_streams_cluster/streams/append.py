@@ -23,6 +23,7 @@ from durable_streams_cluster.streams import (
 )
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
+from durable_streams_cluster.streams.group_state import WRITABLE
 from durable_streams_cluster.streams.metadata import (
     ClosingBatch,
     StreamMeta,
@@ -47,16 +48,9 @@ from durable_streams_cluster.streams.outcomes import (
     WouldStoreData,
 )
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
-from durable_streams_cluster.streams.view import (
-    WRITABLE,
-    PutGroup,
-    PutMeta,
-    PutProducer,
-    PutRecord,
-    Record,
-    StreamView,
-    Write,
-)
+from durable_streams_cluster.streams.records import Record
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import PutGroup, PutMeta, PutProducer, PutRecord, Write
 
 _EXPIRED = LeaseEnd.EXPIRED  # Looking up an enum member is slow, and every append needs this one.
 

@@ -20,7 +20,7 @@ import msgspec
 
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import KIB, MAX_APPEND_BYTES
-from durable_streams_cluster.streams.view import Record, TimedRecord
+from durable_streams_cluster.streams.records import Record, TimedRecord
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -466,7 +466,7 @@ class AbortFork(EncodedStruct, frozen=True, array_like=True, tag=45):
 
 
 class Hold(EncodedStruct, frozen=True, array_like=True, tag=46):
-    """Defer ``Pin`` and ``Unpin`` for a backup (see ``holds``)."""
+    """Defer ``Pin`` and ``Unpin`` for a backup (see ``backup_holds``)."""
 
     backup_id: str
     path: ClassVar[str] = ""

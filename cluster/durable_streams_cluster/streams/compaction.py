@@ -26,16 +26,9 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import Compact, Stamp
 from durable_streams_cluster.streams.metadata import CompactedPrefix, PrefixDraft, StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import (
-    DropPrefix,
-    DropRecords,
-    PutGroup,
-    PutMeta,
-    PutRecord,
-    Record,
-    StreamView,
-    Write,
-)
+from durable_streams_cluster.streams.records import Record
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import DropPrefix, DropRecords, PutGroup, PutMeta, PutRecord, Write
 
 TOMBSTONE_RETENTION_MS = 24 * 3600 * 1000
 """Retention of tombstones in milliseconds. A reader that is absent for longer must restart from the head."""

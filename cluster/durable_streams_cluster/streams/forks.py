@@ -32,7 +32,9 @@ from durable_streams_cluster.streams.outcomes import (
     TypeMismatch,
     UnpinQueued,
 )
-from durable_streams_cluster.streams.view import (
+from durable_streams_cluster.streams.records import truncate_record
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import (
     DropForkPoint,
     DropProducers,
     DropStream,
@@ -43,9 +45,7 @@ from durable_streams_cluster.streams.view import (
     PutPath,
     PutUserMetadata,
     QueueUnpin,
-    StreamView,
     Write,
-    truncate_record,
 )
 
 OFFSET_FIELD = "Stream-Fork-Offset"

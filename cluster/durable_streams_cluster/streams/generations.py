@@ -6,8 +6,8 @@ See docs/design/consistency.md#offsets-and-generations.
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.metadata import Generation, StreamMeta
-from durable_streams_cluster.streams.view import GroupState
 
 MAX_LOST_GENERATIONS = 10**13
 """Upper bound on the number of generations that lost log entries can have allocated.

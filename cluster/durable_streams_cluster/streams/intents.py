@@ -7,18 +7,11 @@ docs/design/cross-shard.md#forks-across-shards.
 from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import Create, Pin, Stamp
+from durable_streams_cluster.streams.group_state import ForkIntent, GroupState
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.outcomes import ForkPending, IntentStored, WouldStoreData
-from durable_streams_cluster.streams.view import (
-    DropIntent,
-    ForkIntent,
-    GroupState,
-    PutGroup,
-    PutIntent,
-    QueueUnpin,
-    StreamView,
-    Write,
-)
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import DropIntent, PutGroup, PutIntent, QueueUnpin, Write
 
 
 def has_remote_source(view: StreamView, command: Create) -> bool:

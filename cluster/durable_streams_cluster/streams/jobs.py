@@ -16,7 +16,8 @@ from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.user_metadata import JobMarker
-from durable_streams_cluster.streams.view import PutUserMetadata, StreamView, Write, current_user_metadata
+from durable_streams_cluster.streams.view import StreamView, current_user_metadata
+from durable_streams_cluster.streams.writes import PutUserMetadata, Write
 
 PRODUCER_ID = "$attempt"
 MAX_MARKER_BYTES = 1024

@@ -30,17 +30,9 @@ from durable_streams_cluster.streams.outcomes import (
     TypeMismatch,
 )
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
-from durable_streams_cluster.streams.view import (
-    DropLease,
-    PutGroup,
-    PutLease,
-    PutMeta,
-    PutProducer,
-    PutRecord,
-    Record,
-    StreamView,
-    Write,
-)
+from durable_streams_cluster.streams.records import Record
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import DropLease, PutGroup, PutLease, PutMeta, PutProducer, PutRecord, Write
 
 
 def find_lease(meta: StreamMeta, holder: LeaseHolder | None) -> Lease | None:

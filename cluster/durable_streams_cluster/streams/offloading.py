@@ -22,17 +22,15 @@ from durable_streams_cluster.streams.commands import (
 )
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, PrefixClaim
-from durable_streams_cluster.streams.view import (
-    ChunkedRecord,
+from durable_streams_cluster.streams.records import ChunkedRecord, TimedRecord
+from durable_streams_cluster.streams.view import PackingView, StreamView
+from durable_streams_cluster.streams.writes import (
     DropObject,
     MoveToBucket,
-    PackingView,
     PutBucketState,
     PutExtent,
     PutMeta,
     PutObject,
-    StreamView,
-    TimedRecord,
     Write,
 )
 

@@ -3,8 +3,10 @@
 from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import AssignSlots, Command, ConfirmUnpin, Offload
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.outcomes import SlotNotOwned, SlotsAssigned, SlotsConflict
-from durable_streams_cluster.streams.view import GroupState, PutGroup, StreamView, Write
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import PutGroup, Write
 
 
 def assign_slots(state: GroupState, command: AssignSlots) -> tuple[SlotsAssigned | SlotsConflict, tuple[Write, ...]]:

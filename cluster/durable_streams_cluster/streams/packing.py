@@ -12,7 +12,9 @@ from durable_streams_cluster.common.limits import KIB, RESERVED_PREFIX
 from durable_streams_cluster.streams import blocks
 from durable_streams_cluster.streams.commands import Pack
 from durable_streams_cluster.streams.metadata import PackedRange, StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import ChunkedRecord, PackingView, PutBlock, PutMeta, TimedRecord, Write
+from durable_streams_cluster.streams.records import ChunkedRecord, TimedRecord
+from durable_streams_cluster.streams.view import PackingView
+from durable_streams_cluster.streams.writes import PutBlock, PutMeta, Write
 
 MIN_PACK_BYTES = 4 * KIB
 """Less data than this is not worth a command."""

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams import forks
 from durable_streams_cluster.streams.commands import ConfirmPin, Pin, Stamp, Unpin
+from durable_streams_cluster.streams.group_state import ForkPin
 from durable_streams_cluster.streams.outcomes import DeferredByHold, Outcome, Pinned, RetryableRejection, Updated
-from durable_streams_cluster.streams.view import DropPin, ForkPin, PutPin, StreamView, Write
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import DropPin, PutPin, Write
 
 Result = tuple[Outcome | RetryableRejection, Sequence[Write]]
 

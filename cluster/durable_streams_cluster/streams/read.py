@@ -12,7 +12,8 @@ import msgspec
 from durable_streams_cluster.streams import compaction
 from durable_streams_cluster.streams.metadata import CompactedPrefix, InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
-from durable_streams_cluster.streams.view import MetaView, StoredRecord, StreamView
+from durable_streams_cluster.streams.records import StoredRecord
+from durable_streams_cluster.streams.view import MetaView, StreamView
 
 
 class Segment(msgspec.Struct, frozen=True):

@@ -27,9 +27,11 @@ from durable_streams_cluster.streams.generations import (
     raise_generation_floor,
     skip_lost_generations,
 )
+from durable_streams_cluster.streams.group_state import ForkPin, GroupState
 from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta
 from durable_streams_cluster.streams.outcomes import DeferredByHold, Updated
-from durable_streams_cluster.streams.view import ForkPin, GroupState, PutGroup, PutPin, StreamView, Write
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import PutGroup, PutPin, Write
 from durable_streams_proto.slots import DIRECTORY_SLOT, slot_of
 
 

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from durable_streams_cluster.streams import compaction, read
 from durable_streams_cluster.streams.metadata import Gap, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
-from durable_streams_cluster.streams.view import DropRecords, PutMeta, RetentionView, StreamView, Write
+from durable_streams_cluster.streams.view import RetentionView, StreamView
+from durable_streams_cluster.streams.writes import DropRecords, PutMeta, Write
 
 MAX_GAPS = 16
 """Maximum number of ``Gap`` ranges that trimming creates per stream. Further trimmed data stays on disk."""

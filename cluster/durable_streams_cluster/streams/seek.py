@@ -11,7 +11,8 @@ from typing import NamedTuple
 from durable_streams_cluster.common.limits import KIB, RECORD_CHUNK_BYTES
 from durable_streams_cluster.streams import json_mode, read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import ChunkedRecord, Record, RecordTime, SeekView, StoredRecord
+from durable_streams_cluster.streams.records import ChunkedRecord, Record, StoredRecord
+from durable_streams_cluster.streams.view import RecordTime, SeekView
 
 SLICE_COST = 2_048 * KIB
 """The work between two yields. The unit of all costs is the work of reading one byte from the store."""

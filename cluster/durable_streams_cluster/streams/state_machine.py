@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams import (
     append,
+    backup_holds,
     compaction,
     expiry,
     forks,
-    holds,
     intents,
     leases,
     offloading,
@@ -66,6 +66,7 @@ from durable_streams_cluster.streams.commands import (
     WriteCommand,
 )
 from durable_streams_cluster.streams.generations import raise_generation_floor, seed_counters, start_generation
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.metadata import (
     DEFAULT_CONTENT_TYPE,
     ForkOrigin,
@@ -89,10 +90,11 @@ from durable_streams_cluster.streams.outcomes import (
     Updated,
     WouldStoreData,
 )
+from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import (
+from durable_streams_cluster.streams.view import StreamView, current_user_metadata
+from durable_streams_cluster.streams.writes import (
     DequeueUnpin,
-    GroupState,
     MoveExpiry,
     PutGroup,
     PutLease,
@@ -100,10 +102,7 @@ from durable_streams_cluster.streams.view import (
     PutPath,
     PutRecord,
     PutUserMetadata,
-    Record,
-    StreamView,
     Write,
-    current_user_metadata,
 )
 
 
@@ -170,9 +169,9 @@ def _apply_across_shards(
         case CompleteFork() | AbortFork():
             return _conclude_intent(view, command, stamp)
         case Hold():
-            return Applied(*holds.hold(view.group_state(), command, stamp))
+            return Applied(*backup_holds.hold(view.group_state(), command, stamp))
         case Release():
-            return Applied(*holds.release(view.group_state(), command))
+            return Applied(*backup_holds.release(view.group_state(), command))
         case SetWriteMode():
             return Applied(*write_mode.set_write_mode(view.group_state(), command))
         case Purge():

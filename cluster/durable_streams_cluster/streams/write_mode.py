@@ -12,8 +12,9 @@ from durable_streams_cluster.streams.commands import (
     WriteMode,
     is_revocation,
 )
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.outcomes import ReadOnly, WriteModeSet
-from durable_streams_cluster.streams.view import GroupState, PutGroup, Write
+from durable_streams_cluster.streams.writes import PutGroup, Write
 from durable_streams_proto.slots import DIRECTORY_STREAM
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -39,6 +38,7 @@ from durable_streams_cluster.transport.handshake import (
 )
 from durable_streams_cluster.transport.send_queue import Lane, SendQueue
 from durable_streams_cluster.transport.transfers import TransferTracker
+from durable_streams_common.parsing import as_ip
 
 log = logging.getLogger(__name__)
 
@@ -263,7 +263,7 @@ class Dialer:
             return await dial(self._address, timeout_s, protocol_factory, context.certificates)
         except OSError:
             source_ip = context.source_ip(self.peer)
-            if source_ip is not None and not _is_ip_address(self._address.host):
+            if source_ip is not None and not as_ip(self._address.host):
                 with contextlib.suppress(OSError):
                     fallback = Address(source_ip, self._address.port)
                     return await dial(fallback, timeout_s, protocol_factory, context.certificates)
@@ -379,11 +379,3 @@ async def _cancel_and_wait(task: asyncio.Future[Any]) -> None:
     await asyncio.wait({task})
     if not task.cancelled():
         task.exception()
-
-
-def _is_ip_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -8,7 +8,7 @@ from durable_streams_cluster.api import watch
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.watch import MAX_PAGE_BYTES, WATCHES_PER_SLICE, NotificationQueue, Notify
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 from tests.support.virtual_time_node import settle
 
 pytestmark = pytest.mark.loop("virtual")

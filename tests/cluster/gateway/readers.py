@@ -3,7 +3,7 @@
 import asyncio
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.streams.offsets import Offset
 

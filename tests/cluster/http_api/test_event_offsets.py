@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.http_api.event_offsets import inject_offset, inject_offsets
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 
 OFFSET_JSON = b'"0000000000000001_0000000000000099"'
 OFFSET_FIELD = '"offset":"0000000000000001_0000000000000099"'

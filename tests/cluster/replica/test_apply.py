@@ -27,7 +27,7 @@ from durable_streams_cluster.streams.commands import (
     ReplaceMetadata,
 )
 from durable_streams_cluster.streams.outcomes import SlotNotOwned
-from durable_streams_cluster.streams.view import PutGroup
+from durable_streams_cluster.streams.writes import PutGroup
 from tests.cluster.replica.harness import append, create
 
 RUN_ID = 7

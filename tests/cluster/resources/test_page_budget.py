@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import MIB, MIN_MEMORY_BUDGET, Limits, MemoryShares
 from durable_streams_cluster.streams.commands import Delete, Trim

@@ -11,7 +11,7 @@ import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, StreamInfo, StreamService, Tail
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import (

@@ -16,7 +16,7 @@ from durable_streams_cluster.streams import seek
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Delete, Fork, Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 from tests.support.records import end_positions
 from tests.support.virtual_time_node import World, append, create, start_node
 

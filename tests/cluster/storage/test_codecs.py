@@ -16,6 +16,7 @@ from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Me
 from durable_streams_cluster.storage import codecs
 from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal, Session
 from durable_streams_cluster.streams import commands as c
+from durable_streams_cluster.streams.group_state import BackupHold, ForkIntent, ForkPin, GroupState
 from durable_streams_cluster.streams.metadata import (
     ClosingBatch,
     CompactedPrefix,
@@ -34,9 +35,9 @@ from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdEx
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Deleted
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
+from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import BackupHold, ForkIntent, ForkPin, GroupState, Record
 from durable_streams_proto.slots import SlotRange
 
 FORK = c.Fork("src/é", Offset(2, 5), 3)

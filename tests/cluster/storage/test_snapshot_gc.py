@@ -13,7 +13,7 @@ from durable_streams_cluster.storage.snapshot import SnapshotEpochGc
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Stamp
-from durable_streams_cluster.streams.view import DropRecords
+from durable_streams_cluster.streams.writes import DropRecords
 from tests.cluster.replica.harness import append, create
 
 

@@ -19,19 +19,19 @@ from durable_streams_cluster.storage.stream_store import (
     SST_RECORD_OVERHEAD_BYTES,
     StreamStore,
 )
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.metadata import ForkParent, RequestedConfig, StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState, state_size
-from durable_streams_cluster.streams.view import (
+from durable_streams_cluster.streams.records import Record
+from durable_streams_cluster.streams.writes import (
     DropRecords,
     DropStream,
-    GroupState,
     MoveExpiry,
     PutGroup,
     PutMeta,
     PutPath,
     PutProducer,
     PutRecord,
-    Record,
     Write,
 )
 from durable_streams_proto import slots

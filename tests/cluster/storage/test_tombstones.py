@@ -12,7 +12,7 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import ForkParent, StreamRef
-from durable_streams_cluster.streams.view import DropForkPoint, PutForkPoint
+from durable_streams_cluster.streams.writes import DropForkPoint, PutForkPoint
 from tests.cluster.streams.harness import Machine
 from tests.support.virtual_time_node import append, create
 

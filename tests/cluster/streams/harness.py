@@ -40,7 +40,8 @@ from durable_streams_cluster.streams.outcomes import ForkUnresolved, Outcome, Re
 from durable_streams_cluster.streams.producers import state_size
 from durable_streams_cluster.streams.task_index import TaskIndex, indexes_of, indexes_of_metadata
 from durable_streams_cluster.streams.usage import LEASE_OVERHEAD_BYTES, OwnerUsage
-from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Write
+from durable_streams_cluster.streams.view import StreamView
+from durable_streams_cluster.streams.writes import PutGroup, PutMeta, PutPath, PutProducer, Write
 from tests.support.datadriven import Command
 from tests.support.generators import run_to_completion
 

@@ -11,9 +11,10 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import read
+from durable_streams_cluster.streams.group_state import ForkPin
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import IntentStored, Pinned
-from durable_streams_cluster.streams.view import ForkPin, StreamView
+from durable_streams_cluster.streams.view import StreamView
 from durable_streams_proto.slots import SlotMap
 from tests.cluster.streams.harness import Machine
 

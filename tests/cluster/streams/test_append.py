@@ -12,7 +12,8 @@ from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.append import apply_appends
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
-from durable_streams_cluster.streams.view import PutMeta, PutRecord, Record
+from durable_streams_cluster.streams.records import Record
+from durable_streams_cluster.streams.writes import PutMeta, PutRecord
 from tests.cluster.streams.harness import Machine
 
 STAMP = c.Stamp(2_000, 2_000_000)

@@ -12,8 +12,8 @@ from durable_streams_cluster.streams.generations import (
     skip_lost_generations,
     start_generation,
 )
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.offsets import Offset, parse
-from durable_streams_cluster.streams.view import GroupState
 from tests.cluster.streams.harness import Machine
 
 MAX_RECOVERABLE_FLOOR = MAX_SAFE_INTEGER - 3 * MAX_LOST_GENERATIONS

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.generations import raise_generation_floor, skip_lost_generations
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.objects import BlockId, ColdExtent
 from durable_streams_cluster.streams.outcomes import Created, NotFound, SlotNotOwned, SlotsAssigned, SlotsConflict
 from durable_streams_cluster.streams.state_machine import apply
-from durable_streams_cluster.streams.view import GroupState, PutGroup
+from durable_streams_cluster.streams.writes import PutGroup
 from durable_streams_proto.slots import DIRECTORY_STREAM, MAX_SHARDS, SlotMap, slot_of
 from tests.cluster.streams.harness import Machine
 

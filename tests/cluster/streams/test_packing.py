@@ -15,7 +15,7 @@ from durable_streams_cluster.storage.snapshot import SnapshotExport
 from durable_streams_cluster.streams import blocks, packing, read
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import Record, TimedRecord
+from durable_streams_cluster.streams.records import Record, TimedRecord
 from tests.cluster.storage.test_snapshot_gc import run_gc
 from tests.cluster.streams.test_packing_model import Replica, split
 from tests.support.generators import run_to_completion

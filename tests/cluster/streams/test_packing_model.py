@@ -17,7 +17,8 @@ from durable_streams_cluster.streams import blocks, forks, packing, read, retent
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.append import apply_appends
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import PutBlock, StoredRecord, limit_records
+from durable_streams_cluster.streams.records import StoredRecord, limit_records
+from durable_streams_cluster.streams.writes import PutBlock
 from tests.cluster.storage.crashes import ManualClock, reopen
 from tests.cluster.storage.rocksdb.test_reclaim_model import ReclaimedRangeChecker
 from tests.support.generators import run_to_completion

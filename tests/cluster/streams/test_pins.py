@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import outcomes as o
-from durable_streams_cluster.streams.view import ForkPin
+from durable_streams_cluster.streams.group_state import ForkPin
 from tests.cluster.streams.shards import ALL, Shard, Shards, append, create, path_on
 
 SOURCE = path_on(0, "source")

@@ -5,7 +5,7 @@ from itertools import accumulate
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_cluster.streams.view import Record, limit_records, truncate_record
+from durable_streams_cluster.streams.records import Record, limit_records, truncate_record
 from tests.support.records import merged_record, separate_records
 
 BODIES = st.lists(st.binary(min_size=1, max_size=5), min_size=1, max_size=8)

@@ -1,10 +1,11 @@
 """The commands that each write mode accepts."""
 
 from durable_streams_cluster.streams.commands import Create, SetWriteMode, WriteMode
+from durable_streams_cluster.streams.group_state import GroupState
 from durable_streams_cluster.streams.outcomes import ReadOnly
 from durable_streams_cluster.streams.recovery import RestorePoint, restore_group
-from durable_streams_cluster.streams.view import GroupState, PutGroup
 from durable_streams_cluster.streams.write_mode import check_writable, set_write_mode
+from durable_streams_cluster.streams.writes import PutGroup
 from durable_streams_proto.slots import REVOCATION_STREAM
 
 REVOCATION = Create(REVOCATION_STREAM, "application/json", None, None, False, b"", None)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from durable_streams_client.ai.chats.format_version import require_supported_format
-from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher

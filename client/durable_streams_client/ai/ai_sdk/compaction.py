@@ -6,7 +6,7 @@ import contextlib
 from durable_streams_client.ai.ai_sdk.messages import UIMessageBuilder
 from durable_streams_client.ai.ai_sdk.transcript import encode_compaction
 from durable_streams_client.ai.chats.format_version import has_supported_format
-from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.errors import (
     DurableStreamError,

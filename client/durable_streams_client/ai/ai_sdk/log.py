@@ -26,8 +26,8 @@ from durable_streams_client.ai.chats.answer_writer import ResponseWriter
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.format_version import require_supported_format
-from durable_streams_client.ai.chats.json import MAX_CHAT_BYTES, is_same
-from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.json_incremental import parse_page
+from durable_streams_client.ai.chats.json_validation import MAX_CHAT_BYTES, is_same
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.errors import (
     ChatBusyError,

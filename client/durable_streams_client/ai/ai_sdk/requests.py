@@ -35,7 +35,7 @@ from durable_streams_client.ai.chats.input import (
     require_capacity,
     validate_chat_value_count,
 )
-from durable_streams_client.ai.chats.json import is_same, validate_messages
+from durable_streams_client.ai.chats.json_validation import is_same, validate_messages
 from durable_streams_client.ai.chats.members import ForeignAnswerError
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
 from durable_streams_client.ai.chats.turns import add_missing_replies

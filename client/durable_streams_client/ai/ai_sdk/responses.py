@@ -27,7 +27,7 @@ from durable_streams_client.ai.chats.answer_writer import ResponseEndedError, Re
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter, merge_deltas
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.download import send_in_parts
-from durable_streams_client.ai.chats.json import MAX_DEPTH, exceeds_depth
+from durable_streams_client.ai.chats.json_validation import MAX_DEPTH, exceeds_depth
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.errors import (

@@ -27,7 +27,7 @@ from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk
 from durable_streams_client.ai.chats.fields import get_object, get_text
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
 from durable_streams_client.ai.chats.input import count_values
-from durable_streams_client.ai.chats.json import is_same
+from durable_streams_client.ai.chats.json_validation import is_same
 from durable_streams_client.ai.chats.members import is_own_response
 from durable_streams_client.ai.chats.versions import select_removed
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from durable_streams_client._internal.encoding import SerializedJson
 from durable_streams_client._internal.lines import LineSplitter
-from durable_streams_client.ai.chats.json_text import encode_json, repair_text
+from durable_streams_client.ai.chats.json_incremental import encode_json, repair_text
 
 log = logging.getLogger(__name__)
 

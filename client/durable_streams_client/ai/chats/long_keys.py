@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import Fields, get_object, get_objects
-from durable_streams_client.ai.chats.json_text import mask_escapes
+from durable_streams_client.ai.chats.json_incremental import mask_escapes
 
 MAX_UNCHECKED_KEYS = 1000
 """The number of new object keys that a request can add to any chat."""

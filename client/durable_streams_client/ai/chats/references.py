@@ -10,7 +10,7 @@ from typing import Any
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.input import validate_message_count
-from durable_streams_client.ai.chats.json import require_distinct_ids, validate_json, validate_messages
+from durable_streams_client.ai.chats.json_validation import require_distinct_ids, validate_json, validate_messages
 
 
 def validate_change(request: Chunk, is_message: Callable[[Any], bool]) -> None:

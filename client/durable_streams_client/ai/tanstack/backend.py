@@ -28,7 +28,7 @@ from durable_streams_client.ai.chats.hooks import (
     SendContext,
     Status,
 )
-from durable_streams_client.ai.chats.json import read_json_object
+from durable_streams_client.ai.chats.json_validation import read_json_object
 from durable_streams_client.ai.chats.long_keys import StoredContent
 from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION, require_supported_format
-from durable_streams_client.ai.chats.json import MAX_DEPTH, exceeds_depth
+from durable_streams_client.ai.chats.json_validation import MAX_DEPTH, exceeds_depth
 
 RESERVED_PREFIX = "durable-streams."
 RESPONSE_STARTED = "durable-streams.response-started"

@@ -13,13 +13,13 @@ from durable_streams_client.ai.chats.input import (
     pick_allowed,
     pick_metadata,
 )
-from durable_streams_client.ai.chats.json import is_same, validate_value_count
-from durable_streams_client.ai.chats.json_text import (
+from durable_streams_client.ai.chats.json_incremental import (
     count_text_values,
     encode_json,
     parse_integer_or_infinity,
     parse_json,
 )
+from durable_streams_client.ai.chats.json_validation import is_same, validate_value_count
 from durable_streams_client.ai.tanstack.events import is_replacement
 from durable_streams_client.ai.tanstack.messages import Message, Part, is_content_part, is_content_parts
 

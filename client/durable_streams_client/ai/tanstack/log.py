@@ -14,7 +14,7 @@ from http import HTTPStatus
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter, was_ended_by_other_client
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.members import is_own_response
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.ai.tanstack.events import is_compaction

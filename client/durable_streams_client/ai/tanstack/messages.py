@@ -15,8 +15,8 @@ from uuid import uuid4
 
 from durable_streams_client.ai.chats.chunks import Chunk
 from durable_streams_client.ai.chats.fields import append_text, get_object, get_objects, get_text
-from durable_streams_client.ai.chats.json import exceeds_depth
-from durable_streams_client.ai.chats.json_text import parse_json
+from durable_streams_client.ai.chats.json_incremental import parse_json
+from durable_streams_client.ai.chats.json_validation import exceeds_depth
 from durable_streams_client.ai.chats.throttled_log import ThrottledLog
 from durable_streams_client.ai.tanstack.events import MAX_EVENT_DEPTH, is_replacement
 

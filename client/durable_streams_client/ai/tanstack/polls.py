@@ -1,7 +1,7 @@
 """The long polls with which pages of TanStack AI read the events of their chats."""
 
 from durable_streams_client.ai.chats.chunks import encode_chunks
-from durable_streams_client.ai.chats.json_text import parse_page
+from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.user_limits import RequestMeter
 from durable_streams_client.ai.chats.watcher import ChatWatcher
 from durable_streams_client.ai.tanstack.events import (

@@ -10,8 +10,8 @@ from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.file_urls import FileUrlValidator
 from durable_streams_client.ai.chats.input import require_capacity, validate_chat_value_count
-from durable_streams_client.ai.chats.json import validate_messages
-from durable_streams_client.ai.chats.json_text import encode_json
+from durable_streams_client.ai.chats.json_incremental import encode_json
+from durable_streams_client.ai.chats.json_validation import validate_messages
 from durable_streams_client.ai.chats.members import ForeignAnswerError, is_own_response
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
 from durable_streams_client.ai.tanstack.events import MESSAGES_REPLACED, is_replacement

@@ -10,7 +10,7 @@ from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.fields import get_object, get_objects, get_text
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
 from durable_streams_client.ai.chats.hooks import Status
-from durable_streams_client.ai.chats.json import MAX_CHAT_BYTES
+from durable_streams_client.ai.chats.json_validation import MAX_CHAT_BYTES
 from durable_streams_client.ai.chats.versions import select_removed
 from durable_streams_client.ai.tanstack.compaction import select_retained
 from durable_streams_client.ai.tanstack.events import (

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.common.errors import OverQuota
 from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json

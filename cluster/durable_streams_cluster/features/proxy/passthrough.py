@@ -8,7 +8,7 @@ import asyncio
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
 from durable_streams_cluster.api.live_cursor import LiveCursor
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Receive, Send
 from durable_streams_cluster.common.errors import ClusterError

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamService
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, RevocationList, revocation_key
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable

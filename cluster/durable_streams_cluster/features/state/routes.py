@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, ReadRejected, StreamService
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue

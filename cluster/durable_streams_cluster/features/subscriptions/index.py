@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from durable_streams_client.types import DEAD_LETTER_INFIX, DeliveryFailure
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.errors import UnknownFormat

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from durable_streams_client.types import NO_CHECKPOINT, Backlog, Checkpoint, StreamAck, SubscriptionLeaseRef
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from durable_streams_client.types import SigningKey
 from durable_streams_cluster.api.interface import Page, StreamService
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.common.formats import EncodedStruct, decode_json, encode_json
 from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk

@@ -16,7 +16,7 @@ from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.features.yjs.paths import BINARY
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 
 RETENTION_MS = 30_000

@@ -95,7 +95,7 @@ class YjsApi:
     async def _append(self, request: Request, document: Document, principal: Principal) -> Response:
         body = await self._host.read_body(request, principal)
         append = partial(self._writer.append, document, request.headers, body)
-        return await self._host.holder.retry(append, request.headers, body_bytes=len(body))
+        return await self._host.retrier.retry(append, request.headers, body_bytes=len(body))
 
     async def _disconnect(self, request: Request, document: Document, _principal: Principal) -> Response:
         return await self._writer.ignore_close(document, request.headers)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadSource, ReadStart, Watch
-from durable_streams_cluster.api.page_hold import release_page
+from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.http_api import responses, sse

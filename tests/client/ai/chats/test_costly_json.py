@@ -7,7 +7,7 @@ import pytest
 from starlette.requests import Request
 
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.json import read_json_object
+from durable_streams_client.ai.chats.json_validation import read_json_object
 from durable_streams_client.ai.chats.long_keys import StoredContent
 from durable_streams_client.ai.chats.user_limits import ChatLimits, UserLimits
 

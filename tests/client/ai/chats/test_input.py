@@ -15,7 +15,7 @@ from durable_streams_client.ai.ai_sdk import requests as ai_sdk_requests
 from durable_streams_client.ai.ai_sdk.transcript import Transcript
 from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.file_urls import parse_file_origins
-from durable_streams_client.ai.chats.json import _parse_object
+from durable_streams_client.ai.chats.json_validation import _parse_object
 from durable_streams_client.ai.chats.versions import select_removed
 from durable_streams_client.ai.tanstack import requests as tanstack_requests
 from durable_streams_client.ai.tanstack import transcript as tanstack_transcript

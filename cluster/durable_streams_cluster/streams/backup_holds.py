@@ -7,8 +7,9 @@ See docs/design/cross-shard.md#backup-holds.
 from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import Hold, Release, Stamp
+from durable_streams_cluster.streams.group_state import BackupHold, GroupState
 from durable_streams_cluster.streams.outcomes import Held, Released
-from durable_streams_cluster.streams.view import BackupHold, GroupState, PutGroup, Write
+from durable_streams_cluster.streams.writes import PutGroup, Write
 
 
 def hold(state: GroupState, command: Hold, stamp: Stamp) -> tuple[Held, tuple[Write, ...]]:

@@ -12,7 +12,7 @@ from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.leader_transfer import ATTEMPT_TIMEOUT_S, MAX_ATTEMPTS
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.raft.progress import ProgressState
-from durable_streams_cluster.routing.balancing import LeaderReport, TransfereeTracker, choose_move
+from durable_streams_cluster.routing.balancing_rules import LeaderReport, TransfereeTracker, choose_move
 from durable_streams_cluster.routing.directory import ShardMember
 
 log = logging.getLogger(__name__)

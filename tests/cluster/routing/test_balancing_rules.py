@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from durable_streams_cluster.routing.balancing import (
+from durable_streams_cluster.routing.balancing_rules import (
     NEW_SHARD_MS,
     NEW_SHARD_STABLE_MS,
     STABLE_MS,

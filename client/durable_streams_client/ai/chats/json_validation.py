@@ -8,7 +8,7 @@ from starlette.requests import ClientDisconnect, Request
 
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, encode_chunk
 from durable_streams_client.ai.chats.errors import RequestError
-from durable_streams_client.ai.chats.json_text import count_text_values, parse_integer_or_infinity, parse_json
+from durable_streams_client.ai.chats.json_incremental import count_text_values, parse_integer_or_infinity, parse_json
 from durable_streams_client.ai.chats.long_keys import (
     MAX_UNCHECKED_KEYS,
     StoredContent,

@@ -1,4 +1,4 @@
-"""Holding of write requests at a limit that will soon have space again, so that their clients see only a delay."""
+"""Retries of write requests at a limit that will soon have space again, so that their clients see only a delay."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -16,7 +16,7 @@ MIN_DELAY_S = 0.02
 MAX_DELAY_S = 0.5
 """The range of the delay between two attempts, which doubles each time."""
 REQUEST_BYTES = 8 * KIB
-"""Estimated memory of a held request, without its body."""
+"""Estimated memory of a waiting request, without its body."""
 MAX_BUFFERED_BODY_BYTES = 320 * KIB
 """The most that a connection buffers of a body before it stops reading."""
 
@@ -25,7 +25,7 @@ _RATE_LIMITS = (Limit.REQUEST_RATE, Limit.APPEND_RATE)
 T = TypeVar("T")
 
 
-def should_hold(error: Exception, headers: Headers) -> bool:
+def should_retry(error: Exception, headers: Headers) -> bool:
     """Return whether a write request should wait and try again instead of getting ``error``."""
     if not isinstance(error, Overloaded):
         return isinstance(error, Overtaken)
@@ -34,16 +34,16 @@ def should_hold(error: Exception, headers: Headers) -> bool:
     return error.limit.group is LimitGroup.WRITES and error.limit is not Limit.WRITE_QUEUE
 
 
-class RequestHolder:
+class WriteRetrier:
     """The runner of the steps of a write request that a limit can reject.
 
-    The held requests have a memory budget of their own. Its second half is reserved for producers, and for the first
-    held request of each principal.
+    The waiting requests have a memory budget of their own. Its second half is reserved for producers, and for the first
+    waiting request of each principal.
     """
 
     def __init__(self, limits: Limits, registry: LimitRegistry) -> None:
         self._timeout_s = limits.proposal_timeout_s
-        self._held_bytes = FairCapacity(
+        self._waiting_bytes = FairCapacity(
             Limit.HELD_REQUEST_BYTES,
             limits.shares.held_request_bytes,
             registry,
@@ -59,7 +59,7 @@ class RequestHolder:
             body_bytes: The size of a body that has been read, if no other budget counts it.
 
         Raises:
-            Overloaded: The limit had no space in time, or too many requests are held.
+            Overloaded: The limit had no space in time, or too many requests are waiting.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
@@ -68,7 +68,7 @@ class RequestHolder:
             try:
                 return await step()
             except (Overloaded, Overtaken) as error:
-                if not should_hold(error, headers) or loop.time() >= deadline_s:
+                if not should_retry(error, headers) or loop.time() >= deadline_s:
                     raise
                 drop_tracebacks(error)
             await self._wait(delay_s, headers, body_bytes)
@@ -86,11 +86,11 @@ class RequestHolder:
         content_length = int(headers.get(b"content-length", MAX_BUFFERED_BODY_BYTES)) if has_body(headers) else 0
         size = REQUEST_BYTES + max(body_bytes, min(content_length, MAX_BUFFERED_BODY_BYTES))
         principal = current_principal.get()
-        is_first = principal is not None and not self._held_bytes.is_used_by(principal)
+        is_first = principal is not None and not self._waiting_bytes.is_used_by(principal)
         may_use_second_half = is_first or _is_producer(headers)
-        if not may_use_second_half and 2 * self._held_bytes.used >= self._held_bytes.capacity:
+        if not may_use_second_half and 2 * self._waiting_bytes.used >= self._waiting_bytes.capacity:
             raise Overloaded(Limit.HELD_REQUEST_BYTES)
-        with self._held_bytes.hold(size):
+        with self._waiting_bytes.hold(size):
             await asyncio.sleep(delay_s)
 
 

@@ -9,7 +9,7 @@ import pytest
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft.messages import Heartbeat, TimeoutNow
-from durable_streams_cluster.routing.balancer import REPORT, TRANSFER, LeaderBalancer
+from durable_streams_cluster.routing.balancing_loop import REPORT, TRANSFER, LeaderBalancer
 from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.routing.directory import ShardMember
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers, start_leader

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from starlette.responses import PlainTextResponse
 
-from durable_streams_client.ai.chats import errors, json
+from durable_streams_client.ai.chats import errors, json_validation
 
 
 @pytest.mark.parametrize("result", [False, True, {"rowCount": 1}])
@@ -22,6 +22,6 @@ def test_404_of_before_send_differs_from_that_of_a_proxy() -> None:
 
 def test_validation_encodes_one_message_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     encoded: list[Any] = []
-    monkeypatch.setattr(json, "encode_chunk", encoded.append)
-    json.validate_messages([{"id": "a"}, {"id": "b"}], lambda _: True)
+    monkeypatch.setattr(json_validation, "encode_chunk", encoded.append)
+    json_validation.validate_messages([{"id": "a"}, {"id": "b"}], lambda _: True)
     assert encoded == [{"messages": [{"id": "a"}]}, {"messages": [{"id": "b"}]}]

@@ -8,7 +8,7 @@ from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import KIB, ORDINARY_WRITE_BYTES, Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.bodies import BodyReservation
-from durable_streams_cluster.http_api.holding import should_hold
+from durable_streams_cluster.http_api.write_retries import should_retry
 from tests.cluster.http_api.test_app import APPEND, PRODUCER, send_request
 from tests.support import asgi
 from tests.support.virtual_time_node import World, append, content, create, settle, start_node
@@ -48,7 +48,7 @@ async def test_append_is_rejected_if_the_limit_stays_full() -> None:
 
 async def test_held_requests_leave_memory_for_producers() -> None:
     world = await start_full_node()
-    with world.app.holder._held_bytes.hold(LIMITS.shares.held_request_bytes // 2):
+    with world.app.retrier._waiting_bytes.hold(LIMITS.shares.held_request_bytes // 2):
         assert (await send_request(world, APPEND + "\n2")).status == 429
         producer = asgi.parse(APPEND + PRODUCER + "\n3")
         producer.start(world.app)
@@ -88,5 +88,5 @@ async def test_many_requests_without_a_body_can_be_held() -> None:
 def test_rate_limit_holds_the_appends_of_a_producer_but_not_its_lease_requests() -> None:
     error = Overloaded(Limit.APPEND_RATE)
     lease_headers = {b"producer-id": b"p", b"producer-epoch": b"0"}
-    assert should_hold(error, {**lease_headers, b"producer-seq": b"0"})
-    assert not should_hold(error, lease_headers)
+    assert should_retry(error, {**lease_headers, b"producer-seq": b"0"})
+    assert not should_retry(error, lease_headers)

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from durable_streams_client.ai.chats import json_text
+from durable_streams_client.ai.chats import json_incremental
 from durable_streams_client.ai.chats.chunks import encode_chunk, repair_surrogates
-from durable_streams_client.ai.chats.json_text import SLICE_LENGTH, count_text_values, mask_escapes, parse_json
+from durable_streams_client.ai.chats.json_incremental import SLICE_LENGTH, count_text_values, mask_escapes, parse_json
 
 LONG_TEXT = "é" * (SLICE_LENGTH + 1)
 VALUES = [None, True, 1, -0.0, 1e-300, 10**400, '"\\\n😀', [], {}, (1, [2]), {1: 2, None: 3}, HTTPStatus.OK]
@@ -30,8 +30,8 @@ def test_releases_gil_between_numbers(number: float, monkeypatch: pytest.MonkeyP
     assert count_calls(parse_json, json.dumps(value)) >= 5000
     assert count_calls(repair_surrogates, value) >= 5000
 
-    encoder = Mock(wraps=json_text._ENCODER)
-    monkeypatch.setattr(json_text, "_ENCODER", encoder)
+    encoder = Mock(wraps=json_incremental._ENCODER)
+    monkeypatch.setattr(json_incremental, "_ENCODER", encoder)
     assert json.loads(encode_chunk(value)) == value
     assert max(len(json.dumps(call.args)) for call in encoder.encode.call_args_list) <= SLICE_LENGTH
 
