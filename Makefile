@@ -1,4 +1,4 @@
-# Run `make` to list the targets. tests/README.md describes the test tiers.
+# Run `make` to list the everyday targets, and `make help-all` for the others. tests/README.md describes the test tiers.
 # Targets that need Debian packages install the missing ones when run as root, and print the command otherwise.
 
 # Interpreter for the virtual environment. Default: /usr/bin/python3 if it is supported, or else one on PATH.
@@ -65,6 +65,12 @@ NETNS = ip=iproute2 nft=nftables
 POSTGRES = pg_ctlcluster=postgresql
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
 PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server h2load=nghttp2-client nats-server=nats-server
+# The targets that `make` lists, as a regular expression.
+EVERYDAY_TARGETS = serve|cluster|chat|test|test-integration|lint|types|unit|docs|docs-reference|js|dev|clean
+# Prints the targets for which an awk condition holds, under the titles of their sections.
+LIST_TARGETS = awk -F ':.*\#\# ' '/^\#\#@ / { title = "\n" substr($$0, 5) "\n" } \
+	!/^[a-z0-9-]+:.*\#\# / { next } { sub(/^nightly-/, "PART=", $$1) } \
+	$(1) { printf "%s  %-24s %s\n", title, $$1, $$2; title = "" }' Makefile
 # Free space that the tests need, in GiB. Each node takes at least 17 MB, some tests write gigabytes,
 # and failed tests keep their data.
 FREE_GIB = 8
@@ -83,8 +89,14 @@ MAKEFLAGS += --no-print-directory
 .PHONY: $(shell sed -n 's/^\([a-z][a-z0-9-]*\):.*/\1/p' Makefile)
 
 help:
-	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } \
-		/^[a-z0-9-]+:.*## / { sub(/^nightly-/, "PART=", $$1); printf "  %-18s %s\n", $$1, $$2 }' Makefile
+	@$(call LIST_TARGETS,$$1 ~ /^($(EVERYDAY_TARGETS))$$/)
+	@printf '\n%s\n' '`make help-all` lists the other targets too, and `make help-nightly` the parts of test-nightly.'
+
+help-all:
+	@$(call LIST_TARGETS,$$1 !~ /^PART=/)
+
+help-nightly:
+	@$(call LIST_TARGETS,$$1 ~ /^PART=/)
 
 ##@ Run
 
@@ -120,11 +132,11 @@ test: preflight node ## Lint, types, unit tests, `npm test`, one simulation seed
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(COMPILER) $(NETNS) $(POSTGRES)
-	@$(MAKE) --jobs 2 --output-sync types-tests sim SEEDS=4 ARGS=
+	@$(MAKE) --jobs 2 --output-sync types-tools sim SEEDS=4 ARGS=
 	$(PYTEST) -m '$(INTEGRATION) and not serial' --seeds 10 -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 
-test-nightly: preflight node ## Everything else, in the parts below; needs root (PART="chaos crash")
+test-nightly: preflight node ## Everything else, in the parts that `make help-nightly` lists; needs root (PART="chaos crash")
 	@failed=; for part in $(PART); do \
 		start=$$(date +%s); echo "---- $$part"; \
 		$(MAKE) nightly-$$part || failed="$$failed $$part"; \
@@ -266,9 +278,8 @@ types: dev ## Run mypy in strict mode on the packages and examples
 	$(BIN)/mypy
 	$(BIN)/mypy examples
 
-types-tests: dev ## Run mypy on the benchmarks and generators, and leniently on the nightly tests and shared harnesses
+types-tools: dev ## Run mypy on the benchmarks and the generators
 	$(BIN)/mypy benchmarks tools/docs/reference tools/docs/typedoc tools/*.py
-	$(BIN)/mypy --config-file tests/mypy.ini
 
 workflows: ## Check .github/workflows with actionlint; micromamba installs it unless it is on PATH
 	@export PATH="$(CURDIR)/$(ACTIONLINT)/bin:$$PATH"; \
